@@ -20,19 +20,19 @@ from ..faults.kind import IO_ERROR, NO_SPACE, SHORT_WRITE
 __all__ = ["ERROR_OF_FAULT", "FAULTS_OF_CALL", "faults_of_write", "is_caused_by_disk_error"]
 
 ERROR_OF_FAULT: Final = {NO_SPACE: errno.ENOSPC, IO_ERROR: errno.EIO}
-_ALLOCATES: Final = (NO_SPACE, IO_ERROR)
+_NO_SPACE_OR_IO_ERROR: Final = (NO_SPACE, IO_ERROR)
 #: The kinds of fault that apply to each call that is a crash point. "create" is ``open`` of a new file.
 FAULTS_OF_CALL: Final[dict[str, tuple[str, ...]]] = {
-    "write": _ALLOCATES,
-    "fsync": _ALLOCATES,  # a file system may allocate blocks only when it writes them back
-    "fallocate": _ALLOCATES,
-    "create": _ALLOCATES,
-    "mkdir": _ALLOCATES,
-    "mknod": _ALLOCATES,
-    "symlink": _ALLOCATES,
-    "link": _ALLOCATES,
-    "rename": _ALLOCATES,
-    "setxattr": _ALLOCATES,
+    "write": _NO_SPACE_OR_IO_ERROR,
+    "fsync": _NO_SPACE_OR_IO_ERROR,  # a file system may allocate blocks only when it writes them back
+    "fallocate": _NO_SPACE_OR_IO_ERROR,
+    "create": _NO_SPACE_OR_IO_ERROR,
+    "mkdir": _NO_SPACE_OR_IO_ERROR,
+    "mknod": _NO_SPACE_OR_IO_ERROR,
+    "symlink": _NO_SPACE_OR_IO_ERROR,
+    "link": _NO_SPACE_OR_IO_ERROR,
+    "rename": _NO_SPACE_OR_IO_ERROR,
+    "setxattr": _NO_SPACE_OR_IO_ERROR,
     "truncate": (IO_ERROR,),  # extending a file only leaves a hole
     "unlink": (IO_ERROR,),
     "rmdir": (IO_ERROR,),
@@ -85,6 +85,7 @@ def _chain_of_causes(error: BaseException) -> Iterator[Exception]:
 
 
 def _reports_disk_error(error: Exception) -> bool:
+    """Return whether a program could receive ``error`` from a file call that a fault has failed."""
     if isinstance(error, sqlite3.OperationalError | shutil.Error):  # these drop the original error
         return True
     return isinstance(error, OSError) and error.errno in ERROR_OF_FAULT.values()

@@ -16,8 +16,8 @@ from ..world.world import SimMachine
 __all__ = ["Durations"]
 
 #: The ranges from which the seed chooses, in ns. Many programs read the clock with a resolution of 1 µs.
-_CALL_NS: Final = (1_000, 5_000)
-_START_NS: Final = (1_000_000, 2_000_000)
+_FILE_CALL_NS_RANGE: Final = (1_000, 5_000)
+_PROCESS_START_NS_RANGE: Final = (1_000_000, 2_000_000)
 
 
 class Durations:
@@ -29,14 +29,16 @@ class Durations:
         #: By host, the wall time in ns at which its latest process started.
         self.started_at: dict[str, int] = {}
         rng = stream(seed, "durations")
-        self._call_ns = rng.randrange(*_CALL_NS)  # of each file call
-        self._start_ns = rng.randrange(*_START_NS)  # of each process start
+        self._file_call_ns = rng.randrange(*_FILE_CALL_NS_RANGE)
+        self._process_start_ns = rng.randrange(*_PROCESS_START_NS_RANGE)
         self._has_process_ended = False  # since the latest start
 
     def add_call(self) -> None:
         """Let the time of one file call pass."""
-        if not is_importing():  # only the first run in a process would make this call
-            self.elapsed_ns += self._call_ns
+        # Python imports a module only once. If the file calls of an import took time, the first run in a real
+        # process would differ from a later run with the same seed.
+        if not is_importing():
+            self.elapsed_ns += self._file_call_ns
 
     def add_start(self, machine: SimMachine) -> None:
         """Record that a process starts on ``machine``, and let the time of that start pass if necessary.
@@ -48,7 +50,7 @@ class Durations:
         """
         if self._has_process_ended:
             self._has_process_ended = False
-            self.elapsed_ns += self._start_ns
+            self.elapsed_ns += self._process_start_ns
         self.started_at[machine.name] = machine.clock.wall_ns() + self.elapsed_ns
 
     def note_end(self) -> None:

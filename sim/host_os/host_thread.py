@@ -49,16 +49,16 @@ __all__ = ["HostThread", "ThreadTable", "freeze_thread", "polling_charge"]
 
 T = TypeVar("T")
 
-#: A thread that makes this many system calls at one virtual time is charged time for them.
+#: A thread that makes this many system calls at one virtual time is taken to be polling, and sleeps.
 _FREE_CALLS: Final = 1000
 #: After a thread has caught this many ``ProcessDied`` errors, a trace function interrupts its handlers.
 _CATCHES_BEFORE_TRACE: Final = 10
 #: After a thread has caught this many, it is frozen.
 _CATCHES_MAX: Final = 200
 _CLOSE_ATTEMPTS: Final = 10  # for the coroutine of one asyncio task
-_POLLING_CHARGE_MIN_SECONDS: Final = 1e-4
-#: A polling thread is charged one more second for each 50 s that it has been polling, which is 2%.
-_BUSY_NS_PER_CHARGED_SECOND: Final = 50e9
+_POLLING_SLEEP_MIN_SECONDS: Final = 1e-4
+#: A polling thread sleeps one more second for each 50 s that it has been polling, which is 2%.
+_POLLING_NS_PER_SECOND_OF_SLEEP: Final = 50e9
 
 _start_real_thread = threading.Thread.start
 _join_real_thread = threading.Thread.join
@@ -124,52 +124,54 @@ class HostThread:
         self._context.run(CURRENT_PROCESS.set, self.process)
         self._context.run(CURRENT_WORLD.set, self.process.world)
 
-        self._resumed = _Gate()  # the task releases it to give the thread the turn
-        self._yielded = _Gate()  # the thread releases it to give the turn back
+        self._thread_wakeup = _Gate()  # the thread blocks here while Trio runs
+        self._trio_wakeup = _Gate()  # Trio's thread blocks here while the thread runs
         self._request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
         self._result: outcome.Outcome[Any] | None = None  # of the request, and finally of ``thread.run``
-        self._scope = trio.CancelScope()  # around the task's waits; cancelled when the process dies
+        self._cancelled_on_death = trio.CancelScope()  # around the task's waits
 
-        self._killed = False  # each further system call raises ``ProcessDied``
-        self._frozen = False  # the real thread is blocked forever; see ``freeze``
-        self._returned = False  # ``thread.run`` has ended
-        self._catches = 0  # how many ``ProcessDied`` errors have been raised in the thread
+        self._is_killed = False  # each further system call raises ``ProcessDied``
+        self._is_frozen = False  # the real thread is blocked forever; see ``freeze``
+        self._has_returned = False  # ``thread.run`` has ended
+        self._process_died_count = 0  # how often ``ProcessDied`` has been raised in the thread
 
-        #: ``charge`` has a separate limit for each kind of call. This maps each limit to the number of such
-        #: calls since virtual time last advanced.
-        self._calls: dict[int, int] = {}
-        self._counted_at = -1  # the virtual time in ns to which ``_calls`` refers
-        #: The virtual time in ns since which the thread has not blocked, except in the sleeps of ``charge``.
-        self._busy_since = -1
+        #: The non-blocking calls since virtual time last advanced. Each kind of call has its own limit.
+        self._call_counts_by_limit: dict[int, int] = {}
+        self._last_call_ns = -1  # the virtual time of the latest of those calls
+        #: The virtual time since which the thread has not blocked of its own accord.
+        self._polling_since_ns = -1
 
         self.is_preemptible = False  # the run has preemptions, and other code of its host could run meanwhile
         self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
         self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
-        self._giving_way: trio.CancelScope | None = None  # around the wait, while it is in ``give_way``
+        self._hurry_scope: trio.CancelScope | None = None  # set while ``hurry`` may end the wait
         #: The thread is running a turn that ``hurry`` has given it.
         self._is_hurried = False
         #: ``hurry`` has resumed the thread, so the request that its task is still awaiting is obsolete.
-        self._is_ahead = False
+        self._was_resumed_early = False
 
-        self._start()
+        self._start_blocked()
         self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
         self._register(on_exit)
+        self._enable_preemption_of_creator()
 
     def _register(self, on_exit: Callable[[outcome.Outcome[Any]], object]) -> None:
         """Add the new thread to the tables of the kernel and of its process, and start its Trio task."""
-        kernel = self.kernel
-        kernel.threads[id(self.thread)] = self
-        # These two dictionaries serve as ordered sets. When the process ends, it calls ``die`` on each member
-        # of ``waiting``.
+        self.kernel.threads[id(self.thread)] = self
+        # These two dictionaries serve as ordered sets.
         self.state.threads[self.thread] = None
-        self.process.waiting[self] = None
+        self.process.waiting[self] = None  # the end of the process calls ``die`` on each member
         # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
-        self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
-        # A thread is not preempted while it is the only one. The thread that has started this one is no
-        # longer alone, so ``watch_code`` enables preemptions inside the code that it runs.
-        creator = kernel.thread
+        self._context.run(self.kernel.nursery.start_soon, self._drive, on_exit)
+
+    def _enable_preemption_of_creator(self) -> None:
+        """Let the thread that is starting this one be preempted inside its Python code from now on.
+
+        It may have been the only thread of its host so far, and such a thread is never preempted.
+        """
+        creator = self.kernel.thread
         if creator is not None and creator.is_preemptible:
-            kernel.preemptor.watch_code(creator)
+            self.kernel.preemptor.watch_code(creator)
 
     def _choose_name(self) -> str:
         """Return a name such as "web" for a main thread, and "web/worker" or "web/worker#2" for others."""
@@ -180,12 +182,12 @@ class HostThread:
         name = f"{self.process.name}/{self.thread.name}"
         return name if number == 1 else f"{name}#{number}"
 
-    def _start(self) -> None:
+    def _start_blocked(self) -> None:
         """Start the real thread. It blocks in ``_main`` until its task gives it the first turn."""
         thread: Any = self.thread
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
-        # The stand-ins for ``Thread.join`` and others read this mark, to detect a use by another process.
+        # With this, ``Thread.join`` and ``Thread.is_alive`` detect a call from another process.
         thread._simulated_by = Owner(self.process)
         # The real thread always starts as a daemon, so that Python can exit even if the thread is frozen.
         is_daemon = thread.daemon
@@ -203,49 +205,47 @@ class HostThread:
         """Run the thread to its end, and pass its outcome to ``on_exit``. This is the thread's Trio task."""
         try:
             # The death of the process ends this block, by an error or by a cancellation of the scope.
-            with suppress(ProcessDied), self._scope:
+            with suppress(ProcessDied), self._cancelled_on_death:
                 await self._serve_requests()
         finally:
             # If the block was cut short, the real thread is still waiting for its turn, and has to end too.
-            if not (self._returned or self._frozen):
-                self._unwind()
+            if not (self._has_returned or self._is_frozen):
+                self._kill_and_unwind()
             result = self._result
             self._result = None
             self._unregister()
         self.exited.fire()
         # The outcome of a killed thread is not the program's doing, so it is not reported.
-        was_killed = self._killed or self._frozen or not self.process.alive
+        was_killed = self._is_killed or self._is_frozen or not self.process.alive
         if result is not None and not was_killed:
             on_exit(result)
 
     async def _serve_requests(self) -> None:
-        """Alternate between running the thread and waiting on its behalf, until it or its process ends.
-
-        A preemption of another thread can *stall* the whole process for some virtual time. This thread gets
-        no turn until such a stall has ended.
-        """
+        """Alternate between running the thread and waiting on its behalf, until it or its process ends."""
         await self._wait_while_stalled()
         while self.process.alive:
             has_ended = self._run_until_next_request()
             if has_ended:
                 return
-            # The thread is now blocked in ``call``, and has stored the async function that it waits for.
-            assert self._request is not None
-            try:
-                self._deliver(outcome.Value(await self._request()))
-            except BaseException as error:
-                # The thread raises the request's error at its next turn. But if this task itself is
-                # cancelled, the checkpoint raises ``Cancelled`` again and ends the loop.
-                self._deliver(outcome.Error(error))
-                await trio.lowlevel.checkpoint_if_cancelled()
-            # Most runs stall no process, and this test saves them the cost of a call.
-            if self.kernel.preemptor.stalled_until:
+            await self._perform_request()
+            if self.kernel.preemptor.stalled_until:  # it is empty in most runs, which saves the call
                 await self._wait_while_stalled()
 
-    def _unwind(self) -> None:
+    async def _perform_request(self) -> None:
+        """Await the async function for which the thread is blocked, and store its result or error for it."""
+        assert self._request is not None
+        try:
+            self._store_request_result(outcome.Value(await self._request()))
+        except BaseException as error:
+            self._store_request_result(outcome.Error(error))
+            # If this task itself is cancelled, the clause above has caught ``Cancelled``. Raise it again.
+            await trio.lowlevel.checkpoint_if_cancelled()
+
+    def _kill_and_unwind(self) -> None:
         """Resume the waiting thread with ``ProcessDied``, and let it run its ``finally`` blocks."""
-        self._killed = True
-        with warnings.catch_warnings():  # about the sockets and coroutines that it leaves open
+        self._is_killed = True  # makes the call in which the thread waits raise ``ProcessDied``
+        # A killed program leaves sockets and coroutines open, and Python would warn about them.
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             self._lend_turn()
 
@@ -267,46 +267,50 @@ class HostThread:
         while (remaining_ns := stalled_until.get(self.process, 0) - engine.now) > 0:
             await engine.sleep(remaining_ns / 1e9)
 
-    def _deliver(self, result: outcome.Outcome[Any]) -> None:
+    def _store_request_result(self, result: outcome.Outcome[Any]) -> None:
         """Store the result of a request for the thread, unless ``hurry`` has already ended that wait."""
-        if not self._is_ahead:
+        if not self._was_resumed_early:
             self._result = result
 
     def _run_until_next_request(self) -> bool:
         """Let the thread run until it has stored its next request. Return True if it has ended instead."""
-        if self._is_ahead:  # ``hurry`` has already run it that far
-            self._is_ahead = False
-            return self._returned or self._frozen
+        if self._was_resumed_early:  # ``hurry`` has already run it that far
+            self._was_resumed_early = False
+            return self._has_returned or self._is_frozen
         return self._lend_turn()
 
     def can_be_hurried(self) -> bool:
         """Return whether ``hurry`` may be called, which is so while the thread waits in ``give_way``."""
-        return self._giving_way is not None and not self._frozen
+        return self._hurry_scope is not None and not self._is_frozen
 
     def hurry(self) -> None:
-        """End this thread's preemption now, and run the thread from the calling task until it waits again.
+        """End this thread's preemption early, and let the thread run until it waits again.
 
-        A Trio task calls this if it needs a lock that the thread holds, because a task cannot block. The
-        thread must be waiting in ``give_way``.
+        A Trio task calls this if it needs a lock that the preempted thread holds. The task cannot block, so
+        the thread has to run and release the lock during this call. ``can_be_hurried`` must be true.
         """
-        assert self._giving_way is not None
-        # Normally the thread's own task ends the wait, stores its result and resumes the thread. That task
-        # cannot run before the caller yields, so cancel its wait and do the rest here. When the task does
-        # run, ``_is_ahead`` makes it skip these steps.
-        self._giving_way.cancel()
-        self._result = outcome.Value(None)
-        self._is_ahead = True
-
-        self._is_hurried = True  # prevents another preemption during this turn
+        self._end_wait_early()
+        self._is_hurried = True  # prevents another preemption while the thread runs
         # The thread may belong to another process than the caller, and a process can have its own modules.
         self.kernel.switch_to(self.process)
         self._lend_turn()
         self.kernel.switch_to(CURRENT_PROCESS.get(None))
         self._is_hurried = False
 
+    def _end_wait_early(self) -> None:
+        """Cancel the wait in ``give_way``, and store the result with which the thread resumes.
+
+        Normally the thread's own task stores the result and resumes the thread. Here the caller resumes it
+        before that task can run, so the task must later skip both steps.
+        """
+        assert self._hurry_scope is not None
+        self._hurry_scope.cancel()
+        self._result = outcome.Value(None)
+        self._was_resumed_early = True
+
     def abandon(self) -> None:
         """Make the thread unwind at its next turn, because the run has failed. Any thread may call this."""
-        self._killed = True
+        self._is_killed = True
 
     def _lend_turn(self) -> bool:
         """Let the real thread run, and block Trio's thread until it waits again or ends.
@@ -318,12 +322,12 @@ class HostThread:
         # From here on, simulated system calls treat this thread as their caller.
         kernel.thread = self
         kernel.turns += 1
-        # The guard that rejects real system calls applies to one thread at a time, the one with the turn.
+        # The guard that rejects real system calls applies only to the thread that is running.
         escape_guard.hand_over(self.thread.ident or 0)
         try:
-            self._resumed.release()  # wakes the thread
-            self._yielded.acquire()  # blocks until it gives the turn back
-            if self._returned and not self._frozen:
+            self._thread_wakeup.release()
+            self._trio_wakeup.acquire()
+            if self._has_returned and not self._is_frozen:
                 # Python still has to free its thread-local values, whose finalizers can make system calls.
                 _join_real_thread(self.thread)
         except BaseException as error:  # an asynchronous exception, such as the watchdog's
@@ -333,28 +337,26 @@ class HostThread:
         finally:
             escape_guard.hand_over(get_ident())
             kernel.thread = None
-        return self._returned or self._frozen
+        return self._has_returned or self._is_frozen
 
     def die(self) -> None:
         """End the thread's wait, because its process has died."""
-        self._scope.cancel()
+        self._cancelled_on_death.cancel()
 
     def freeze(self) -> None:
         """Block the real thread forever, and give the turn back to Trio. Any thread may call this.
 
         This is the last resort for a thread that does not end, because Python cannot kill a thread.
         """
-        self._frozen = True
+        self._is_frozen = True
         is_calling_thread = self.thread.ident == get_ident()
         if not is_calling_thread:
             freeze_thread(self.thread.ident or 0)
-        # Wake Trio's thread. ``release`` raises ``RuntimeError`` if the thread that is being frozen has just
-        # given the turn back itself, in which case Trio's thread is already being woken.
-        with suppress(RuntimeError):
-            self._yielded.release()
+        with suppress(RuntimeError):  # the frozen thread may just have woken Trio's thread itself
+            self._trio_wakeup.release()
         # A thread that freezes itself blocks last, because it first had to wake Trio's thread.
         if is_calling_thread:
-            _Gate().acquire()  # nothing releases this new lock
+            _block_forever()
 
     # -- in the thread ----------------------------------------------------------------------------
 
@@ -365,35 +367,41 @@ class HostThread:
             run: The thread's original ``run`` method, which is the program's code.
             run_loop: Trio's run loop, which the thread joins so that it can wake tasks.
         """
-        self._resumed.acquire()
-        del vars(self.thread)["run"]  # undoes the override by which ``_start`` has led the thread here
+        self._thread_wakeup.acquire()
+        del vars(self.thread)["run"]  # ``_start_blocked`` has replaced that method with this one
         join_run_loop(run_loop)
-        # Keep the context variables that the thread has inherited (possible from Python 3.14), and add those
-        # that identify its simulated process.
-        context = copy_context()
-        for variable, value in self._context.items():
-            context.run(variable.set, value)
+        context = self._context_of_program()
 
         result = None
-        with self.kernel.inherit():  # provides the thread-local state of Hypothesis
+        with self.kernel.inherit():
             if self.is_preemptible:
-                self.kernel.preemptor.watch_code(self)  # allows preemptions inside the program's code
+                self.kernel.preemptor.watch_code(self)
             # A thread that was killed before its first turn never runs the program's code.
-            if not self._killed:
+            if not self._is_killed:
                 result = outcome.capture(context.run, run)
             # The program's code has ended, and the remaining cleanup must not be preempted.
             self.is_preemptible = False
             self.kernel.preemptor.stop_watching()
-        context.run(self._close_tasks)
+        context.run(self._close_asyncio_tasks_if_dead)
 
         # Leave the outcome for the thread's task, and give the turn back for the last time.
         self._result = result if self.process.alive else None
         self._request = None
-        self._returned = True
+        self._has_returned = True
         del run, result, context  # their finalizers must run while this thread has the turn
-        self._yielded.release()
+        self._trio_wakeup.release()
 
-    def _close_tasks(self) -> None:
+    def _context_of_program(self) -> Context:
+        """Return the calling thread's context variables, plus those that identify its simulated process.
+
+        From Python 3.14, a new thread can have inherited variables from its creator.
+        """
+        context = copy_context()
+        for variable, value in self._context.items():
+            context.run(variable.set, value)
+        return context
+
+    def _close_asyncio_tasks_if_dead(self) -> None:
         """If the process is dead, close the coroutines of the thread's asyncio tasks.
 
         Otherwise the garbage collector would run their ``finally`` blocks after the simulation has ended.
@@ -412,10 +420,9 @@ class HostThread:
         ``close`` fails if a ``finally`` block awaits something, so this tries several times.
         """
         for _ in range(_CLOSE_ATTEMPTS):
-            # Each system call in a ``finally`` block raises ``ProcessDied``. ``_raise_died`` counts these
-            # errors in ``_catches``, and freezes the thread if there are too many. Reset the count, so that
-            # the errors of earlier attempts and of other tasks do not add up to that limit.
-            self._catches = 0
+            # Each system call in a ``finally`` block raises ``ProcessDied``, and too many of these errors
+            # freeze the thread. The errors of earlier attempts must not count toward that limit.
+            self._process_died_count = 0
             with suppress(BaseException):
                 coroutine.close()
                 return
@@ -429,14 +436,12 @@ class HostThread:
         self._raise_if_dead()
         self._request = partial(function, *args)
         # Give the turn to the task, and block until it has stored the result.
-        self._yielded.release()
-        self._resumed.acquire()
+        self._trio_wakeup.release()
+        self._thread_wakeup.acquire()
         result = self._result
         self._result = None
         self._raise_if_dead()  # the process may have been killed during the wait
-        # A thread is not preempted while it is the only one, but another thread may have started during the
-        # wait. In that case ``is_preemptible`` is now set, and ``watch_code`` enables preemptions inside the
-        # program's code. It does nothing if they are already enabled.
+        # Preemption begins when a host gets its second thread, which may have happened during the wait.
         if self.is_preemptible:
             self.kernel.preemptor.watch_code(self)
         assert result is not None
@@ -446,64 +451,71 @@ class HostThread:
     def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
         """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early.
 
-        Unlike ``call``, this is for a wait that may end early without harm: a preemption, a sleep that
-        ``charge`` imposes, or a wait whose condition the caller checks again.
+        Use this only for a wait that may end early without harm: a preemption, the sleep of a polling thread,
+        or a wait whose condition the caller checks again.
         """
         scope = trio.CancelScope()
-        self._giving_way = scope
+        self._hurry_scope = scope
         try:
-            # ``_within`` awaits the function inside ``scope``, which ``hurry`` can cancel.
-            self.call(_within, scope, function, args)
+            self.call(_await_in_scope, scope, function, args)
         finally:
-            self._giving_way = None
+            self._hurry_scope = None
 
     def can_be_preempted(self) -> bool:
-        """Return whether the thread runs its program normally: it is neither dying nor inside ``hurry``."""
-        # If the thread were preempted and killed while it injects a fault, that fault would never end.
+        """Return whether the simulator may suspend the running thread at this moment."""
+        # If the thread were suspended and killed while it injects a fault, that fault would never end.
         if self.kernel.is_injecting_fault:
             return False
-        return self.process.alive and not (self._killed or self._returned or self._is_hurried)
+        if self._is_hurried:  # a Trio task cannot continue until this thread has released a lock
+            return False
+        is_ending = self._is_killed or self._has_returned or not self.process.alive
+        return not is_ending
 
     def charge(self, free_calls: int = _FREE_CALLS) -> None:
         """Count a non-blocking call, and make the thread sleep after many of them at one virtual time.
 
-        Computing takes no virtual time, so a loop that polls would otherwise stop the clock forever. The
-        sleep grows with the time for which the thread has been busy. A burst of work thus costs little, and a
-        loop that watches the clock reaches any deadline soon, at most 2% late.
+        Computing takes no virtual time, so a loop that polls would otherwise stop the clock forever.
 
         Args:
             free_calls: The thread sleeps after this many calls. System calls and lock calls pass different
                 limits, and each limit has its own counter.
+
+        Raises:
+            ProcessDied: The thread has been killed.
         """
         self._raise_if_dead()
-        engine = self.kernel.sim.engine
-        # If virtual time has advanced, the thread has blocked since its last call, so it is not polling.
-        if engine.now != self._counted_at:
-            self._counted_at = engine.now
-            self._busy_since = engine.now
-            self._calls.clear()
-        calls = self._calls.get(free_calls, 0) + 1
-        self._calls[free_calls] = calls
+        now = self.kernel.sim.engine.now
+        has_blocked_since_last_call = now != self._last_call_ns
+        if has_blocked_since_last_call:
+            self._last_call_ns = now
+            self._polling_since_ns = now
+            self._call_counts_by_limit.clear()
+        calls = self._call_counts_by_limit.get(free_calls, 0) + 1
+        self._call_counts_by_limit[free_calls] = calls
         # A module is imported only by the first run in a real process. If the thread slept during an import,
         # that run would differ from a later run with the same seed.
         if calls >= free_calls and not escape_guard.is_importing():
-            self._sleep_for_calls()
+            self._sleep_after_polling()
 
-    def _sleep_for_calls(self) -> None:
-        """Let virtual time pass for a thread that has made many calls without blocking; see ``charge``."""
+    def _sleep_after_polling(self) -> None:
+        """Make a thread that is polling sleep, so that virtual time advances.
+
+        The sleep grows with the time for which the thread has been polling. A burst of work thus costs
+        little, and a loop that watches the clock reaches any deadline soon, at most 2% late.
+        """
         engine = self.kernel.sim.engine
-        self._calls.clear()
-        # The longer the thread has gone without blocking, the longer it sleeps.
-        seconds = polling_charge(busy_ns=engine.now - self._busy_since)
-        # This is a plain sleep: the condition never holds, so only the timeout ends the wait.
+        self._call_counts_by_limit.clear()
+        seconds = polling_charge(busy_ns=engine.now - self._polling_since_ns)
         self.give_way(partial(until, NEVER_READY, seconds, queues=()))
-        # The thread still counts as busy. Without this, ``charge`` would see that time has advanced, and
-        # conclude that the thread has blocked.
-        self._counted_at = engine.now
+        # This sleep must not count as blocking, or the next call would reset ``_polling_since_ns``.
+        self._last_call_ns = engine.now
         self.raise_pending_error()  # another thread may have set one during the sleep
 
     def raise_pending_error(self) -> None:
-        """Raise the exception that another thread has set for this one, unless C code has made the call."""
+        """Raise the exception that another thread has set with ``PyThreadState_SetAsyncExc``, if any.
+
+        The exception stays pending while the process's main thread is inside C code such as SQLite.
+        """
         if self.pending_error is not None and not self.state.defers_handlers:
             error = self.pending_error
             self.pending_error = None
@@ -511,7 +523,7 @@ class HostThread:
 
     def _raise_if_dead(self) -> None:
         """Raise ``ProcessDied`` if the thread must not make system calls any more."""
-        if self._killed or not self.process.alive or self._returned:
+        if self._is_killed or not self.process.alive or self._has_returned:
             self._raise_died()
 
     def _raise_died(self) -> NoReturn:
@@ -520,11 +532,11 @@ class HostThread:
         A loop around a bare ``except`` would never end. So after a few errors, a trace function raises the
         error inside the program's handlers too. If that does not end the thread either, it is frozen.
         """
-        self._catches += 1
-        if self._catches > _CATCHES_MAX:
+        self._process_died_count += 1
+        if self._process_died_count > _CATCHES_MAX:
             self.freeze()  # does not return
-        if self._catches > _CATCHES_BEFORE_TRACE:
-            _interrupt_handlers_of_program(sys._getframe(1))
+        if self._process_died_count > _CATCHES_BEFORE_TRACE:
+            _raise_died_in_except_blocks(sys._getframe(1))
         raise ProcessDied(self.process.host.name)
 
 
@@ -532,9 +544,15 @@ def freeze_thread(ident: int) -> None:
     """Block the thread with the Python thread ID ``ident`` forever, when it executes its next bytecode."""
     # The other thread has to construct this exception before it can raise it, and the constructor blocks.
     raise_in_thread(ident, _Freeze)
-    # Python 3.11 has a single flag for all threads that shows that an exception is pending. While the flag is
-    # set, a thread with a trace function spins without making progress. The flag is cleared when any thread
-    # receives its exception, so send one to the calling thread and discard it.
+    _clear_async_exception_flag()
+
+
+def _clear_async_exception_flag() -> None:
+    """Clear the flag with which Python 3.11 signals that some thread has an asynchronous exception pending.
+
+    All threads share that flag. While it is set, a thread with a trace function spins without progress.
+    Python clears it when any thread receives its exception, so send one to this thread and discard it.
+    """
     with suppress(ProcessDied):
         raise_in_thread(get_ident(), ProcessDied)
         while True:  # until the exception arrives
@@ -542,17 +560,19 @@ def freeze_thread(ident: int) -> None:
 
 
 def polling_charge(busy_ns: int) -> float:
-    """Return the seconds to charge a thread or task that has been polling for ``busy_ns``."""
-    return _POLLING_CHARGE_MIN_SECONDS + busy_ns / _BUSY_NS_PER_CHARGED_SECOND
+    """Return the seconds to sleep after polling for ``busy_ns``: a minimum, plus 2% of that time."""
+    return _POLLING_SLEEP_MIN_SECONDS + busy_ns / _POLLING_NS_PER_SECOND_OF_SLEEP
 
 
-async def _within(scope: trio.CancelScope, function: Callable[..., Awaitable[object]], args: Any) -> None:
+async def _await_in_scope(
+    scope: trio.CancelScope, function: Callable[..., Awaitable[object]], args: Any
+) -> None:
     """Await ``function(*args)`` inside ``scope``, so that cancelling the scope ends the wait."""
     with scope:
         await function(*args)
 
 
-def _interrupt_handlers_of_program(innermost: FrameType) -> None:
+def _raise_died_in_except_blocks(innermost: FrameType) -> None:
     """Make each of the program's frames in this thread raise ``ProcessDied`` at the next line that it runs.
 
     Args:
@@ -564,20 +584,19 @@ def _interrupt_handlers_of_program(innermost: FrameType) -> None:
         # The simulator's own frames must be able to finish their cleanup.
         module = frame.f_globals.get("__name__", "")
         if not module.startswith(("tercet.", "outcome.")):
-            frame.f_trace = _interrupt_handler
+            frame.f_trace = _raise_died_at_next_line
     sys.settrace(lambda *_: None)  # Python calls ``f_trace`` only if the thread has a trace function
 
 
-def _interrupt_handler(frame: FrameType, event: str, _: object) -> Any:
+def _raise_died_at_next_line(frame: FrameType, event: str, _: object) -> Any:
     """Raise ``ProcessDied`` at the next line that a frame executes. This is a trace function.
 
-    It is installed for a killed program that keeps catching ``ProcessDied``, just before that is raised once
-    more. So the frame's next line is in its ``except`` block, where the same ``try`` statement cannot catch
-    the error again. For other events, the function returns itself, so that Python continues tracing.
+    It ends a killed program that keeps catching ``ProcessDied``. The frame's next line is in its ``except``
+    block, where the same ``try`` statement cannot catch the error again.
     """
     if event == "line":
         raise ProcessDied
-    return _interrupt_handler
+    return _raise_died_at_next_line  # Python then continues to trace the frame
 
 
 class _Freeze(BaseException):
@@ -587,7 +606,12 @@ class _Freeze(BaseException):
     """
 
     def __init__(self) -> None:
-        _Gate().acquire()
+        _block_forever()
+
+
+def _block_forever() -> None:
+    """Block the calling thread on a real lock that nothing releases."""
+    _Gate().acquire()
 
 
 class _Gate:

@@ -54,7 +54,7 @@ POLLHUP = 0x10
 POLLNVAL = 0x20
 POLLRDHUP = 0x2000
 #: How error messages name a description, by its ``file_type``.
-_KINDS: Final = {stat.S_IFSOCK: "a socket", stat.S_IFIFO: "a pipe"}
+_NAME_OF_FILE_TYPE: Final = {stat.S_IFSOCK: "a socket", stat.S_IFIFO: "a pipe"}
 
 
 def os_error(code: int, *filename: object) -> OSError:
@@ -65,7 +65,7 @@ def os_error(code: int, *filename: object) -> OSError:
 class Description:
     """An open file description in the sense of POSIX: what descriptors refer to. No method blocks."""
 
-    file_type = 0  # for ``st_mode``, if it is not on the disk
+    file_type = 0  # for the ``st_mode`` of a pipe or socket; 0 for anything else
     has_local_peer = False  # another description, perhaps of another process, sees when it is closed
 
     def __init__(self) -> None:
@@ -82,6 +82,10 @@ class Description:
         self.flags = os.O_RDWR  # the other flags of ``open``
         self.references = 0  # the number of descriptors, in all processes
 
+    @property
+    def is_pipe_or_socket(self) -> bool:
+        return self.file_type != 0
+
     def check_owner(self) -> None:
         """Raise ``Escape`` if the calling process has neither created nor inherited this description.
 
@@ -94,8 +98,7 @@ class Description:
         # A finalizer runs in whichever process happens to free the file object, which is not its fault.
         if self.is_finalizing:
             return
-        # The caller is the running simulated thread, or else a Trio task, whose context names its process.
-        caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
+        caller = kernel.calling_process()
         # A caller that belongs to no process, such as the simulator itself, may use any description.
         if caller is self.process or caller is None:
             return
@@ -103,7 +106,7 @@ class Description:
             return
         if caller in self.sharers:  # it has inherited the description
             return
-        self.owner.check(caller, resource=_KINDS.get(self.file_type, "a file"))
+        self.owner.check(caller, resource=_NAME_OF_FILE_TYPE.get(self.file_type, "a file"))
 
     def move_to(self, process: Process) -> None:
         """Tie the description's lifetime to ``process``, after the old one has closed its descriptors."""
@@ -205,6 +208,12 @@ class Kernel(ThreadTable):
         self._last_descriptor = FIRST_DESCRIPTOR  # the highest number that ``add`` has returned
         self._states: dict[Process, ProcessState] = {}  # created on first use
 
+    def calling_process(self) -> Process | None:
+        """Return the process of the running thread or Trio task, or None if that belongs to no process."""
+        if self.thread is None:  # a Trio task is running
+            return CURRENT_PROCESS.get(None)
+        return self.thread.process
+
     def state(self, process: Process | None = None) -> ProcessState:
         """Return the state of a process; None means the caller's."""
         process = process or current_process()
@@ -264,12 +273,8 @@ class Kernel(ThreadTable):
         description.
         """
         self.descriptors[descriptor] = description
-        # ``sharers`` is empty unless a child has inherited the description. If one has, the process that is
-        # duplicating the descriptor need not be ``description.process``.
-        if description.sharers:
-            holder = current_process()
-        else:
-            holder = description.process
+        is_shared = bool(description.sharers)
+        holder = current_process() if is_shared else description.process
         self.holders[descriptor] = [holder]
         description.references += 1
 
@@ -299,8 +304,7 @@ class Kernel(ThreadTable):
         # the garbage collection, so it does not matter whether the caller has the descriptor open.
         if description.is_finalizing:
             return description
-        # The caller is the running simulated thread, or else a Trio task, whose context names its process.
-        caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
+        caller = self.calling_process()
         # ``sharers`` has all processes that have ever had it, and ``holders`` those that have it open now.
         has_caller_closed_it = caller in description.sharers and caller not in self.holders[descriptor]
         return None if has_caller_closed_it else description
@@ -339,21 +343,14 @@ class Kernel(ThreadTable):
         if description is None:
             return
         is_inherited = bool(description.sharers)
-        if not is_inherited:
-            closer = description.process
-        elif process is None:
-            closer = current_process()
+        if is_inherited:
+            closer = process or current_process()
         else:
-            closer = process
-        holders = self.holders[descriptor]  # the processes in which this number is open
-        if closer not in holders:
+            closer = description.process
+        if closer not in self.holders[descriptor]:
             return
 
-        holders.remove(closer)
-        if not holders:
-            del self.descriptors[descriptor]
-            del self.holders[descriptor]
-            self.inheritable.discard(descriptor)
+        self._remove_holder(descriptor, closer)
         description.references -= 1
         if not closer.alive:  # its sockets and files have already ended with it
             return
@@ -366,6 +363,15 @@ class Kernel(ThreadTable):
         elif is_inherited and closer is description.process:
             # A description ends with ``description.process``, but other processes may still need it.
             self._move_to_remaining_holder(description)
+
+    def _remove_holder(self, descriptor: int, process: Process) -> None:
+        """Record that ``process`` has closed a descriptor. Forget the number if no process has it open."""
+        holders = self.holders[descriptor]
+        holders.remove(process)
+        if not holders:
+            del self.descriptors[descriptor]
+            del self.holders[descriptor]
+            self.inheritable.discard(descriptor)
 
     def _move_to_remaining_holder(self, description: Description) -> None:
         """Make sure that ``description.process`` is a process that still has the description open.
@@ -426,10 +432,8 @@ def system_call() -> Process:
 
     thread.charge()  # raises if the process is dead, and sleeps after many calls at one virtual time
     if thread.is_preemptible:
-        # The preemptor treats each line of code that makes a call as a separate place to preempt. In a whole
-        # application (a command), most calls come from the same few lines of a library, such as an ORM, so
-        # they would all count as one place. With ``by_own_line``, each line of the application that leads to
-        # such a call is a place of its own.
+        # A command is a whole application, whose calls mostly come from a few lines of a library such as an
+        # ORM. So the preemptor has to tell these calls apart by the application's own lines.
         caller = sys._getframe(1)
         kernel.preemptor.at_call(thread, caller, "call", by_own_line=thread.state.runs_command)
     # As in CPython, only the main thread runs signal handlers.
@@ -456,31 +460,44 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     """
     kernel = current_kernel()
     process = current_process()
-    # A Trio task yields only at an ``await``, so the host's other processes never run between two of its file
-    # calls, as they could on a real host. Add that to ``trusted``, the list of untested assumptions that the
-    # user sees in the summary of a search.
-    is_trio_task = kernel.thread is None
-    if is_trio_task and len(process.host.children) > 1:
-        kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
+    _record_if_assumed_atomic(kernel, process)
     if faults is None:
         faults = FAULTS_OF_CALL[call]
     # This callback can start a fault: it may kill the caller, or arm a disk error for this very call.
     kernel.on_file_io(process.host.name, event, call, path, faults)
-    process.check()
-    kernel.durations.add_call()  # advances the programs' clocks by a few µs
+    process.check()  # raises ``ProcessDied`` if the caller has been killed
+    kernel.durations.add_call()
 
+    fault = _take_armed_fault(process, applicable=faults)
+    if fault is None:
+        return False
+    if fault in ERROR_OF_FAULT:
+        raise disk_error(ERROR_OF_FAULT[fault])
+    # The only kind of fault without an errno is the short write.
+    kernel.state(process).has_disk_error = True
+    return True
+
+
+def _record_if_assumed_atomic(kernel: Kernel, process: Process) -> None:
+    """Add to the run's untested assumptions if a Trio task makes a file call beside other processes.
+
+    A task yields only at an ``await``. So the other processes of its host never run between two of its file
+    calls, as they could on a real host. The summary of a search tells the user so.
+    """
+    is_trio_task = kernel.thread is None
+    host_has_other_processes = len(process.host.children) > 1
+    if is_trio_task and host_has_other_processes:
+        kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
+
+
+def _take_armed_fault(process: Process, applicable: tuple[str, ...]) -> str | None:
+    """Remove and return the first ``applicable`` kind of fault that is armed on the host's disk, if any."""
     armed_faults = machine_of(process).disk.call_faults
     for kind in armed_faults:
-        if kind not in faults:
-            continue
-        armed_faults.remove(kind)  # each fault affects one call
-        if kind in ERROR_OF_FAULT:
-            raise disk_error(ERROR_OF_FAULT[kind])
-        # The only kind of fault without an errno is the short write. Record it as ``disk_error`` records the
-        # others, because ``explains_exit`` excuses only a process that has had a disk error.
-        kernel.state(process).has_disk_error = True
-        return True
-    return False
+        if kind in applicable:
+            armed_faults.remove(kind)  # each fault affects one call
+            return kind
+    return None
 
 
 def disk_error(code: int) -> OSError:
@@ -498,7 +515,7 @@ def end_call(result: T) -> T:
     """
     if current_kernel().due_faults:
         start_due_faults()
-        current_process().check()
+        current_process().check()  # raises ``ProcessDied`` if a fault has killed the caller
     return result
 
 
@@ -553,7 +570,7 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
     if handles_signals:
         is_ready = _block_interruptibly(thread, ready, seconds, queues)
     else:
-        is_ready = thread.call(until, ready, seconds, queues)  # the thread's Trio task awaits ``until``
+        is_ready = thread.call(until, ready, seconds, queues)
     # Another thread may have used ``PyThreadState_SetAsyncExc`` on this one during the wait.
     thread.raise_pending_error()
     return is_ready

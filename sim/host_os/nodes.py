@@ -127,7 +127,8 @@ class Directory(Node):
         super().__init__(number, device, attributes, now)
         self.entries: dict[str, Node] = {}  # by name, oldest first; real entries appear on first lookup
         self.durable: dict[str, Node] = {}  # the entries that have reached the disk
-        self._covered: set[str] = set()  # the real names that have been copied or hidden
+        # For these names, only ``entries`` counts, and the real directory is no longer consulted.
+        self._overridden_real_names: set[str] = set()
 
     def get(self, name: str) -> Node | None:
         """Return the node of the entry ``name``, or None if there is none.
@@ -137,9 +138,9 @@ class Directory(Node):
         node = self.entries.get(name)
         if node is not None or self.real is None:
             return node
-        if name in self._covered:  # a program has removed or renamed the real entry, which must not reappear
+        if name in self._overridden_real_names:  # a program has removed or renamed the real entry
             return None
-        node = _real_node(posixpath.join(self.real, name))
+        node = _node_from_real_file(posixpath.join(self.real, name))
         if node is not None:
             self.mount(name, node)
         return node
@@ -149,9 +150,8 @@ class Directory(Node):
         if self.real is None:
             return list(self.entries)
         with harness():  # allows access to the real file system
-            # ``_covered`` has the real names that have been looked up or hidden. For those, only ``entries``
-            # shows whether they still exist, because a program may have removed them.
-            real_names = set(os.listdir(self.real)) - self._covered
+            # A real entry that a program has removed or renamed must not reappear.
+            real_names = set(os.listdir(self.real)) - self._overridden_real_names
             # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
 
@@ -160,7 +160,7 @@ class Directory(Node):
 
         It hides a real entry with the same name.
         """
-        self._covered.add(name)
+        self._overridden_real_names.add(name)
         self.entries[name] = node
         self.durable[name] = node
         node.parent = self
@@ -177,7 +177,7 @@ class Directory(Node):
         for name, node in self.entries.items():
             copy.mount(name, node.durable_copy(copies))
         # Real names that programs have removed must stay hidden in the copy.
-        copy._covered |= self._covered
+        copy._overridden_real_names |= self._overridden_real_names
         return copy
 
     def walk(self) -> Iterator[tuple[str, Directory, str, Node]]:
@@ -195,7 +195,7 @@ class Directory(Node):
                     stack.append((f"{prefix}/{name}", node))
 
 
-def _real_node(path: str) -> Node | None:
+def _node_from_real_file(path: str) -> Node | None:
     """Return a new node with the metadata of a real file, or None if that cannot be read."""
     with harness(), suppress(OSError):  # ``harness`` allows access to the real file system
         status = os.lstat(path)

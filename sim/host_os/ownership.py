@@ -24,13 +24,13 @@ class Owner:
     Its references are weak, so a resource that outlives its run does not keep the run in memory.
     """
 
-    __slots__ = ("_engine", "_host", "_process", "_where")
+    __slots__ = ("_created_at", "_creator", "_creator_host", "_engine")
 
     def __init__(self, process: Process) -> None:
-        self._process = weakref.ref(process)  # the creator
+        self._creator = weakref.ref(process)
         self._engine = weakref.ref(process.host.engine)  # identifies the run
-        self._host = process.host.name  # of the creator
-        self._where = describe_callers(sys._getframe(1))  # the program's line, as "module:line"
+        self._creator_host = process.host.name
+        self._created_at = describe_callers(sys._getframe(1))  # the program's line, as "module:line"
 
     def check(self, caller: Process, resource: str) -> None:
         """Raise ``Escape``, which fails the test, if ``caller`` uses a resource that another process created.
@@ -40,31 +40,31 @@ class Owner:
         Args:
             resource: The kind of resource for the error message, such as "a socket".
         """
-        if caller is self._process():
+        if caller is self._creator():
             return
         # A killed process still runs its ``finally`` blocks, which a real one would not. What it does there
         # is caused by the simulation, and must not fail the test.
         if not caller.alive:
             return
-        if _is_shared_use():  # by a log handler or a finalizer, which is not the program's fault
+        if _is_in_log_handler_or_finalizer():
             return
         refuse(
             f"{resource} of {self._describe_creator(caller)}, used on {caller.host.name},",
-            f"it was created on {self._host} at {self._where}. All functions and runs share module state, so"
-            " let each program create its own, or run it as a command",
+            f"it was created on {self._creator_host} at {self._created_at}. All functions and runs share"
+            " module state, so let each program create its own, or run it as a command",
         )
 
     def _describe_creator(self, caller: Process) -> str:
         """Return the words for the creator of the resource in an error message about ``caller``."""
         if self._engine() is not caller.host.engine:
             return "an earlier run"
-        creator = self._process()
+        creator = self._creator()
         if creator is None or not creator.alive:
             return "a process that has ended"
         return "another process"
 
 
-def _is_shared_use() -> bool:
+def _is_in_log_handler_or_finalizer() -> bool:
     """Return whether the caller is inside a log handler or a finalizer, which may belong to another process.
 
     Simulated processes share the loggers, so a record of one reaches the handlers of the others. They also

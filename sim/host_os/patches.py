@@ -43,7 +43,7 @@ from .isolation import mocking
 from .isolation.barrier import Barrier, supervisor_connection
 from .isolation.loop_thread import LoopThread
 from .isolation.real_calls import unlisted_calls
-from .isolation.rebinding import Reference, References
+from .isolation.rebinding import Reference, ReferenceFinder
 from .isolation.watchdog import watch
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
 from .network import sockets, tls
@@ -92,19 +92,19 @@ _real_asctime = time.asctime
 _real_load_module = vars(importlib._bootstrap)["_load_unlocked"]
 
 
-class _Class(NamedTuple):
+class _ClassStandIn(NamedTuple):
     """A class that replaces another one. Its ``__new__`` serves the callers outside the simulation."""
 
     value: type
 
 
-class _Fresh(NamedTuple):
+class _FreshValue(NamedTuple):
     """Module state that each run creates anew."""
 
     create: Callable[[], object]
 
 
-class _When(NamedTuple):
+class _ConditionalStandIn(NamedTuple):
     """A stand-in for the calls whose arguments satisfy ``applies``. The others are real."""
 
     applies: Callable[[tuple[Any, ...]], bool]
@@ -127,14 +127,15 @@ def _has_simulated_path(args: tuple[Any, ...]) -> bool:
 
 
 def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
-    """Return whether ``os.getcwd`` reports the simulated working directory.
+    """Return whether ``os.getcwd`` reports the simulated working directory, and not the real one.
 
-    In a command, even the import system must resolve a relative path from the command's directory.
+    The import system normally gets the real one. But in a process that was started with a command line, it
+    must find modules relative to that process's directory.
     """
     return current_commands().is_in_command or _is_called_by_a_program()
 
 
-def _is_call_of_a_program(args: tuple[Any, ...]) -> bool:
+def _has_simulated_descriptor_or_caller(args: tuple[Any, ...]) -> bool:
     """Return whether a call has a simulated descriptor, or comes from a simulated program."""
     return _has_simulated_descriptor(args) or _is_called_by_a_program()
 
@@ -174,20 +175,25 @@ def _is_in_command(args: tuple[Any, ...]) -> bool:
 
 
 def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
-    """Return False for the exit handler of ``weakref``, which also serves the real process's objects."""
-    return getattr(args[0], "__module__", "") != "weakref"
+    """Return whether the function that is passed to ``atexit`` belongs to the simulated process.
+
+    All do, except the exit handler of ``weakref``, which also finalizes the objects of the real process.
+    """
+    exit_handler = args[0]
+    return getattr(exit_handler, "__module__", "") != "weakref"
 
 
 #: If one of these predicates is false, the caller is entitled to the real disk.
 _MAY_USE_REAL_FILES: Final = (
     _has_simulated_path,
     _has_simulated_directory,
-    _is_call_of_a_program,
+    _has_simulated_descriptor_or_caller,
     _opens_code_for_a_program,
 )
-_by_descriptor = partial(_When, _has_simulated_descriptor)
-_by_caller = partial(_When, _is_call_of_a_program)  # also for real descriptors
-_by_path = partial(_When, _has_simulated_path)
+_if_simulated_descriptor = partial(_ConditionalStandIn, _has_simulated_descriptor)
+#: Unlike the one above, this also applies when a simulated program passes a real descriptor.
+_if_program_calls = partial(_ConditionalStandIn, _has_simulated_descriptor_or_caller)
+_if_simulated_path = partial(_ConditionalStandIn, _has_simulated_path)
 
 
 def _rejecting(name: str, reason: str) -> Callable[..., Any]:
@@ -195,7 +201,7 @@ def _rejecting(name: str, reason: str) -> Callable[..., Any]:
     return lambda *_, **__: refuse(name, reason)
 
 
-def _refused(names: str, reason: str) -> dict[str, Callable[..., Any]]:
+def _rejecting_each(names: str, reason: str) -> dict[str, Callable[..., Any]]:
     """Return the entries of ``STAND_INS`` that reject the functions ``names``, separated by spaces."""
     return {name: _rejecting(name, reason) for name in names.split()}
 
@@ -222,7 +228,7 @@ def _initialize_mime_types(files: Any = None) -> None:
         real_init(files)
 
 
-def _seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
+def _in_seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
     """Convert a function that reads a clock in nanoseconds into one that reads it in seconds."""
     return lambda *args: read_ns(*args) / 1e9
 
@@ -240,7 +246,7 @@ def _process_times() -> os.times_result:
     return os.times_result((now, 0.0, 0.0, 0.0, now))
 
 
-def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
+def _call_log_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
     """Stand in for ``Logger.callHandlers``, and also add the record to the run's timeline.
 
     A killed process still runs its ``finally`` blocks, which a real one would not, so drop its records.
@@ -271,21 +277,24 @@ def _load_module(spec: Any) -> object:
     its stand-ins here.
     """
     if current_commands().is_in_command:
-        # A command imports its own copy of the module, which ends with the run and needs no restoring.
+        # A process that was started with a command line imports its own copy of each module.
         module = _real_load_module(spec)
-        adapt = _ADAPTERS.get(spec.name)  # a few modules, such as those of gunicorn, need special changes
-        if adapt is not None:
-            adapt(module)
-        else:
-            _patch_private_copy(spec.name)
-        return module
-
-    # Outside a command, the module is imported once, and all processes and later runs share it. So the
-    # objects that it creates must not belong to the importing process, which ``load_module`` ensures.
-    # ``add_package`` installs the package's stand-ins, and has them removed at the end of the run.
-    module = finalizers.load_module(spec)
-    _patches().add_package(spec.name)
+        _adapt_private_copy(spec.name, module)
+    else:
+        # All other processes, and later runs, share the module. So the objects that it creates must not
+        # belong to the importing process.
+        module = finalizers.load_module(spec)
+        _patches().install_for_package(spec.name)
     return module
+
+
+def _adapt_private_copy(name: str, module: Any) -> None:
+    """Make a command's own copy of the module ``name`` use the simulated operating system."""
+    adapt = _ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
+    if adapt is not None:
+        adapt(module)
+    else:
+        _patch_private_copy(name)
 
 
 def _patch_private_copy(package: str) -> None:
@@ -297,7 +306,7 @@ def _patch_private_copy(package: str) -> None:
         owner_name, _, attribute = qualified_name.rpartition(".")
         with suppress(ImportError, AttributeError):  # this version of the package lacks the name
             owner = pkgutil.resolve_name(owner_name)  # a module or a class
-            if isinstance(stand_in, _Fresh):  # a variable, for which each run gets a new value
+            if isinstance(stand_in, _FreshValue):  # a variable, for which each run gets a new value
                 value = stand_in.create()
             else:
                 value = _replacement_of(getattr(owner, attribute), stand_in)
@@ -317,23 +326,25 @@ def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
 
 #: By the name of a module, the function that changes a command's copy of it, in place of ``STAND_INS``.
 _ADAPTERS: Final = multiprocess.ADAPTERS | gunicorn_workers.ADAPTERS
-_NEEDS_COMMAND: Final = (
+_REASON_NEEDS_COMMAND: Final = (
     "a function shares its modules with the test; run this program as a command, such as 'python -m app'"
 )
-_REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
-_OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
+_REASON_REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
+_REASON_OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
 
 #: The stand-ins, by qualified name. Several names in one key share the stand-in. A name is skipped if the
 #: platform lacks it, or if it belongs to a third-party package that has not been imported.
 STAND_INS: Final[Mapping[str, Any]] = {
     # Clocks. ``environment.host_dates`` covers ``datetime`` and the other functions of ``time``.
     "time.time_ns": environment.wall_ns,
-    "time.time": _seconds(environment.wall_ns),
+    "time.time": _in_seconds(environment.wall_ns),
     "time.monotonic_ns time.perf_counter_ns time.process_time_ns": environment.monotonic_ns,
     "time.thread_time_ns": environment.monotonic_ns,
-    "time.monotonic time.perf_counter time.process_time time.thread_time": _seconds(environment.monotonic_ns),
+    "time.monotonic time.perf_counter time.process_time time.thread_time": _in_seconds(
+        environment.monotonic_ns
+    ),
     "time.clock_gettime_ns": environment.clock_ns,
-    "time.clock_gettime": _seconds(environment.clock_ns),
+    "time.clock_gettime": _in_seconds(environment.clock_ns),
     "time.ctime": lambda seconds=None: _real_asctime(time.localtime(seconds)),
     "time.asctime": _asctime,
     "os.times": _process_times,
@@ -351,8 +362,8 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.sched_yield": lambda: threads.sleep(0),
     "socket.gethostname": lambda: current_process().host.name,
     # Queries about the machine
-    "platform._uname_cache platform._os_release_cache": _Fresh(lambda: None),
-    "platform._platform_cache": _Fresh(dict),
+    "platform._uname_cache platform._os_release_cache": _FreshValue(lambda: None),
+    "platform._platform_cache": _FreshValue(dict),
     "platform._Processor.get": _returns(""),  # unknown, as on Debian
     "platform._syscmd_file": queries.describe_executable,
     "ctypes.util._findSoname_ldconfig": queries.find_shared_library,
@@ -372,7 +383,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "socket.if_indextoname": queries.interface_name,
     # The tools with which a test replaces functions
     **{
-        f"_pytest.monkeypatch.MonkeyPatch.{method}": mocking.recorded(method)
+        f"_pytest.monkeypatch.MonkeyPatch.{method}": mocking.undone_after_run(method)
         for method in ("setattr", "delattr", "setitem", "delitem", "syspath_prepend")
     },
     "_pytest.monkeypatch.MonkeyPatch.chdir": mocking.change_directory,
@@ -394,16 +405,16 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.kill": signals.kill,
     "os.killpg": lambda group, number: signals.kill(-group, number),
     "trio.open_signal_receiver": signals.open_receiver,
-    "atexit.unregister": _When(_is_exit_handler_of_a_program, shutdown.unregister),
+    "atexit.unregister": _ConditionalStandIn(_is_exit_handler_of_a_program, shutdown.unregister),
     "weakref.finalize.__init__": finalizers.create_finalizer,
     "importlib._bootstrap._load_unlocked": _load_module,
     "warnings._showwarnmsg": finalizers.show_warning,
-    "atexit.register": _When(_is_exit_handler_of_a_program, shutdown.register),
-    "threading._register_atexit": _When(_is_in_command, shutdown.register_before_join),
+    "atexit.register": _ConditionalStandIn(_is_exit_handler_of_a_program, shutdown.register),
+    "threading._register_atexit": _ConditionalStandIn(_is_in_command, shutdown.register_before_join),
     "threading._shutdown": shutdown.end_threads,
     # Child processes
     "subprocess.Popen._execute_child": subprocesses.execute_child,
-    "subprocess._active": _Fresh(list),
+    "subprocess._active": _FreshValue(list),
     "asyncio.unix_events.can_use_pidfd": _returns(False),
     "os.execv os.execve": subprocesses.execute,
     "os.system": subprocesses.system,
@@ -430,14 +441,17 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "threading.main_thread": threads.main_thread,
     "threading.enumerate": threads.list_threads,
     "threading.active_count": lambda: len(threads.list_threads()),
-    "threading.Lock": _Class(thread_locks.Lock),  # ``simulated_locks`` replaces the methods of all locks
-    "threading._CRLock": _Fresh(lambda: thread_locks.new_reentrant_lock),
-    "threading._counter concurrent.futures.ThreadPoolExecutor._counter": _Fresh(lambda: count(1).__next__),
-    "concurrent.futures.thread._threads_queues": _Fresh(WeakKeyDictionary),  # Python joins these at exit
-    "logging.Logger.callHandlers": _log_unless_dead,
+    # In addition, ``simulated_locks`` replaces the methods of all locks.
+    "threading.Lock": _ClassStandIn(thread_locks.Lock),
+    "threading._CRLock": _FreshValue(lambda: thread_locks.new_reentrant_lock),
+    "threading._counter concurrent.futures.ThreadPoolExecutor._counter": _FreshValue(
+        lambda: count(1).__next__
+    ),
+    "concurrent.futures.thread._threads_queues": _FreshValue(WeakKeyDictionary),  # Python joins these at exit
+    "logging.Logger.callHandlers": _call_log_handlers,
     "logging.Logger.addHandler": environment.add_log_handler,
     # asyncio, only for the order of sets
-    "asyncio.tasks.Task": _Fresh(lambda: hashes.Task),
+    "asyncio.tasks.Task": _FreshValue(lambda: hashes.Task),
     "asyncio.BaseEventLoop.create_future": lambda loop: hashes.Future(loop=loop),
     "asyncio.as_completed": hashes.as_completed,
     # Sockets
@@ -452,96 +466,100 @@ STAND_INS: Final[Mapping[str, Any]] = {
     # TLS
     "ssl.SSLContext._wrap_socket": tls.BlockingSession,
     "ssl.SSLContext._wrap_bio": tls.Session,
-    "ssl.SSLContext.load_cert_chain": _by_caller(tls.load_cert_chain),
+    "ssl.SSLContext.load_cert_chain": _if_program_calls(tls.load_cert_chain),
     "ssl.SSLContext.load_verify_locations": tls.load_verify_locations,
     "ssl.SSLContext.load_dh_params": tls.load_dh_params,
     "ssl.SSLContext.set_default_verify_paths": tls.set_default_verify_paths,
     # Descriptors
     "select.select": polling.select,
     "select.poll": polling.new_poll,
-    "select.epoll": _Class(polling.Epoll),
-    "selectors.DefaultSelector": _Class(polling.EpollSelector),
+    "select.epoll": _ClassStandIn(polling.Epoll),
+    "selectors.DefaultSelector": _ClassStandIn(polling.EpollSelector),
     "os.pipe os.pipe2": descriptors.pipe,
-    "os.read": _by_descriptor(descriptors.read),
-    "os.readv": _by_descriptor(descriptors.read_into),
-    "os.readinto": _by_descriptor(lambda fd, buffer: descriptors.read_into(fd, [buffer])),
-    "os.preadv": _by_descriptor(file_objects.read_into_at),
-    "os.write": _by_caller(descriptors.write),
-    "os.writev": _by_caller(descriptors.write_parts),
+    "os.read": _if_simulated_descriptor(descriptors.read),
+    "os.readv": _if_simulated_descriptor(descriptors.read_into),
+    "os.readinto": _if_simulated_descriptor(lambda fd, buffer: descriptors.read_into(fd, [buffer])),
+    "os.preadv": _if_simulated_descriptor(file_objects.read_into_at),
+    "os.write": _if_program_calls(descriptors.write),
+    "os.writev": _if_program_calls(descriptors.write_parts),
     "os.sendfile": descriptors.sendfile,
     "os.copy_file_range": descriptors.copy_file_range,
-    "os.close socket.close": _by_caller(descriptors.close),
+    "os.close socket.close": _if_program_calls(descriptors.close),
     "os.closerange": descriptors.close_range,
-    "os.dup socket.dup": _by_descriptor(descriptors.dup),
-    "os.dup2": _by_caller(descriptors.dup2),
-    "os.set_blocking": _by_descriptor(descriptors.set_blocking),
-    "os.get_blocking": _by_descriptor(lambda fd: descriptors.find(fd).blocking),
-    "os.set_inheritable": _by_descriptor(descriptors.set_inheritable),
-    "os.get_inheritable": _by_descriptor(descriptors.get_inheritable),
-    "os.isatty": _by_descriptor(descriptors.isatty),
-    "os.ttyname os.tcgetpgrp os.tcsetpgrp os.get_terminal_size": _by_descriptor(descriptors.no_terminal),
-    "fcntl.fcntl": _by_descriptor(locks.control),
-    "fcntl.ioctl": _by_descriptor(descriptors.control_device),
-    **_refused(
+    "os.dup socket.dup": _if_simulated_descriptor(descriptors.dup),
+    "os.dup2": _if_program_calls(descriptors.dup2),
+    "os.set_blocking": _if_simulated_descriptor(descriptors.set_blocking),
+    "os.get_blocking": _if_simulated_descriptor(lambda fd: descriptors.find(fd).blocking),
+    "os.set_inheritable": _if_simulated_descriptor(descriptors.set_inheritable),
+    "os.get_inheritable": _if_simulated_descriptor(descriptors.get_inheritable),
+    "os.isatty": _if_simulated_descriptor(descriptors.isatty),
+    "os.ttyname os.tcgetpgrp os.tcsetpgrp os.get_terminal_size": _if_simulated_descriptor(
+        descriptors.raise_no_terminal
+    ),
+    "fcntl.fcntl": _if_simulated_descriptor(locks.control),
+    "fcntl.ioctl": _if_simulated_descriptor(descriptors.ioctl),
+    **_rejecting_each(
         "os.splice os.eventfd os.memfd_create os.timerfd_create os.pidfd_open os.openpty os.posix_openpt",
         "this kind of descriptor is not simulated",
     ),
     # Files
-    "builtins.open io.open _io.open": _by_caller(file_objects.open_file),
-    "io.open_code _io.open_code": _When(_opens_code_for_a_program, file_objects.open_code),
-    "io.FileIO _io.FileIO": _Class(file_objects.FileIO),
-    **{f"io.{name} _io.{name}": _Class(kind) for name, kind in buffering.BUFFER_CLASSES.items()},
-    "os.open": _by_path(files.open_descriptor),
-    "os.fsync os.fdatasync": _by_descriptor(files.fsync),
-    "os.lseek": _by_descriptor(lambda fd, *where: files.begin_file_call(fd).seek(*where)),
-    "os.pread": _by_descriptor(lambda fd, *where: files.begin_file_call(fd).read_at(*where)),
-    "os.pwrite": _by_caller(file_objects.write_at),
-    "os.pwritev": _by_caller(file_objects.write_parts_at),
-    "os.posix_fadvise": _by_descriptor(file_objects.advise),
-    "os.posix_fallocate": _by_caller(file_objects.allocate),
-    "os.truncate os.ftruncate": _by_caller(files.truncate),
-    "fcntl.flock": _by_descriptor(locks.flock),
-    "fcntl.lockf": _by_descriptor(locks.lockf),
+    "builtins.open io.open _io.open": _if_program_calls(file_objects.open_file),
+    "io.open_code _io.open_code": _ConditionalStandIn(_opens_code_for_a_program, file_objects.open_code),
+    "io.FileIO _io.FileIO": _ClassStandIn(file_objects.FileIO),
+    **{f"io.{name} _io.{name}": _ClassStandIn(kind) for name, kind in buffering.BUFFER_CLASSES.items()},
+    "os.open": _if_simulated_path(files.open_descriptor),
+    "os.fsync os.fdatasync": _if_simulated_descriptor(files.fsync),
+    "os.lseek": _if_simulated_descriptor(lambda fd, *where: files.begin_file_call(fd).seek(*where)),
+    "os.pread": _if_simulated_descriptor(lambda fd, *where: files.begin_file_call(fd).read_at(*where)),
+    "os.pwrite": _if_program_calls(file_objects.write_at),
+    "os.pwritev": _if_program_calls(file_objects.write_parts_at),
+    "os.posix_fadvise": _if_simulated_descriptor(file_objects.advise),
+    "os.posix_fallocate": _if_program_calls(file_objects.allocate),
+    "os.truncate os.ftruncate": _if_program_calls(files.truncate),
+    "fcntl.flock": _if_simulated_descriptor(locks.flock),
+    "fcntl.lockf": _if_simulated_descriptor(locks.lockf),
     "os.sync": files.sync_all,
-    "os.stat": _by_path(metadata.status),
-    "os.lstat": _by_path(lambda path, **at: metadata.status(os.fspath(path), **at, follow_symlinks=False)),
-    "os.fstat": _by_descriptor(lambda fd: metadata.status(fd)),
-    "os.statvfs os.fstatvfs": _by_path(metadata.statvfs),
-    "os.pathconf os.fpathconf": _by_path(metadata.pathconf),
-    "os.access": _by_path(metadata.access),
-    "os.chmod": _by_path(metadata.chmod),
-    "os.fchmod": _by_descriptor(lambda fd, mode: metadata.chmod(fd, mode)),
-    "os.chown": _by_path(metadata.chown),
-    "os.fchown": _by_descriptor(lambda fd, uid, gid: metadata.chown(fd, uid, gid)),
-    "os.lchown": _by_path(partial(metadata.chown, follow_symlinks=False)),
-    "os.utime": _by_path(metadata.utime),
-    "os.getxattr": _by_path(metadata.getxattr),
-    "os.setxattr": _by_path(metadata.setxattr),
-    "os.listxattr": _by_path(metadata.listxattr),
-    "os.removexattr": _by_path(metadata.removexattr),
+    "os.stat": _if_simulated_path(metadata.status),
+    "os.lstat": _if_simulated_path(
+        lambda path, **at: metadata.status(os.fspath(path), **at, follow_symlinks=False)
+    ),
+    "os.fstat": _if_simulated_descriptor(lambda fd: metadata.status(fd)),
+    "os.statvfs os.fstatvfs": _if_simulated_path(metadata.statvfs),
+    "os.pathconf os.fpathconf": _if_simulated_path(metadata.pathconf),
+    "os.access": _if_simulated_path(metadata.access),
+    "os.chmod": _if_simulated_path(metadata.chmod),
+    "os.fchmod": _if_simulated_descriptor(lambda fd, mode: metadata.chmod(fd, mode)),
+    "os.chown": _if_simulated_path(metadata.chown),
+    "os.fchown": _if_simulated_descriptor(lambda fd, uid, gid: metadata.chown(fd, uid, gid)),
+    "os.lchown": _if_simulated_path(partial(metadata.chown, follow_symlinks=False)),
+    "os.utime": _if_simulated_path(metadata.utime),
+    "os.getxattr": _if_simulated_path(metadata.getxattr),
+    "os.setxattr": _if_simulated_path(metadata.setxattr),
+    "os.listxattr": _if_simulated_path(metadata.listxattr),
+    "os.removexattr": _if_simulated_path(metadata.removexattr),
     "os.umask": metadata.set_umask,
-    "os.listdir": _by_path(directories.listdir),
-    "os.scandir": _by_path(directories.scandir),
-    "os.mkdir": _by_path(directories.mkdir),
-    "os.mknod": _by_path(directories.mknod),
-    "os.mkfifo": _by_path(directories.mkfifo),
-    "os.rmdir": _by_path(directories.rmdir),
-    "os.remove os.unlink": _by_path(directories.remove),
-    "os.rename os.replace": _by_path(directories.rename),
-    "os.link": _by_path(directories.link),
-    "os.symlink": _by_path(directories.symlink),
-    "os.readlink": _by_path(directories.readlink),
-    "os.getcwd": _When(_has_simulated_directory, directories.getcwd),
+    "os.listdir": _if_simulated_path(directories.listdir),
+    "os.scandir": _if_simulated_path(directories.scandir),
+    "os.mkdir": _if_simulated_path(directories.mkdir),
+    "os.mknod": _if_simulated_path(directories.mknod),
+    "os.mkfifo": _if_simulated_path(directories.mkfifo),
+    "os.rmdir": _if_simulated_path(directories.rmdir),
+    "os.remove os.unlink": _if_simulated_path(directories.remove),
+    "os.rename os.replace": _if_simulated_path(directories.rename),
+    "os.link": _if_simulated_path(directories.link),
+    "os.symlink": _if_simulated_path(directories.symlink),
+    "os.readlink": _if_simulated_path(directories.readlink),
+    "os.getcwd": _ConditionalStandIn(_has_simulated_directory, directories.getcwd),
     "os.getcwdb": lambda: os.fsencode(os.getcwd()),
     "os.chdir": directories.chdir,
     "os.fchdir": lambda fd: directories.chdir(descriptors.number_of(fd)),
-    "tempfile._name_sequence": _Fresh(lambda: None),  # has a random generator
-    "tempfile.tempdir": _Fresh(lambda: "/tmp"),
-    "dbm._defaultmod": _Fresh(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
-    "dbm._modules": _Fresh(lambda: {"dbm.dumb": dbm.dumb}),
-    "mmap.mmap": _Class(memory_map.MemoryMap),
-    "sqlite3.Connection": _Class(sqlite.Connection),
-    "sqlite3.Cursor": _Class(sqlite.Cursor),
+    "tempfile._name_sequence": _FreshValue(lambda: None),  # has a random generator
+    "tempfile.tempdir": _FreshValue(lambda: "/tmp"),
+    "dbm._defaultmod": _FreshValue(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
+    "dbm._modules": _FreshValue(lambda: {"dbm.dumb": dbm.dumb}),
+    "mmap.mmap": _ClassStandIn(memory_map.MemoryMap),
+    "sqlite3.Connection": _ClassStandIn(sqlite.Connection),
+    "sqlite3.Cursor": _ClassStandIn(sqlite.Cursor),
     "sqlite3.connect": sqlite.connect,
     # The drivers that use libpq
     **{
@@ -565,27 +583,29 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.lowlevel.wait_readable": trio_api.wait_readable,
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
     # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
-    **_refused("os.abort", "it would end the test; use sys.exit"),
-    **_refused("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
-    **_refused("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
-    **_refused("os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"),
-    **_refused("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
-    **_refused("multiprocessing.process.BaseProcess.start", _NEEDS_COMMAND),
-    **_refused("concurrent.futures.process.ProcessPoolExecutor.__init__", _NEEDS_COMMAND),
-    **_refused("dbm.ndbm.open", f"{_OWN_IO}; use dbm.dumb"),
-    **_refused("dbm.gnu.open", f"{_OWN_IO}; use dbm.dumb"),
-    **_refused("uvloop.Loop.__init__", f"{_OWN_IO}; use asyncio's own event loop"),
-    **_refused("grpc._channel.Channel.__init__", _OWN_IO),
-    **_refused("grpc._server._Server.__init__", _OWN_IO),
-    **_refused(
+    **_rejecting_each("os.abort", "it would end the test; use sys.exit"),
+    **_rejecting_each("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
+    **_rejecting_each("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
+    **_rejecting_each(
+        "os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"
+    ),
+    **_rejecting_each("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
+    **_rejecting_each("multiprocessing.process.BaseProcess.start", _REASON_NEEDS_COMMAND),
+    **_rejecting_each("concurrent.futures.process.ProcessPoolExecutor.__init__", _REASON_NEEDS_COMMAND),
+    **_rejecting_each("dbm.ndbm.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
+    **_rejecting_each("dbm.gnu.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
+    **_rejecting_each("uvloop.Loop.__init__", f"{_REASON_OWN_IO}; use asyncio's own event loop"),
+    **_rejecting_each("grpc._channel.Channel.__init__", _REASON_OWN_IO),
+    **_rejecting_each("grpc._server._Server.__init__", _REASON_OWN_IO),
+    **_rejecting_each(
         "gevent.monkey.patch_all gevent.socket.socket.__init__ eventlet.monkey_patch",
         "gevent and eventlet are not simulated; run the program with threads or asyncio",
     ),
-    **_refused("zmq.Context.__init__", _OWN_IO),
-    **_refused("lmdb.open", _OWN_IO),
+    **_rejecting_each("zmq.Context.__init__", _REASON_OWN_IO),
+    **_rejecting_each("lmdb.open", _REASON_OWN_IO),
 }
 #: Classes of the standard library whose instances programs keep in sets; see ``hashes``.
-_NUMBERED: Final = (
+_STABLY_HASHED_CLASSES: Final = (
     "threading.Thread threading.Event queue.Queue concurrent.futures.Future asyncio.tasks._GatheringFuture"
     " asyncio.StreamReader asyncio.StreamWriter asyncio.Queue asyncio.Event asyncio.BaseTransport"
     " asyncio.selector_events._SelectorTransport socketserver.BaseRequestHandler"
@@ -593,7 +613,7 @@ _NUMBERED: Final = (
 )
 
 
-class _Function(staticmethod):  # type: ignore[type-arg]
+class _BuiltinLikeFunction(staticmethod):  # type: ignore[type-arg]
     """Wraps a Python function so that it behaves like the built-in function that it replaces.
 
     It does not become a method when it is stored in a class, and it is pickled by name.
@@ -607,18 +627,18 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere.
 
     Args:
-        stand_in: The simulated version of ``original``. If it is wrapped in a ``_When``, it gets only the
-            calls that the predicate accepts, such as those on a simulated descriptor.
+        stand_in: The simulated version of ``original``. A ``_ConditionalStandIn`` gets only the calls that
+            its predicate accepts, such as those on a simulated descriptor.
         is_method: The result must bind ``self`` when it is stored in a class, as ``original`` does.
     """
-    if isinstance(stand_in, _When):
+    if isinstance(stand_in, _ConditionalStandIn):
         replacement = _replacement_for_some_calls(original, stand_in.stand_in, stand_in.applies)
     else:
         replacement = _replacement_for_all_calls(original, stand_in)
     update_wrapper(replacement, original, updated=())  # copies the name and docstring, but no ``__dict__``
     # Unlike a built-in function, a Python function becomes a method if a program stores it in a class. The
-    # wrapper ``_Function`` prevents that.
-    return replacement if is_method else _Function(replacement)
+    # wrapper ``_BuiltinLikeFunction`` prevents that.
+    return replacement if is_method else _BuiltinLikeFunction(replacement)
 
 
 def _replacement_for_all_calls(
@@ -644,10 +664,8 @@ def _replacement_for_some_calls(
     All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
     still work on real descriptors, and for the test runner.
     """
-    # A call that ``applies`` rejects goes to ``original``, where a guard normally forbids access to the real
-    # disk. But the predicates in ``_MAY_USE_REAL_FILES`` reject only calls that are entitled to that disk:
-    # those of the test runner or the import system, and those on a real descriptor. So for these predicates,
-    # ``original`` runs inside ``harness``, which suspends the guard.
+    # A guard normally forbids access to the real disk, and ``harness`` suspends that guard. Some predicates
+    # are false exactly for the callers that need the real disk, such as the import system.
     real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
@@ -656,9 +674,7 @@ def _replacement_for_some_calls(
 
         if args and type(args[0]) is int:  # a command has simulated descriptors in place of 0, 1 and 2
             args = (descriptors.resolve_standard(args[0]), *args[1:])
-        inspected_args = args
-        if not args:  # the path or descriptor may be a keyword argument
-            inspected_args = tuple(options[name] for name in _FIRST_ARGUMENT_NAMES if name in options)
+        inspected_args = args or _path_or_descriptor_among(options)
         # The predicates find the caller by its depth in the stack, so they must be called from this frame.
         if not applies(inspected_args):
             with real_call_context():
@@ -675,9 +691,14 @@ def _replacement_for_some_calls(
     return replacement
 
 
+def _path_or_descriptor_among(options: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the path or descriptor of a call such as ``os.stat(path="a")``, as its positional arguments."""
+    return tuple(options[name] for name in _FIRST_ARGUMENT_NAMES if name in options)
+
+
 def _replacement_of(original: Any, stand_in: Any) -> Any:
     """Return the class or function to install in place of ``original``, for a value of ``STAND_INS``."""
-    if isinstance(stand_in, _Class):
+    if isinstance(stand_in, _ClassStandIn):
         return stand_in.value
     is_method = isinstance(original, FunctionType | MethodDescriptorType)
     return _replacement(original, stand_in, is_method)
@@ -696,6 +717,28 @@ def _current_attribute(owner: Any, name: str, default: Any = _ABSENT) -> _Attrib
     return _Attribute(owner, name, vars(owner).get(name, default))
 
 
+def _restore_attributes(saved: list[_Attribute]) -> None:
+    """Give each attribute the value that ``_current_attribute`` has saved."""
+    for owner, name, previous_value in saved:
+        if previous_value is _ABSENT:  # the owner had only inherited the attribute
+            delattr(owner, name)
+        else:
+            setattr(owner, name, previous_value)
+
+
+def _stand_ins_by_name() -> dict[str, Any]:
+    """Return the stand-in of each qualified name in ``STAND_INS``, and of each unlisted system call.
+
+    An unlisted call is neither simulated nor known to be harmless, so its stand-in fails the test.
+    """
+    stand_ins: dict[str, Any] = {}
+    for names, stand_in in STAND_INS.items():
+        for name in names.split():
+            stand_ins[name] = stand_in
+    rejecting = {name: _rejecting(name, _REASON_REAL_SYSTEM) for name in unlisted_calls(simulated=stand_ins)}
+    return stand_ins | rejecting
+
+
 class _Patches:
     """``STAND_INS`` with its names resolved to attributes, ready to be installed for a run.
 
@@ -704,73 +747,66 @@ class _Patches:
 
     def __init__(self) -> None:
         #: The attributes to replace. Each value is the replacement or, for a variable that gets a new value
-        #: in every run, a ``_Fresh`` that creates that value.
-        self.rows: list[_Attribute] = []
-        #: The owner, the name and the previous value of each attribute that the latest run has replaced.
-        self._saved: list[tuple[Any, str, Any]] = []
-        self._replacements: dict[int, Any] = {}  # by the ``id`` of the original
-        self._originals: dict[int, Any] = {}  # by the ``id`` of the replacement
+        #: in every run, a ``_FreshValue`` that creates that value.
+        self.targets: list[_Attribute] = []
+        #: The previous value of each attribute that the latest run has replaced.
+        self._saved: list[_Attribute] = []
+        self._replacement_by_original_id: dict[int, Any] = {}
+        self._original_by_replacement_id: dict[int, Any] = {}
         self._patched_objects: dict[int, Any] = {}  # all originals and replacements, by their own ``id``
-        self._references = References(self._patched_objects)  # finds them in other modules
+        self._reference_finder = ReferenceFinder(self._patched_objects)  # finds them in other modules
         #: The original of each replaced function and class, with the name of its top-level package.
-        self._genuine: list[tuple[str, _Attribute]] = []
+        self._real_attributes: list[tuple[str, _Attribute]] = []
         #: The functions that the test has replaced before the run. They take precedence over the stand-ins.
-        self._doubles: list[_Attribute] = []
+        self._test_doubles: list[_Attribute] = []
         #: The length of ``sys.modules`` after the latest ``resolve``.
         self.module_count = 0
 
-        #: The stand-ins that are not in ``rows`` yet, by qualified name.
-        self._unresolved: dict[str, Any] = {}
-        for names, stand_in in STAND_INS.items():
-            for name in names.split():
-                self._unresolved[name] = stand_in
-        # A system call that is neither simulated nor known to be harmless gets a stand-in that fails the
-        # test. Like a key of ``STAND_INS``, the first argument of ``_refused`` has names separated by spaces.
-        unlisted_names = " ".join(unlisted_calls(self._unresolved))
-        self._unresolved |= _refused(unlisted_names, _REAL_SYSTEM)
+        #: The stand-ins that are not in ``targets`` yet, by qualified name.
+        self._unresolved = _stand_ins_by_name()
 
-        classes = [pkgutil.resolve_name(name) for name in _NUMBERED.split()]
+        classes = [pkgutil.resolve_name(name) for name in _STABLY_HASHED_CLASSES.split()]
         #: The library classes whose instances get deterministic hashes.
-        self._numbered = [kind for kind in classes if hashes.can_number(kind)]
+        self._stably_hashed_classes = [kind for kind in classes if hashes.can_number(kind)]
 
     def resolve(self) -> None:
         """Find out what the next run has to replace, given the modules and mocks that exist now.
 
         No run may be in progress, because its replacements would be taken for originals.
         """
-        self._doubles = self._find_test_doubles()
+        self._test_doubles = self._find_test_doubles()
         # Resolving a name imports its module, so skip the third-party packages that are not imported yet.
-        self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
+        self._resolve_packages(lambda package: package in sys.stdlib_module_names or package in sys.modules)
         # Find copies of the originals, such as those of ``from time import sleep``, and the classes whose
         # instances need deterministic hashes.
-        self._search_result = self._references.search()
+        self._search_result = self._reference_finder.search()
         self.module_count = len(sys.modules)
 
     def _find_test_doubles(self) -> list[_Attribute]:
         """Return the mocks that the current test has put in place of functions that a run replaces."""
         doubles = []
-        for package, original in self._genuine:
+        for package, original in self._real_attributes:
             current = _current_attribute(original.owner, original.name, default=original.value)
             if current.value is not original.value and mocking.is_test_double(current.value, package):
                 doubles.append(current)
         return doubles
 
-    def add_package(self, imported: str) -> None:
+    def install_for_package(self, imported: str) -> None:
         """Install the stand-ins of a package that the run in progress has just imported."""
-        first_new_row = len(self.rows)
-        self._add_rows(lambda package: package == imported)
-        for owner, name, replacement in self.rows[first_new_row:]:
+        first_new_target = len(self.targets)
+        self._resolve_packages(lambda package: package == imported)
+        for owner, name, replacement in self.targets[first_new_target:]:
             self._saved.append(_current_attribute(owner, name))
-            setattr(owner, name, _value(replacement))
+            setattr(owner, name, _value_to_install(replacement))
 
-    def _add_rows(self, is_available: Callable[[str], bool]) -> None:
+    def _resolve_packages(self, is_available: Callable[[str], bool]) -> None:
         """Resolve the remaining stand-ins of the top-level packages for which ``is_available`` is true."""
         for qualified_name in list(self._unresolved):
             package = qualified_name.partition(".")[0]
             if is_available(package):
-                self._add_row(package, qualified_name)
+                self._resolve_name(package, qualified_name)
 
-    def _add_row(self, package: str, qualified_name: str) -> None:
+    def _resolve_name(self, package: str, qualified_name: str) -> None:
         """Look up the target of a name such as "os.stat", and add it to the attributes that runs replace.
 
         Args:
@@ -784,25 +820,23 @@ class _Patches:
         except (ImportError, AttributeError):  # this platform, or this version of the package, lacks the name
             return
 
-        if isinstance(stand_in, _Fresh):
+        if isinstance(stand_in, _FreshValue):
             # The target is a variable. It has no fixed replacement, because each run creates a new value.
             replacement = stand_in
         elif mocking.is_test_double(original, package):
-            # ``original`` is the test's mock, so the real function is unknown and no replacement can be
-            # built. Keep the mock for this run, and leave the name unresolved, to retry before a later
-            # run.
-            self._doubles.append(_current_attribute(owner, name, default=original))
+            # The test's mock hides the real function. Keep the mock for this run, and retry before the next.
+            self._test_doubles.append(_current_attribute(owner, name, default=original))
             self._unresolved[qualified_name] = stand_in
             return
         else:
             # Remember the real function, to recognize the mocks of later tests.
-            self._genuine.append((package, _current_attribute(owner, name, default=original)))
+            self._real_attributes.append((package, _current_attribute(owner, name, default=original)))
             replacement = self._shared_replacement(owner, original, stand_in)
 
-        self.rows.append(_Attribute(owner, name, replacement))
+        self.targets.append(_Attribute(owner, name, replacement))
         # ``os.stat`` is also available as ``posix.stat``, so replace it there too.
         if owner is os and getattr(_SYSTEM_MODULE, name, None) is original:
-            self.rows.append(_Attribute(_SYSTEM_MODULE, name, replacement))
+            self.targets.append(_Attribute(_SYSTEM_MODULE, name, replacement))
 
     def _shared_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
         """Return the function to install in place of ``original``, which the module or class ``owner`` has.
@@ -810,15 +844,15 @@ class _Patches:
         A function with several names, such as ``io.open`` and ``builtins.open``, gets one replacement, so
         that the names still refer to the same object.
         """
-        replacement = self._replacements.get(id(original))
+        replacement = self._replacement_by_original_id.get(id(original))
         if replacement is not None:
             return replacement
         replacement = _replacement_of(original, stand_in)
         # Other modules may have copied a module's function with ``from ... import``. These tables serve to
         # find such copies, and to swap them in both directions. A method is replaced only in its class.
         if not isinstance(owner, type):
-            self._replacements[id(original)] = replacement
-            self._originals[id(replacement)] = original
+            self._replacement_by_original_id[id(original)] = replacement
+            self._original_by_replacement_id[id(replacement)] = original
             self._patched_objects[id(original)] = original
             self._patched_objects[id(replacement)] = replacement
         return replacement
@@ -828,42 +862,38 @@ class _Patches:
 
         A fixture can save a replacement during a run, and put it back in its teardown after the run.
         """
-        replacement_ids = {id(row.value) for row in self.rows}
-        for _, original in self._genuine:
+        replacement_ids = {id(target.value) for target in self.targets}
+        for _, original in self._real_attributes:
             installed_value = vars(original.owner).get(original.name)
             if id(installed_value) in replacement_ids:
                 setattr(original.owner, original.name, original.value)
         # Do the same for the copies that ``resolve`` has found in other modules, such as those of ``from time
         # import sleep``.
-        _rebind(self._search_result.references, self._originals)
+        _rebind(self._search_result.references, self._original_by_replacement_id)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Install all replacements for the duration of the body, and then put the originals back."""
         changes = self._changes_for_run()
-        saved = [(owner, name, vars(owner).get(name, _ABSENT)) for owner, name, _ in changes]
-        self._saved = saved  # ``add_package`` appends to this list during the run
+        saved = [_current_attribute(owner, name) for owner, name, _ in changes]
+        self._saved = saved  # ``install_for_package`` appends to this list during the run
         for owner, name, value in changes:
             setattr(owner, name, value)
         # Also redirect copies of the originals, such as those of ``from time import sleep``.
-        _rebind(self._search_result.references, self._replacements)
+        _rebind(self._search_result.references, self._replacement_by_original_id)
         try:
             yield
         finally:
-            for owner, name, previous_value in saved:
-                if previous_value is _ABSENT:  # the owner had only inherited the attribute
-                    delattr(owner, name)
-                else:
-                    setattr(owner, name, previous_value)
+            _restore_attributes(saved)
             # Search again, because a module that the body has imported may have copied a replacement.
-            _rebind(self._references.search().references, self._originals)
+            _rebind(self._reference_finder.search().references, self._original_by_replacement_id)
 
     def _changes_for_run(self) -> list[_Attribute]:
         """Return the attributes to set at the start of a run. A later entry overrides an earlier one."""
         return [
             *self._hash_changes(),
             *self._stand_in_changes(),
-            *self._doubles,  # the test's own mocks override the stand-ins
+            *self._test_doubles,  # the test's own mocks override the stand-ins
             *self._capability_changes(),
         ]
 
@@ -872,20 +902,14 @@ class _Patches:
 
         Otherwise a set of such instances would have another order in each run.
         """
-        distinct_classes = dict.fromkeys([*self._numbered, *self._search_result.classes])
+        distinct_classes = dict.fromkeys([*self._stably_hashed_classes, *self._search_result.classes])
         for kind in distinct_classes:
             yield _Attribute(kind, "__hash__", hashes.numbered_hash)
             yield _Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"]))
 
     def _stand_in_changes(self) -> list[_Attribute]:
-        """Return ``rows``, with a new value for each variable that is created anew for every run."""
-        changes = []
-        for row in self.rows:
-            if isinstance(row.value, _Fresh):
-                changes.append(_Attribute(row.owner, row.name, row.value.create()))
-            else:
-                changes.append(row)
-        return changes
+        """Return the replacement of each function and class, and a new value for each replaced variable."""
+        return [_Attribute(owner, name, _value_to_install(value)) for owner, name, value in self.targets]
 
     def _capability_changes(self) -> Iterator[_Attribute]:
         """Yield the sets such as ``os.supports_fd``, extended by the replacements of their functions.
@@ -894,7 +918,9 @@ class _Patches:
         """
         for name in _CAPABILITIES:
             functions = getattr(os, name)
-            replacements = {self._replacements.get(id(function), function) for function in functions}
+            replacements = {
+                self._replacement_by_original_id.get(id(function), function) for function in functions
+            }
             yield _Attribute(os, name, functions | replacements)
 
 
@@ -902,9 +928,9 @@ class _Patches:
 _patches = cache(_Patches)
 
 
-def _value(replacement: Any) -> Any:
-    """Return the value to install for a row: a new one for a ``_Fresh``, and otherwise ``replacement``."""
-    return replacement.create() if isinstance(replacement, _Fresh) else replacement
+def _value_to_install(replacement: Any) -> Any:
+    """Return a newly created value for a ``_FreshValue``, and otherwise ``replacement`` itself."""
+    return replacement.create() if isinstance(replacement, _FreshValue) else replacement
 
 
 def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None:
@@ -953,7 +979,7 @@ def _without_uvloop() -> Iterator[None]:
 
 def prepare() -> None:
     """Find the functions to replace and start the barrier, before a test's fixtures can mock any function."""
-    supervisor_connection()
+    supervisor_connection()  # starts the process that enforces the barrier
     _patches().resolve()
 
 
@@ -966,17 +992,12 @@ def remove_leftovers() -> None:
 def installed(kernel: Kernel) -> Iterator[None]:
     """Make the run in the body use the simulated operating system ``kernel``. Restore everything afterwards.
 
-    The stand-ins themselves are installed later, by ``_running``, when the run's Trio loop has started.
+    The stand-ins themselves are installed later, when the run's Trio loop has started.
     """
-    # ``resolve`` searches all modules for what the run must replace. A process that was forked for this one
-    # run (``is_disposable``) has inherited that result, which is valid unless more modules were imported.
-    # Repeating the search would be slow, because Linux copies each inherited memory page that it changes.
-    has_inherited_patches = Kernel.is_disposable and _patches().module_count == len(sys.modules)
-    if not has_inherited_patches:
-        _patches().resolve()
+    _resolve_patches_unless_inherited()
     loop = _create_loop_thread(kernel)
     # The simulation enters this context on Trio, before its first program starts.
-    kernel.sim.operating_system = _running(kernel, loop.barrier)
+    kernel.sim.operating_system = _simulated_os(kernel, loop.barrier)
     gc.collect(generation=1)  # so that the two young generations hold only the objects of this run
 
     with ExitStack() as stack:
@@ -992,6 +1013,17 @@ def installed(kernel: Kernel) -> Iterator[None]:
         # Make ``datetime.now`` and ``time.time`` read the clock of the caller's simulated host.
         stack.enter_context(environment.host_dates())
         yield
+
+
+def _resolve_patches_unless_inherited() -> None:
+    """Search all modules for what the run must replace, unless the parent process has already done so.
+
+    A process that was forked for a single run inherits the result, which is valid until it imports another
+    module. Repeating the search there would be slow, because Linux copies each inherited page that changes.
+    """
+    has_inherited_result = Kernel.is_disposable and _patches().module_count == len(sys.modules)
+    if not has_inherited_result:
+        _patches().resolve()
 
 
 def _create_loop_thread(kernel: Kernel) -> LoopThread:
@@ -1014,13 +1046,12 @@ def _run_cleanups(kernel: Kernel) -> None:
 
 
 @asynccontextmanager
-async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
+async def _simulated_os(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     """Install the stand-ins for the body, which runs on Trio. All processes must be dead at its end."""
     engine = kernel.sim.engine
     trio.socket.set_custom_hostname_resolver(trio_api.Resolver())
-    # The engine calls this periodically to collect garbage. An object that survives a collection moves to the
-    # next older generation. If only generation 0 is collected, the run's objects never get beyond generation
-    # 1, so the end of the run can free them without a slow, full collection.
+    # The engine collects garbage periodically. If it collects only generation 0, the run's objects never get
+    # beyond generation 1, so the end of the run can free them without a slow, full collection.
     engine.collect = partial(gc.collect, generation=0)
     gc_stats_before = gc.get_stats()
     errors: list[BaseException] = []  # the body's exception, if any
@@ -1029,11 +1060,10 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     with engine.exit_stack() as outer_stack:
         _install_stand_ins(outer_stack, kernel, barrier)
         with engine.exit_stack() as inner_stack:
-            # For the duration of the body: hide uvloop, whose I/O cannot be simulated; record the test's
-            # mocks, to undo them before the stand-ins are removed; and track which process creates each
-            # object, so that no finalizer of this run is left for a later run.
             inner_stack.enter_context(_without_uvloop())
-            inner_stack.enter_context(mocking.undone_afterwards())
+            # The test's mocks have to be undone before the stand-ins are removed.
+            inner_stack.enter_context(mocking.undoing_changes_at_exit())
+            # Track which process creates each object, so that no finalizer is left for a later run.
             inner_stack.enter_context(finalizers.current_owners().tracking())
             async with trio.open_nursery() as kernel.nursery:
                 try:
@@ -1049,8 +1079,8 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
 
 def _install_stand_ins(stack: ExitStack, kernel: Kernel, barrier: Barrier) -> None:
     """Cut off the real operating system, and put ``kernel`` in its place. Closing ``stack`` undoes that."""
-    # While the barrier is closed, C code cannot change real files or use real sockets.
-    stack.enter_context(barrier.closed())
+    # This keeps C code from changing real files and from using real sockets.
+    stack.enter_context(barrier.blocking_calls())
 
     Kernel.current = kernel
     stack.callback(setattr, Kernel, "current", None)

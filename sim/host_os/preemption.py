@@ -54,38 +54,38 @@ TESTED: Final = 0  # the code under test, including third-party packages
 LIBRARY: Final = 1  # the standard library, Trio, and Tercet outside the simulator
 SIMULATOR: Final = 2
 HARNESS: Final = 3  # runs the test; what it does must not affect the run
-_HARNESS: Final = (
+_HARNESS_MODULES: Final = (
     "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
     "coverage.", "execnet.", "tercet.sim.host_os.commands.seeded_hash.",
 )  # fmt: skip
-_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
+_LIBRARY_PACKAGES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
 #: The seed chooses one rate for a run, and preempts the n-th visit of a site with probability rate / n.
 _RATES: Final = (1.0, 0.3, 0.1, 0.03)
 #: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
-_DELAY_MICROSECONDS: Final = 5000
-_DELAY_RANGE: Final = 1000  # the ratio of the longest delay to the shortest
+_DELAY_MAX_MICROSECONDS: Final = 5000
+_DELAY_MAX_TO_MIN: Final = 1000  # the ratio of the longest delay to the shortest
 _NS_PER_MICROSECOND: Final = 1000
 #: The part of a run's preemptions at calls that become stalls. The seed chooses one.
 _STALL_SHARES: Final = (0.6, 0.2, 0.06, 0.02)
 _STALLS_MAX: Final = 3  # that the seed chooses in a run
 #: The range of a stall in ms. Its end is that of the search's longest pauses.
-_STALL_MS: Final = (256, 16_384)
+_STALL_MS_RANGE: Final = (256, 16_384)
 STALL_THREAD: Final = "stall-thread"
 STALL_PROCESS: Final = "stall-process"
 #: The stand-ins for file and SQLite calls.
-_FILE_CALLS: Final = (
+_FILE_CALL_MODULES: Final = (
     "tercet.sim.host_os.fs.",
     "tercet.sim.host_os.databases.",
     "tercet.sim.host_os.io.descriptors",
 )
-_ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
+_EXTRA_ROUNDS_LIMIT: Final = 3  # the seed chooses fewer extra rounds than this
 _PREEMPTIONS_MAX: Final = 1000  # that the seed chooses in a run
 _EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
 #: The prefixes of the actions at sites inside Python code. All other actions are names of calls.
-_IN_CODE: Final = ("enter-", "after-")
-_ITERATION: Final = "after-iteration"
+_IN_CODE_ACTION_PREFIXES: Final = ("enter-", "after-")
+_LOOP_ITERATION_ACTION: Final = "after-iteration"
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
-_WRAPPERS: Final = (
+_ENTRY_POINT_MODULES: Final = (
     "tercet.sim.testbed.host",
     "tercet.sim.host_os.commands.main",
     "tercet.sim.host_os.commands.children",
@@ -150,12 +150,12 @@ class _Origins(dict[Any, int]):
     def __missing__(self, module: Any) -> int:
         """Classify a module on its first lookup, and cache the result."""
         name = f"{module}."
-        if name.startswith(_HARNESS):
+        if name.startswith(_HARNESS_MODULES):
             origin = HARNESS
         elif name.startswith("tercet.sim."):
             origin = SIMULATOR
         # The generated ``__new__`` of a named tuple has a module name of its own.
-        elif name.partition(".")[0] in _LIBRARIES or name.startswith("namedtuple_"):
+        elif name.partition(".")[0] in _LIBRARY_PACKAGES or name.startswith("namedtuple_"):
             origin = LIBRARY
         else:
             origin = TESTED
@@ -185,13 +185,55 @@ def locate(frame: FrameType) -> str:
 class _Site:
     """A place in the code at which a thread can be preempted, and how often threads have reached it."""
 
-    __slots__ = ("due", "name", "visits", "visits_by_thread")
+    __slots__ = ("name", "next_preempted_visit", "visits", "visits_by_thread")
 
     def __init__(self, name: str) -> None:
         self.name = name  # such as "jobs.py:31:acquire"
         self.visits = 0  # by all threads
-        self.due = 0  # the next visit that the seed preempts; 0 for none
+        self.next_preempted_visit = 0  # the seed chooses it; 0 for none
         self.visits_by_thread: dict[tuple[str, int], int] = {}  # by the thread's host and number
+
+
+class _IndirectCall(NamedTuple):
+    """Identifies a call that the code under test has made through a library or the simulator.
+
+    One line can cause several calls, some of which happen only while a cache is cold. If they shared a site,
+    those would shift the visit numbers of the others. ``function`` keeps them apart.
+    """
+
+    frame: FrameType  # it executes the line that has led to the call
+    function: str  # the library's function that calls the simulator, or else the simulator's own function
+
+
+def _trace_indirect_call(frame: FrameType) -> _IndirectCall | None:
+    """Walk outward from ``frame`` to the code under test that has caused a call.
+
+    From the inside outward, the stack has the simulator, perhaps a library, and the code under test. The last
+    is missing in a thread that runs only a library.
+
+    Returns:
+        None if the test runner or the import system has made the call, which must not affect the run.
+    """
+    outermost_simulator_frame = frame
+    innermost_library_frame: FrameType | None = None
+    caller: FrameType | None = frame
+    while caller is not None:
+        origin = ORIGINS[caller.f_globals.get("__name__")]
+        if origin == TESTED:
+            break
+        if origin == HARNESS:
+            return None
+        if innermost_library_frame is None:
+            if origin == LIBRARY:
+                innermost_library_frame = caller
+            else:
+                outermost_simulator_frame = caller
+        caller = caller.f_back
+
+    # ``caller`` is now the code under test, or None if the stack has none.
+    if innermost_library_frame is not None:
+        return _IndirectCall(caller or innermost_library_frame, innermost_library_frame.f_code.co_name)
+    return _IndirectCall(caller or frame, outermost_simulator_frame.f_code.co_name)
 
 
 class _Length(NamedTuple):
@@ -220,20 +262,20 @@ class Preemptor:
         #: For each process that has been stalled as a whole, when it continues, in virtual ns.
         self.stalled_until: dict[Process, int] = {}
         self._stalls_left = _STALLS_MAX  # how many more stalls the seed may choose
-        self._stalls_end = -1  # when the last stall ends, in virtual ns
+        self._last_stall_end_ns = -1  # in virtual time; -1 before the first stall
         self._may_stall = True  # False once the test has begun to wait for the end of all faults
         self._engine = engine
         self._mode = Preempt.NEVER  # where the seed preempts
         #: The preemptions that a schedule prescribes, by host, thread number, site name and visit number.
         self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
-        self._events_left = 0.0  # how many more profile and trace events the run looks at
-        self._watches_loops = False  # the iterations of loops are sites too
+        self._profile_events_left = 0.0  # how many more the run handles; trace events count too
+        self._traces_loops = False  # the iterations of loops are sites too
         self._rate = 0.0  # one of ``_RATES``
         self._sites: dict[_SiteKey, _Site] = {}  # those visited so far
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
-        self._started: dict[str, int] = {}  # how many threads each host has started
-        self._running: dict[str, dict[Preemptible, None]] = {}  # by host, unfinished threads, oldest first
-        self._ignored: set[Preemptible] = set()  # the threads that are inside ``ignoring_code``
+        self._started_thread_counts: dict[str, int] = {}  # by host
+        self._unfinished_threads: dict[str, dict[Preemptible, None]] = {}  # by host, oldest first
+        self._unprofiled_threads: set[Preemptible] = set()  # the threads that are inside ``ignoring_code``
 
     def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
         """Set the preemptions of the run, before it begins.
@@ -251,28 +293,31 @@ class Preemptor:
             self._rate = max(_RATES)  # only a part of the preemptions become stalls, so make many
         else:
             # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
-            self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
-        self._plan_watching()
+            self._rate = self._pick(_RATES, "rate")
+        self._configure_profiling()
 
-    def _plan_watching(self) -> None:
-        """Decide how closely the run watches Python code, to preempt it between system calls.
+    def _configure_profiling(self) -> None:
+        """Set how many profile and trace events the run handles, and whether it traces loops.
 
-        That takes a profile function, and for loops also a trace function. Both are slow.
+        Those events let it preempt a thread between system calls. They are slow, so they are enabled only if
+        the seed may choose such a preemption, or if the schedule has one.
         """
+        seed_preempts_in_code = Preempt.CODE in self._mode
         # The name of a site ends with its action, as in "jobs.py:31:enter-work".
         scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled.values()]
-        if any(action.startswith(_IN_CODE) for action in scheduled_actions):
-            self._events_left = float("inf")  # the run must reach that site, however many events precede it
-        elif Preempt.CODE in self._mode:
-            self._events_left = _EVENTS_MAX
+        if any(action.startswith(_IN_CODE_ACTION_PREFIXES) for action in scheduled_actions):
+            # The run must reach that site, however many events precede it.
+            self._profile_events_left = float("inf")
+        elif seed_preempts_in_code:
+            self._profile_events_left = _EVENTS_MAX
         # The trace function displaces that of a debugger, so a replay installs it only if it has to.
-        has_scheduled_loop = any(action.endswith(_ITERATION) for action in scheduled_actions)
-        self._watches_loops = Preempt.CODE in self._mode or has_scheduled_loop
+        has_scheduled_loop = any(action.endswith(_LOOP_ITERATION_ACTION) for action in scheduled_actions)
+        self._traces_loops = seed_preempts_in_code or has_scheduled_loop
 
     def end_stalls(self) -> int:
         """Start no more stalls. Return when the last one ends in virtual ns, or -1 if there was none."""
         self._may_stall = False
-        return self._stalls_end
+        return self._last_stall_end_ns
 
     def add(self, thread: Preemptible) -> tuple[str, int]:
         """Register a new thread, and make it preemptible if it can race with other code of its host.
@@ -281,74 +326,44 @@ class Preemptor:
             The name of its host, and its number among the threads that the host has started, from 1.
         """
         host = thread.process.host.name
-        running = self._running.setdefault(host, {})  # an ordered set
+        running = self._unfinished_threads.setdefault(host, {})  # an ordered set
         running[thread] = None
         has_other_threads = len(running) > 1
         # If a host's only thread is not a main thread, it works for a Trio task, and races with the tasks.
         is_worker = thread.main is not thread.thread
         if has_other_threads or is_worker:
             self.has_threads = True
-            run_has_preemptions = bool(self._mode or self._scheduled)
+            run_has_preemptions = self._mode != Preempt.NEVER or bool(self._scheduled)
             thread.is_preemptible = run_has_preemptions
             # The oldest thread may have been alone until now. All others are preemptible already.
             oldest = next(iter(running))
             oldest.is_preemptible = run_has_preemptions
-        number = self._started.get(host, 0) + 1
-        self._started[host] = number
+        number = self._started_thread_counts.get(host, 0) + 1
+        self._started_thread_counts[host] = number
         return host, number
 
     def remove(self, thread: Preemptible) -> None:
         """Forget a thread that has ended."""
-        del self._running[thread.process.host.name][thread]
+        del self._unfinished_threads[thread.process.host.name][thread]
 
     def at_call(self, thread: Preemptible, frame: FrameType, call: str, *, by_own_line: bool = False) -> None:
         """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
 
-        Preemptions are chosen per site, which is a line of the code under test and the name of the call that
-        it makes. This method finds that line on the stack, and ``_visit`` decides.
+        The call counts as a visit of the line of the code under test that has led to it.
 
         Args:
             thread: The calling thread, which must be preemptible.
             frame: The frame that makes the call.
             call: The name of the call, such as "acquire", for the case that ``frame`` is code under test.
-            by_own_line: Each line of the user's own code that leads to the call has a site of its own.
-                Without this, all SQL statements of an application would share one site in its ORM, and a site
-                is preempted less often the more visits it has had.
+            by_own_line: Count the visits separately for each line of the user's own code that leads to the
+                call. Otherwise all SQL statements of an application would count as one line of its ORM.
         """
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-            self._visit(thread, frame, call, by_own_line)
+            self._offer_preemption(thread, frame, call, by_own_line)
             return
-
-        # From the inside outward, the stack has the simulator, perhaps a library, and the code under test.
-        # Walk to the code under test, and note the two frames at the border of the simulator.
-        outermost_simulator_frame = frame
-        innermost_library_frame: FrameType | None = None
-        caller: FrameType | None = frame
-        while caller is not None:
-            origin = ORIGINS[caller.f_globals.get("__name__")]
-            if origin == TESTED:
-                break
-            if origin == HARNESS:  # a call of the test runner or the import system must not affect the run
-                return
-            if innermost_library_frame is None:
-                if origin == LIBRARY:
-                    innermost_library_frame = caller
-                else:
-                    outermost_simulator_frame = caller
-            caller = caller.f_back
-
-        # ``caller`` is now the code under test, or None if the stack has none. One of its lines can cause
-        # several calls, some of which happen only while a cache is cold. If they shared a site, those would
-        # shift the visit numbers of the others. So the site also includes a function's name (``action``):
-        # that of the library's function which has called the simulator, or else that of the simulator's
-        # function which the line has called.
-        if innermost_library_frame is not None:
-            site_frame = caller or innermost_library_frame
-            action = innermost_library_frame.f_code.co_name
-        else:
-            site_frame = caller or frame
-            action = outermost_simulator_frame.f_code.co_name
-        self._visit(thread, site_frame, action, by_own_line)
+        indirect_call = _trace_indirect_call(frame)
+        if indirect_call is not None:
+            self._offer_preemption(thread, indirect_call.frame, indirect_call.function, by_own_line)
 
     def watch_code(self, thread: Preemptible) -> None:
         """Allow preemptions of the calling thread inside the code under test, and not only at its calls.
@@ -356,48 +371,52 @@ class Preemptor:
         This installs a profile function. It does nothing if the thread already has one, if the run has no
         such preemptions or has used up its budget of profile events, or inside ``ignoring_code``.
         """
-        if self._events_left <= 0 or sys.getprofile() is not None or thread in self._ignored:
+        if (
+            self._profile_events_left <= 0
+            or sys.getprofile() is not None
+            or thread in self._unprofiled_threads
+        ):
             return
-        if self._watches_loops:
+        if self._traces_loops:
             # To preempt a loop, its frame must be traced. The profile function arranges that for each
             # function that starts later. Do it here for those that are already running.
             for frame, _ in walk_stack(sys._getframe()):
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-                    self._watch_loops(thread, frame)
-            # Python calls the trace function of a frame only while its thread has one too, so install one
-            # that does nothing.
+                    self._trace_loops(thread, frame)
+            # Python calls the trace function of a frame only while its thread has one too.
             sys.settrace(_enable_frame_tracing)
         sys.setprofile(self._profile_function(thread))
 
     def _profile_function(self, thread: Preemptible) -> Callable[[FrameType, str, Any], None]:
         """Return a function for ``sys.setprofile`` that can preempt ``thread`` in the code under test.
 
-        It offers a preemption (``_visit``) where CPython could switch threads: at the start of a function,
-        and after a built-in function has returned. ``ORIGINS`` tells by a module's name whose code it is.
+        It offers a preemption where CPython could switch threads: at the start of a function, and after a
+        built-in function has returned. ``ORIGINS`` tells by a module's name whose code it is. The function
+        runs at every call and return, so it handles all events inline.
         """
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
-            self._events_left -= 1
-            if self._events_left < 0:  # profiling is slow, so each run has a budget of events
+            self._profile_events_left -= 1
+            if self._profile_events_left < 0:  # profiling is slow, so each run has a budget of events
                 self.stop_watching()
             elif event == "c_return":  # the built-in function ``argument`` returns to ``frame``
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-                    self._visit(thread, frame, "after-" + argument.__name__)
+                    self._offer_preemption(thread, frame, "after-" + argument.__name__)
             elif event == "call":  # ``frame`` starts
                 origin = ORIGINS[frame.f_globals.get("__name__")]
                 caller = frame.f_back
                 if origin == TESTED:
-                    self._watch_loops(thread, frame)
-                    self._visit(thread, frame, "enter-" + frame.f_code.co_name)
+                    self._trace_loops(thread, frame)
+                    self._offer_preemption(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     # Only lines of the code under test are sites, so use the line that calls the library.
-                    self._visit(thread, caller, "enter-" + frame.f_code.co_name)
+                    self._offer_preemption(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
                 # A function of the simulator returns. It stands in for a built-in function such as
                 # ``time.time``, after which CPython could switch threads.
                 caller = frame.f_back
                 if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
-                    self._visit(thread, caller, "after-call")
+                    self._offer_preemption(thread, caller, "after-call")
 
         return on_event
 
@@ -405,19 +424,19 @@ class Preemptor:
     def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
         """In the body, preempt the calling thread only at its calls of locks, queues, files and sockets.
 
-        To preempt a thread elsewhere, ``watch_code`` installs a profile function. That is slow, so a run
-        handles only a limited number of profile events. An import would use them up, and so runs in here.
+        Preempting a thread elsewhere takes a profile function. That is slow, so a run has a budget of profile
+        events. Imports run in this context, because a single one could use up that budget.
         """
         # There is nothing to suspend for a Trio task, in a run that watches no code, or in a nested use.
-        if thread is None or self._events_left <= 0 or thread in self._ignored:
+        if thread is None or self._profile_events_left <= 0 or thread in self._unprofiled_threads:
             yield
             return
-        self._ignored.add(thread)
+        self._unprofiled_threads.add(thread)
         self.stop_watching()
         try:
             yield
         finally:
-            self._ignored.remove(thread)
+            self._unprofiled_threads.remove(thread)
             if thread.is_preemptible:
                 self.watch_code(thread)
 
@@ -427,12 +446,12 @@ class Preemptor:
         if sys.gettrace() is _enable_frame_tracing:
             sys.settrace(None)
 
-    def _watch_loops(self, thread: Preemptible, frame: FrameType) -> None:
+    def _trace_loops(self, thread: Preemptible, frame: FrameType) -> None:
         """Trace ``frame``, so that its thread can be preempted after each iteration of a loop.
 
         Profile events are not enough, because a loop over a shared dictionary may contain no call.
         """
-        if not self._watches_loops:
+        if not self._traces_loops:
             return
         previous_offset = frame.f_lasti  # of the bytecode instruction at the frame's previous line event
 
@@ -443,15 +462,17 @@ class Preemptor:
                 return
             has_jumped_back = frame.f_lasti <= previous_offset
             previous_offset = frame.f_lasti
-            self._events_left -= 1
-            if self._events_left < 0:  # tracing is slow, so each run has a budget of events
+            self._profile_events_left -= 1
+            if self._profile_events_left < 0:  # tracing is slow, so each run has a budget of events
                 self.stop_watching()
             elif has_jumped_back and frame.f_lasti in _loop_starts(frame.f_code):
-                self._visit(thread, frame, _ITERATION)
+                self._offer_preemption(thread, frame, _LOOP_ITERATION_ACTION)
 
         frame.f_trace = on_line
 
-    def _visit(self, thread: Preemptible, frame: FrameType, action: str, by_own_line: bool = False) -> None:
+    def _offer_preemption(
+        self, thread: Preemptible, frame: FrameType, action: str, by_own_line: bool = False
+    ) -> None:
         """Count that ``thread`` has reached a possible preemption point (a site), and perhaps preempt it.
 
         Args:
@@ -466,7 +487,7 @@ class Preemptor:
 
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
         file = frame.f_globals.get("__file__") or "script"
-        key = (file, frame.f_lineno, action)
+        key: _SiteKey = (file, frame.f_lineno, action)
         if by_own_line:
             key = self._key_at_own_line(frame, key)
         site = self._sites.get(key)
@@ -475,11 +496,11 @@ class Preemptor:
 
         site.visits += 1
         site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
-        # ``site.due`` is the visit that the seed has chosen to preempt next. A schedule can name any visit.
-        if site.visits == site.due or self._scheduled:
+        is_chosen_by_seed = site.visits == site.next_preempted_visit
+        if is_chosen_by_seed or self._scheduled:  # a schedule can name any visit
             fault = self._preemption_at(thread, site, action)
             # If a switch is not safe here, the preemption is dropped, not postponed.
-            if fault is not None and thread.can_be_preempted() and _may_switch(frame, action):
+            if fault is not None and thread.can_be_preempted() and _is_safe_to_switch_threads(frame, action):
                 self._preempt(thread, frame, fault)
 
     def _key_at_own_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
@@ -497,27 +518,35 @@ class Preemptor:
         return own_file, own_frame.f_lineno, f"{basename(package_file)}:{package_line}:{action}"
 
     def _preemption_at(self, thread: Preemptible, site: _Site, action: str) -> Preemption | None:
-        """Return the preemption that the schedule or the seed has for this visit of ``site``, or None."""
-        # A schedule identifies a visit by the thread and that thread's own count.
+        """Return the preemption that the schedule or else the seed has for this visit of ``site``, or None.
+
+        If this is the visit that the seed has chosen, it also chooses the next one.
+        """
+        host, thread_number = thread.key
         thread_visits = site.visits_by_thread[thread.key]
-        fault = self._scheduled.get((*thread.key, site.name, thread_visits))
-        # ``site.due`` is the number of the visit that the seed preempts next, counted over all threads. If
-        # the schedule also has a preemption for this visit, that one takes precedence.
-        if site.visits == site.due:
-            site.due = self._next_due(site)
-            if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
-                fault = self._choose(thread, site, thread_visits, action)
-        # A stall is a long preemption that counts as a fault. It is dropped, even if the schedule has it, on
-        # the host of the test function itself, and once the test has begun to wait for the end of all faults.
-        if fault is not None and fault.is_stall and not self._can_stall(thread):
+        preemption = self._scheduled.get((host, thread_number, site.name, thread_visits))
+        is_chosen_by_seed = site.visits == site.next_preempted_visit
+        if is_chosen_by_seed:
+            site.next_preempted_visit = self._choose_next_preempted_visit(site)
+            if preemption is None and len(self.fired) < _PREEMPTIONS_MAX:
+                preemption = self._choose_preemption(thread, site, thread_visits, action)
+        # A stall (a preemption of up to many seconds) is not always allowed, even if the schedule has it.
+        if preemption is not None and preemption.is_stall and not self._can_stall(thread):
             return None
-        return fault
+        return preemption
 
     def _can_stall(self, thread: Preemptible) -> bool:
-        """Return whether a stall is allowed: not once the test waits for healing, nor on its own host."""
-        return self._may_stall and thread.process.host.service_manager is not None
+        """Return whether ``thread`` may be preempted for up to many seconds.
 
-    def _choose(self, thread: Preemptible, site: _Site, thread_visits: int, action: str) -> Preemption:
+        Such a stall counts as a fault. So none starts once the test waits for the end of all faults, and none
+        affects the host on which the test function itself runs.
+        """
+        is_host_of_test = thread.process.host.service_manager is None
+        return self._may_stall and not is_host_of_test
+
+    def _choose_preemption(
+        self, thread: Preemptible, site: _Site, thread_visits: int, action: str
+    ) -> Preemption:
         """Let the seed choose a preemption for the current visit of ``site``, in a form that can be replayed.
 
         Args:
@@ -525,7 +554,7 @@ class Preemptor:
             action: What happens at the site: a call such as "acquire", or an event such as "enter-work".
         """
         host, thread_number = thread.key
-        is_call = not action.startswith(_IN_CODE)
+        is_call = not action.startswith(_IN_CODE_ACTION_PREFIXES)
         length = self._choose_length(thread, f"{site.name}/{site.visits}", is_call=is_call)
         # ``Preemption`` reuses the fields that all faults have, and gives some of them its own meaning.
         return Preemption(
@@ -543,37 +572,42 @@ class Preemptor:
         """Let the seed choose between a long stall, a short delay, and a preemption that takes no time.
 
         Args:
-            visit: A unique name for this visit of a site. ``_uniform`` hashes each label that contains it
-                into an independent random number between 0 and 1.
+            visit: A unique name for this visit of a site, from which the random numbers are derived.
             is_call: The site is a call of a lock, queue, file or socket, and not a point in Python code.
         """
         fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
         if is_call and self._can_stall(thread) and self._chooses_stall(visit):
-            # A stall holds back this thread or its whole process, with equal probability.
             self._stalls_left -= 1
-            kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
-            shortest_ms, longest_ms = _STALL_MS
-            milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
-            return _Length(kind, microseconds=1000 * milliseconds)
+            return self._stall_length(visit, fraction)
         if Preempt.DELAYS in self._mode:
             # Delay the thread, as if the operating system had run something else. The length is log-uniform:
-            # as ``fraction`` goes from 0 to 1, it falls from 5 ms to a thousandth of that.
-            return _Length(microseconds=int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction))
+            # as ``fraction`` goes from 0 to 1, it falls from 5 ms to 5 µs.
+            return _Length(microseconds=int(_DELAY_MAX_MICROSECONDS * _DELAY_MAX_TO_MIN**-fraction))
         if is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
-            # Even a healthy disk takes time, so half of the preemptions in file calls are short sleeps. A
-            # thread that polls for a file lock, as SQLite does, sleeps between its attempts. It can therefore
-            # interrupt this thread only if some time passes.
-            return _Length(microseconds=int(_DELAY_MICROSECONDS * fraction))
-        # No time passes. All other runnable threads run until they wait, and this repeats for 0, 1 or 2 extra
-        # rounds.
-        return _Length(rounds=int(fraction * _ROUNDS))
+            # Half of the preemptions in file calls take time, as a real disk does. Otherwise a thread that
+            # sleeps between its attempts to get a file lock, as SQLite does, could never run meanwhile.
+            return _Length(microseconds=int(_DELAY_MAX_MICROSECONDS * fraction))
+        # No time passes. The thread only lets the other runnable threads go first.
+        return _Length(rounds=int(fraction * _EXTRA_ROUNDS_LIMIT))
+
+    def _stall_length(self, visit: str, fraction: float) -> _Length:
+        """Return a stall of one thread or, with equal probability, of its whole process.
+
+        Args:
+            visit: A unique name for this visit of a site, from which the random number is derived.
+            fraction: From 0 for the shortest stall to 1 for the longest, on a logarithmic scale.
+        """
+        kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
+        shortest_ms, longest_ms = _STALL_MS_RANGE
+        milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)
+        return _Length(kind, microseconds=1000 * milliseconds)
 
     def _chooses_stall(self, visit: str) -> bool:
         """Return whether the seed turns the preemption at this visit into a stall."""
         if Preempt.STALLS not in self._mode or not self._stalls_left:
             return False
         # The label does not depend on the visit, so the share is the same throughout a run.
-        share = _STALL_SHARES[int(self._uniform("stall share") * len(_STALL_SHARES))]
+        share = self._pick(_STALL_SHARES, "stall share")
         return self._uniform(f"stall/{visit}") < share
 
     def _add_site(self, key: _SiteKey) -> _Site:
@@ -589,7 +623,7 @@ class Preemptor:
             # If the seed may preempt here, choose the first visit that it preempts. Any other site only
             # counts its visits, because a schedule can still prescribe a preemption there.
             if self._seed_may_preempt(site, action):
-                site.due = self._next_due(site)
+                site.next_preempted_visit = self._choose_next_preempted_visit(site)
         self._sites[key] = site
         return site
 
@@ -597,16 +631,20 @@ class Preemptor:
         """Return whether the run's mode lets the seed choose preemptions at a site with this action."""
         if site.name in self.unsafe_sites:
             return False
-        if action.startswith(_IN_CODE):
+        if action.startswith(_IN_CODE_ACTION_PREFIXES):
             return Preempt.CODE in self._mode
-        return bool(self._mode)  # every mode but ``NEVER`` includes calls
+        return self._mode != Preempt.NEVER  # every other mode includes calls
 
     def _uniform(self, purpose: str) -> float:
         """Return a number between 0 and 1, exclusive, that depends only on the seed and ``purpose``."""
         digest = blake2b(f"{self._engine.seed}/{purpose}".encode(), digest_size=6).digest()
         return (int.from_bytes(digest) + 1) / (2**48 + 1)  # the digest has 48 bits
 
-    def _next_due(self, site: _Site) -> int:
+    def _pick(self, choices: tuple[float, ...], purpose: str) -> float:
+        """Return one of ``choices``, which depends only on the seed and ``purpose``."""
+        return choices[int(self._uniform(purpose) * len(choices))]
+
+    def _choose_next_preempted_visit(self, site: _Site) -> int:
         """Return the number of the next visit of ``site`` that the seed preempts.
 
         Visit n is to be preempted with the probability rate / n. Instead of drawing a random number at each
@@ -615,7 +653,7 @@ class Preemptor:
         uniformly, and solves for m: ``m = v * p ** (-1 / rate)``.
         """
         probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
-        start = site.visits or 0.5  # v in the formula; with 0, the result would always be the first visit
+        start = max(site.visits, 0.5)  # v in the formula; with 0, the result would always be the first visit
         last_undisturbed = int(start * probability ** (-1 / self._rate))  # m in the formula
         return max(site.visits, last_undisturbed) + 1
 
@@ -624,21 +662,20 @@ class Preemptor:
         self.fired.append(fault)
         self.on_preempt(fault, thread.name, locate(frame))
         delay_ns = fault.amount * _NS_PER_MICROSECOND
+        extra_rounds = fault.duration  # in a ``Preemption``, this field is not a time
         if fault.is_stall:
-            end = self._engine.now + delay_ns
-            # ``end_stalls`` reports this time, so that the test can wait until all stalls are over.
-            self._stalls_end = max(self._stalls_end, end)
-            if fault.kind == STALL_PROCESS:
-                # The process's other threads check this before each of their turns.
-                self.stalled_until[thread.process] = end
-        # During any preemption, all other runnable threads run until they wait. In a ``Preemption``,
-        # ``duration`` is not a time, but how many more times that happens.
-        extra_rounds = fault.duration
+            self._record_stall(thread.process, fault.kind, end_ns=self._engine.now + delay_ns)
         thread.preempted_at = fault.site  # the watchdog reads this if the run hangs meanwhile
-        thread.give_way(self._wait, delay_ns, extra_rounds)
+        thread.give_way(self._sleep_then_yield, delay_ns, extra_rounds)
         thread.preempted_at = None
 
-    async def _wait(self, nanoseconds: int, rounds: int) -> None:
+    def _record_stall(self, process: Process, kind: str, end_ns: int) -> None:
+        """Note when a stall ends, so that the test, and perhaps all of ``process``, can wait until then."""
+        self._last_stall_end_ns = max(self._last_stall_end_ns, end_ns)
+        if kind == STALL_PROCESS:
+            self.stalled_until[process] = end_ns  # none of its threads runs before that time
+
+    async def _sleep_then_yield(self, nanoseconds: int, rounds: int) -> None:
         """Sleep, then let all other runnable tasks run ``rounds`` more times."""
         await self._sleep(nanoseconds)
         for _ in range(min(rounds, _PREEMPTIONS_MAX)):
@@ -668,10 +705,10 @@ def _loop_starts(code: CodeType) -> frozenset[int]:
 def _is_in_file_call() -> bool:
     """Return whether the caller is inside a stand-in for a file or SQLite call."""
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
-    return any(module.startswith(_FILE_CALLS) for module in modules)
+    return any(module.startswith(_FILE_CALL_MODULES) for module in modules)
 
 
-def _may_switch(frame: FrameType, action: str) -> bool:
+def _is_safe_to_switch_threads(frame: FrameType, action: str) -> bool:
     """Return whether the calling thread can safely be preempted at the site ``action`` in ``frame``."""
     if not is_guarded_thread():  # the simulator is using the real system
         return False
@@ -680,16 +717,16 @@ def _may_switch(frame: FrameType, action: str) -> bool:
     is_in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe()))
     if is_in_finalizer:
         return False
-    # An action without one of the prefixes ``_IN_CODE`` is a call, such as "acquire". The simulator offers a
-    # preemption only at the start or the end of such a call, where its state is consistent.
-    if not action.startswith(_IN_CODE):
+    # In a call such as "acquire", the simulator offers a preemption only where its state is consistent.
+    is_call = not action.startswith(_IN_CODE_ACTION_PREFIXES)
+    if is_call:
         return True
     # The site is inside Python code. That is safe unless the simulator has called this code in the middle of
     # its own work.
-    return not _is_in_callback(frame)
+    return not _is_called_back_by_simulator(frame)
 
 
-def _is_in_callback(frame: FrameType) -> bool:
+def _is_called_back_by_simulator(frame: FrameType) -> bool:
     """Return whether the simulator or the test runner has called the code in ``frame`` during its own work.
 
     An example is a program's ``__hash__`` method that runs in the middle of a system call. The simulator's
@@ -701,8 +738,8 @@ def _is_in_callback(frame: FrameType) -> bool:
             continue
         # This frame belongs to the simulator or the test runner. Two kinds of such frames only start the code
         # under test, and have no work in progress: ``HostThread._main``, at the bottom of a thread's stack,
-        # and those of ``_WRAPPERS``, which call a program's main function and constructors.
-        is_entry_point = caller.f_code.co_name == "_main" or module in _WRAPPERS
+        # and those of ``_ENTRY_POINT_MODULES``, which call a program's main function and constructors.
+        is_entry_point = caller.f_code.co_name == "_main" or module in _ENTRY_POINT_MODULES
         if not is_entry_point:
             return True
     return False

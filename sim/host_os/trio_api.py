@@ -11,7 +11,8 @@ from __future__ import annotations
 import errno
 import socket
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Literal, TypeVar
@@ -38,10 +39,10 @@ __all__ = [
 T = TypeVar("T")
 
 #: The descriptor and the condition of each wait in progress. Trio allows only one task to wait for each.
-_WAITING: trio.lowlevel.RunVar[set[tuple[int, str]]] = trio.lowlevel.RunVar("awaited descriptors")
+_WAITS_IN_PROGRESS: trio.lowlevel.RunVar[set[tuple[int, str]]] = trio.lowlevel.RunVar("awaited descriptors")
 
 
-async def _wait(file: Any, condition: Literal["readable", "writable"]) -> None:
+async def _wait_until_ready(file: Any, condition: Literal["readable", "writable"]) -> None:
     """Wait until a descriptor, or an object that has one, is readable or writable.
 
     Raises:
@@ -53,37 +54,41 @@ async def _wait(file: Any, condition: Literal["readable", "writable"]) -> None:
     is_ready = getattr(description, condition)
     open_descriptors = current_kernel().descriptors
 
-    # Trio lets only one task wait for each condition of a descriptor. To enforce that, the ``RunVar``
-    # ``_WAITING`` holds the set of all waits in progress in this run.
-    waits_in_progress = _WAITING.get(set())
-    _WAITING.set(waits_in_progress)  # this matters only for the first wait of a run, which creates the set
-    this_wait = (number, condition)
-    if this_wait in waits_in_progress:
-        raise trio.BusyResourceError("another task is already reading / writing this fd")
-
     def is_closed_or_ready() -> object:
         return number not in open_descriptors or is_ready()
 
-    waits_in_progress.add(this_wait)
-    try:
+    with _as_only_waiter(number, condition):
         # ``until`` does not yield if its condition is already true, but Trio's waits are always checkpoints.
         if is_ready():
             await trio.lowlevel.checkpoint()
         await until(is_closed_or_ready, seconds=None, queues=[description.changed])
-    finally:
-        waits_in_progress.remove(this_wait)
     if number not in open_descriptors:
         raise trio.ClosedResourceError("another task closed this fd")
 
 
+@contextmanager
+def _as_only_waiter(descriptor: int, condition: str) -> Iterator[None]:
+    """Enforce Trio's rule that only one task at a time waits for each condition of a descriptor."""
+    waits_in_progress = _WAITS_IN_PROGRESS.get(set())
+    _WAITS_IN_PROGRESS.set(waits_in_progress)  # stores the new set at the first wait of a run
+    this_wait = (descriptor, condition)
+    if this_wait in waits_in_progress:
+        raise trio.BusyResourceError("another task is already reading / writing this fd")
+    waits_in_progress.add(this_wait)
+    try:
+        yield
+    finally:
+        waits_in_progress.remove(this_wait)
+
+
 async def wait_readable(file: Any) -> None:
     """Stand in for ``trio.lowlevel.wait_readable``."""
-    await _wait(file, "readable")
+    await _wait_until_ready(file, "readable")
 
 
 async def wait_writable(file: Any) -> None:
     """Stand in for ``trio.lowlevel.wait_writable``."""
-    await _wait(file, "writable")
+    await _wait_until_ready(file, "writable")
 
 
 def _forwarded(name: str) -> Any:
@@ -219,7 +224,7 @@ class Resolver(trio.abc.HostnameResolver):
 
 
 def in_trio_run() -> bool:
-    """Stand in for ``trio.lowlevel.in_trio_run``. A simulated thread can wake tasks, but is none itself."""
+    """Stand in for ``trio.lowlevel.in_trio_run``: return True in a Trio task, and False in a thread."""
     return current_kernel().thread is None
 
 
@@ -254,7 +259,7 @@ async def to_thread(
     limiter: trio.CapacityLimiter | None = None,
 ) -> T:
     """Stand in for ``trio.to_thread.run_sync``."""
-    # The worker must be a daemon, because ``run_in_thread`` makes any other the main thread of a program.
+    # ``run_in_thread`` would make a thread that is not a daemon the main thread of a program.
     worker = threading.Thread(name=thread_name, daemon=True)
     async with limiter or trio.to_thread.current_default_thread_limiter():
         # As in Trio, a cancellation waits for the function, unless the caller allows abandoning the thread.

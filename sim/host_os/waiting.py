@@ -28,11 +28,12 @@ class WaitQueue:
 
     def fire(self) -> bool:
         """Wake all waiters, which evaluate their conditions again. Return whether one became runnable."""
-        has_woken = False
+        has_woken_any = False
         for waiter in self.waiters:
-            if waiter.fire():
-                has_woken = True
-        return has_woken
+            became_runnable = waiter.fire()
+            if became_runnable:
+                has_woken_any = True
+        return has_woken_any
 
 
 async def until(ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]) -> bool:

@@ -17,7 +17,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["BUFFER_CLASSES", "StandInType", "add_layers"]
 
-_METHODS: Final = (
+_LOCKED_METHODS: Final = (
     "close",
     "flush",
     "peek",
@@ -39,14 +39,21 @@ class StandInType(ABCMeta):
         return cls.__subclasscheck__(type(instance))
 
     def __subclasscheck__(cls, subclass: type) -> bool:
-        """Check against the real class if ``cls`` is a stand-in. A program's subclass is checked as usual."""
+        """Accept any subclass of the real class, if ``cls`` is the stand-in for that class.
+
+        A program's subclass of a stand-in has this metaclass too, and is checked as usual.
+        """
+        # A stand-in claims to be from the module ``_io``, and its base is the real class.
         is_stand_in = cls.__module__ == "_io" and cls.__base__ is not None
         expected: Any = cls.__base__ if is_stand_in else cls
         return type.__subclasscheck__(expected, subclass)
 
 
 def _lock_of(buffered: Any) -> Any:
-    """Return the lock of a buffered file. A subclass need not have called ``__init__``."""
+    """Return the simulated lock of a buffered file, and create it on first use.
+
+    ``__init__`` cannot create it, because a program's subclass need not call that method.
+    """
     fields = buffered.__dict__
     lock = fields.get("_tercet_lock")
     if lock is None:
@@ -54,7 +61,7 @@ def _lock_of(buffered: Any) -> Any:
     return lock
 
 
-def _holding_lock(real_method: Any) -> Any:
+def _with_lock_held(real_method: Any) -> Any:
     """Wrap a method of a buffered class of ``io``, so that it runs while holding the simulated lock.
 
     The wrapper also corrects the errno of a ``BlockingIOError``.
@@ -74,13 +81,13 @@ def _holding_lock(real_method: Any) -> Any:
     return method
 
 
-def _locked(base: type) -> type:
+def _subclass_with_lock(base: type) -> type:
     """Return a subclass of a buffered class of ``io`` whose methods hold the file's simulated lock.
 
     It imitates the real class in its name, its ``repr``, and the error for pickling.
     """
 
-    def describe(self: Any) -> str:
+    def repr_like_base(self: Any) -> str:
         text: str = base.__repr__(self)  # type: ignore[call-arg]
         is_subclass_of_program = type(self).__base__ is not base
         if is_subclass_of_program:
@@ -89,26 +96,26 @@ def _locked(base: type) -> type:
         # the real one. Insert the missing prefix.
         return f"<_io.{text[1:]}"
 
-    def reduce(self: Any, protocol: int) -> NoReturn:
+    def reject_pickling(self: Any, protocol: int) -> NoReturn:
         raise TypeError(f"cannot pickle '_io.{base.__name__}' object")
 
-    namespace = {name: _holding_lock(getattr(base, name)) for name in _METHODS if name in vars(base)}
+    namespace = {name: _with_lock_held(getattr(base, name)) for name in _LOCKED_METHODS if name in vars(base)}
     namespace["__module__"] = "_io"
     # During a run, ``adopt_subclasses`` makes the existing subclasses of ``base`` inherit from the new class.
     # Python allows that only if both have the same memory layout, so the new class must add no fields.
     namespace["__slots__"] = ()
-    namespace["__repr__"] = describe
-    namespace["__reduce_ex__"] = reduce
+    namespace["__repr__"] = repr_like_base
+    namespace["__reduce_ex__"] = reject_pickling
     # With this metaclass, ``isinstance`` also accepts the instances of ``base``, such as the buffer of
     # ``sys.stdout``, as instances of the new class.
     return StandInType(base.__name__, (base,), namespace)
 
 
-_Reader = _locked(io.BufferedReader)
-_Writer = _locked(io.BufferedWriter)
-_Random = _locked(io.BufferedRandom)
+_BufferedReader = _subclass_with_lock(io.BufferedReader)
+_BufferedWriter = _subclass_with_lock(io.BufferedWriter)
+_BufferedRandom = _subclass_with_lock(io.BufferedRandom)
 #: The stand-ins, by the name of their class in ``io``.
-BUFFER_CLASSES: Final = {kind.__name__: kind for kind in (_Reader, _Writer, _Random)}
+BUFFER_CLASSES: Final = {kind.__name__: kind for kind in (_BufferedReader, _BufferedWriter, _BufferedRandom)}
 
 
 def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **text_options: Any) -> Any:
@@ -120,14 +127,7 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
         is_duplex: Reads and writes are separate streams, as those of a socket are.
         text_options: For ``io.TextIOWrapper``. The default encoding is UTF-8.
     """
-    if is_duplex and raw.readable() and raw.writable():
-        buffered: Any = _Pair(_Reader(raw, size), _Writer(raw, size))
-    elif not raw.readable():
-        buffered = _Writer(raw, size)
-    elif raw.writable():
-        buffered = _Random(raw, size)
-    else:
-        buffered = _Reader(raw, size)
+    buffered = _add_buffer(raw, size, is_duplex=is_duplex)
     if "b" in mode:
         return buffered
     if text_options.get("encoding") is None:
@@ -136,6 +136,17 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
     # ``open`` sets this attribute too. The class itself does not.
     text.mode = mode  # type: ignore[misc]
     return text
+
+
+def _add_buffer(raw: Any, size: int, *, is_duplex: bool) -> Any:
+    """Wrap ``raw`` in the kind of buffer that suits the directions for which it is open."""
+    if is_duplex and raw.readable() and raw.writable():
+        return _Pair(_BufferedReader(raw, size), _BufferedWriter(raw, size))
+    if not raw.readable():
+        return _BufferedWriter(raw, size)
+    if raw.writable():
+        return _BufferedRandom(raw, size)
+    return _BufferedReader(raw, size)
 
 
 class _Pair(io.BufferedIOBase):

@@ -4,9 +4,9 @@ A real descriptor is one that was open before the run, or that of a real file wh
 can read from those, but can write only to the standard streams.
 
 Real descriptors are below ``FIRST_DESCRIPTOR``, and simulated ones above. A simulated descriptor refers to a
-``Description``, the open file description of POSIX. Its ``file_type`` is set for a pipe or socket, and is 0
-for a file. ``refuse`` fails the test, because the program does something that is not simulated. ``harness()``
-suspends the simulator's guard, so that a call reaches the real system.
+``Description``, the open file description of POSIX. ``refuse`` fails the test, because the program does
+something that is not simulated. ``harness()`` suspends the simulator's guard, so that a call reaches the real
+system.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ __all__ = [
     "close",
     "close_range",
     "control",
-    "control_device",
     "copy_file_range",
     "dup",
     "dup2",
     "find",
     "get_inheritable",
+    "ioctl",
     "is_standard_stream",
     "isatty",
-    "no_terminal",
     "number_of",
     "pipe",
+    "raise_no_terminal",
     "read",
     "read_into",
     "refuse_real",
@@ -108,14 +108,18 @@ def number_of(file: Any) -> int:
 
 
 def find(descriptor: Any) -> Description:
-    """Begin a system call on a descriptor, and return what it refers to."""
+    """Begin a system call on a descriptor, and return what it refers to. Raise EBADF if it is closed."""
     system_call()
     return current_kernel().find(descriptor)
 
 
 def resolve_standard(descriptor: int) -> int:
-    """Return the simulated descriptor for 0, 1 or 2 in a command, and otherwise the argument."""
-    if not 0 <= descriptor <= _STDERR or CURRENT_PROCESS.get(None) is None:
+    """Translate 0, 1 or 2 to the calling process's own standard stream, if it has simulated ones.
+
+    Only a process that was started with a command line has them. In all other cases, return ``descriptor``.
+    """
+    is_standard = 0 <= descriptor <= _STDERR
+    if not is_standard or CURRENT_PROCESS.get(None) is None:
         return descriptor
     streams = current_kernel().state().standard_streams
     return streams[descriptor] if streams else descriptor
@@ -136,7 +140,7 @@ def is_standard_stream(descriptor: int) -> bool:
 def refuse_real(call: str, descriptor: int) -> NoReturn:
     """Refuse a call on a real descriptor. Raise EBADF instead if that is closed."""
     with harness():
-        os.fstat(descriptor)
+        os.fstat(descriptor)  # raises EBADF
     refuse(f"{call}({descriptor})", "the descriptor is real; open it inside the simulation")
 
 
@@ -154,7 +158,9 @@ def writable_view(buffer: Any) -> memoryview:
     with memoryview(buffer) as view:
         if view.readonly or not view.c_contiguous:
             raise TypeError(f"argument must be read-write bytes-like object, not {type(buffer).__name__}")
-        return view.cast("B") if view.nbytes else memoryview(bytearray())
+        if view.nbytes == 0:  # ``cast`` rejects some empty views
+            return memoryview(bytearray())
+        return view.cast("B")
 
 
 def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
@@ -175,7 +181,7 @@ def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
     return len(data)
 
 
-def _wait(call: str, description: Description, ready: Callable[[], bool]) -> None:
+def _wait_or_raise_eagain(call: str, description: Description, ready: Callable[[], bool]) -> None:
     """Wait until ``ready()`` is true. For a non-blocking description, raise EAGAIN instead."""
     timeout = None if description.blocking else 0
     if not block(call, ready, timeout, description.changed):
@@ -188,13 +194,12 @@ def read(descriptor: int, size: int) -> bytes:
     description = find(descriptor)
     if size < 0:
         raise os_error(errno.EINVAL)
-    is_pipe_or_socket = bool(description.file_type)
     # A read of 0 bytes never waits. On a pipe or socket it simply succeeds. On a file it still reaches
     # ``description.read``, which checks for errors.
-    if size == 0 and is_pipe_or_socket:
+    if size == 0 and description.is_pipe_or_socket:
         return b""
     if size > 0:
-        _wait("os.read", description, description.readable)
+        _wait_or_raise_eagain("os.read", description, description.readable)
     return description.read(size)
 
 
@@ -211,10 +216,10 @@ def write(descriptor: int, data: Any) -> int:
         with harness():  # in this block, ``os.write`` is the real function
             return os.write(descriptor, data)
     payload = bytes(memoryview(data))
-    return _write("os.write", find(descriptor), payload)
+    return _write_to_description("os.write", find(descriptor), payload)
 
 
-def _write(call: str, description: Description, data: bytes) -> int:
+def _write_to_description(call: str, description: Description, data: bytes) -> int:
     """Write ``data`` as Linux would, and return the number of bytes that were written.
 
     A blocking pipe or socket waits until it has taken all data. Anything else gets one attempt, in which it
@@ -230,13 +235,13 @@ def _write(call: str, description: Description, data: bytes) -> int:
 
     while True:
         try:
-            _wait(call, description, accepts_rest)
+            _wait_or_raise_eagain(call, description, accepts_rest)
             written += description.write(data[written:])
         except OSError:
             if not written:
                 raise
             return written  # after some bytes, a write reports their number instead of the error
-        is_blocking_pipe_or_socket = description.blocking and description.file_type
+        is_blocking_pipe_or_socket = description.blocking and description.is_pipe_or_socket
         if written == len(data) or not is_blocking_pipe_or_socket:
             return written
 
@@ -271,7 +276,7 @@ def _copy(
     if not data:
         return 0
     if target_offset is None:
-        copied = _write(call, destination, data)
+        copied = _write_to_description(call, destination, data)
     else:
         copied = destination.write_at(data, target_offset)
     # Advance the source only by what was written, which can be less than what was read.
@@ -313,8 +318,7 @@ def _check_copy(call: str, source: object, destination: Description) -> None:
         raise os_error(errno.EBADF if is_copy_file_range else errno.EINVAL)
     if not hasattr(source, "read_at"):  # the source must be a file
         raise os_error(errno.EINVAL)
-    is_pipe_or_socket = bool(destination.file_type)
-    if is_copy_file_range and is_pipe_or_socket:
+    if is_copy_file_range and destination.is_pipe_or_socket:
         raise os_error(errno.EINVAL)
 
 
@@ -344,7 +348,7 @@ def close(fd: int) -> None:
         with harness():  # in this block, ``os.close`` is the real function
             os.close(fd)
         return
-    find(fd)  # begins the system call, and raises EBADF if the descriptor is already closed
+    find(fd)  # raises EBADF if the descriptor is already closed
     current_kernel().close(fd)
 
 
@@ -360,11 +364,8 @@ def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
     """
     try:
         is_in_own_run = kernel is Kernel.current and is_guarded_thread()
-        if is_in_own_run and owner.alive:
-            # The caller is a simulated thread if one is running, and otherwise a Trio task.
-            caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
-            if caller is owner:
-                find(descriptor)  # begins the system call
+        if is_in_own_run and owner.alive and kernel.calling_process() is owner:
+            find(descriptor)
     finally:
         # The descriptor is closed even if the system call raises, as it does when a fault kills the caller.
         kernel.close(descriptor, owner)
@@ -387,21 +388,8 @@ def dup(descriptor: int) -> int:
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     """Stand in for ``os.dup2``: close ``fd2``, and make it refer to the same object as ``fd``."""
     kernel = current_kernel()
-    # A process that runs a command line has simulated descriptors in place of 0, 1 and 2.
-    fd2 = resolve_standard(fd2)
-    if min(fd, fd2) < 0:
-        raise os_error(errno.EBADF)
-    is_source_real = fd < FIRST_DESCRIPTOR
-    if is_source_real:
-        # An open real descriptor is rejected below, which fails the test. A closed one only raises EBADF.
-        os.fstat(fd)
-        description = None
-    else:
-        description = find(fd)
-    # The simulator issues descriptor numbers in sequence. A number that it has not issued is either real, or
-    # would later be issued for something else, so ``fd2`` cannot be such a number.
-    if description is None or not kernel.was_issued(fd2):
-        refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
+    fd2 = resolve_standard(fd2)  # the process may have simulated descriptors in place of 0, 1 and 2
+    description = _begin_dup2(fd, fd2)
     if fd == fd2:
         if not inheritable:  # Python then calls dup3(2), which rejects equal descriptors
             raise os_error(errno.EINVAL)
@@ -417,6 +405,30 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     kernel.install(fd2, description)
     _mark_inheritable(fd2, inheritable)
     return fd2
+
+
+def _begin_dup2(source: int, target: int) -> Description:
+    """Begin the system call ``dup2``, and return what ``source`` refers to.
+
+    Raises:
+        OSError: A number is negative, or ``source`` is closed (EBADF).
+        Escape: One of the numbers is not that of a simulated descriptor. This fails the test.
+    """
+    if source < 0 or target < 0:
+        raise os_error(errno.EBADF)
+    is_source_real = source < FIRST_DESCRIPTOR
+    if is_source_real:
+        os.fstat(source)  # raises EBADF if it is closed
+        _refuse_dup2(source, target)
+    description = find(source)
+    # The simulator issues numbers in sequence. One that it has not issued is real, or will be issued later.
+    if not current_kernel().was_issued(target):
+        _refuse_dup2(source, target)
+    return description
+
+
+def _refuse_dup2(fd: int, fd2: int) -> NoReturn:
+    refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
 
 
 def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
@@ -468,12 +480,12 @@ def get_inheritable(descriptor: int) -> bool:
 
 
 def isatty(descriptor: int) -> bool:
-    """Stand in for ``os.isatty``."""
+    """Stand in for ``os.isatty``. No simulated descriptor is a terminal."""
     system_call()
     return False
 
 
-def no_terminal(descriptor: int, *_: object) -> None:
+def raise_no_terminal(descriptor: int, *_: object) -> None:
     """Stand in for the calls that need a terminal."""
     find(descriptor)
     raise os_error(errno.ENOTTY)
@@ -489,23 +501,14 @@ def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
     kernel = current_kernel()
     description = find(number)
     if command in (_F_DUPFD, _F_DUPFD_CLOEXEC):
-        # The duplicate's number must be at least ``argument``. The simulator cannot choose a number: it
-        # always issues the one after the highest so far. That is certain to be high enough if ``argument`` is
-        # below all simulated numbers or has already been issued.
-        is_number_acceptable = argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument)
-        if not is_number_acceptable:
-            _refuse_control(command, argument)
-        duplicate = kernel.add(description)
-        _mark_inheritable(duplicate, inheritable=command == _F_DUPFD)
-        return duplicate
+        return _duplicate(description, command, number_min=argument)
     if command == _F_GETFD:
         return 0 if number in kernel.inheritable else _FD_CLOEXEC
     if command == _F_SETFD:
         _mark_inheritable(number, inheritable=not argument & _FD_CLOEXEC)
         return 0
     if command == _F_GETFL:
-        flags = description.flags & ~_CREATION_FLAGS
-        return flags if description.blocking else flags | _O_NONBLOCK
+        return _get_status_flags(description)
     if command == _F_SETFL:
         _set_status_flags(description, argument)
         return 0
@@ -515,25 +518,43 @@ def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
         if command == _F_GETPIPE_SZ:
             return description.pipe.capacity
         return description.pipe.resize(argument)
-    _refuse_control(command, argument)
+    _refuse_fcntl(command, argument)
+
+
+def _duplicate(description: Description, command: int, number_min: int) -> int:
+    """Perform F_DUPFD or F_DUPFD_CLOEXEC: return a new descriptor whose number is at least ``number_min``."""
+    kernel = current_kernel()
+    # The simulator cannot choose a number. It always issues the one after the highest so far.
+    is_next_number_high_enough = number_min <= FIRST_DESCRIPTOR or kernel.was_issued(number_min)
+    if not is_next_number_high_enough:
+        _refuse_fcntl(command, number_min)
+    duplicate = kernel.add(description)
+    _mark_inheritable(duplicate, inheritable=command == _F_DUPFD)
+    return duplicate
+
+
+def _get_status_flags(description: Description) -> int:
+    """Perform F_GETFL: return the access mode, and flags such as O_APPEND and O_NONBLOCK."""
+    flags = description.flags & ~_CREATION_FLAGS
+    return flags if description.blocking else flags | _O_NONBLOCK
 
 
 def _set_status_flags(description: Description, flags: int) -> None:
     """Perform F_SETFL, which changes O_NONBLOCK and O_APPEND. Setting O_ASYNC or O_DIRECT is refused."""
     added_flags = flags & ~description.flags
     if added_flags & (_O_ASYNC | _O_DIRECT):
-        _refuse_control(_F_SETFL, flags)
+        _refuse_fcntl(_F_SETFL, flags)
     # A description keeps O_NONBLOCK in ``blocking``, and all other flags in ``flags``.
     description.blocking = not flags & _O_NONBLOCK
     description.flags &= ~os.O_APPEND
     description.flags |= flags & os.O_APPEND
 
 
-def _refuse_control(command: int, argument: object) -> NoReturn:
+def _refuse_fcntl(command: int, argument: object) -> NoReturn:
     refuse(f"fcntl.fcntl({command}, {argument!r})", "this command or flag is not simulated")
 
 
-def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = True) -> Any:
+def ioctl(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = True) -> Any:
     """Stand in for ``fcntl.ioctl``, for the requests FIONBIO and FIONREAD on a pipe or socket.
 
     Args:
@@ -544,23 +565,23 @@ def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag
     # These ask for the settings and size of a terminal, and no simulated descriptor is one.
     if request in (_TCGETS, _TIOCGWINSZ):
         raise os_error(errno.ENOTTY)
-    # Only pipes and sockets have the method ``available``, which counts their unread bytes.
-    is_pipe_or_socket = hasattr(description, "available")
-    if request not in (_FIONBIO, _FIONREAD) or not is_pipe_or_socket:
+    can_count_unread_bytes = hasattr(description, "available")  # true for pipes and sockets
+    if request not in (_FIONBIO, _FIONREAD) or not can_count_unread_bytes:
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")
     if isinstance(argument, int):  # Linux would take it as the address of the buffer
         raise os_error(errno.EFAULT)
 
     contents = argument.encode() if isinstance(argument, str) else bytes(argument)
-    new_contents = _perform_device_request(description, request, contents)
-    if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
+    new_contents = _perform_ioctl(description, request, contents)
+    is_changed_in_place = mutate_flag and not isinstance(argument, str) and not memoryview(argument).readonly
+    if not is_changed_in_place:
         return new_contents
     with writable_view(argument) as view:
         view[:] = new_contents
     return 0
 
 
-def _perform_device_request(description: Any, request: int, buffer: bytes) -> bytes:
+def _perform_ioctl(description: Any, request: int, buffer: bytes) -> bytes:
     """Perform FIONBIO or FIONREAD, and return the new contents of ``buffer``, which starts with a C int."""
     int_bytes = buffer[: _C_INT.size]
     if request == _FIONBIO:

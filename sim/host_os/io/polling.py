@@ -17,7 +17,7 @@ import selectors
 from collections.abc import Iterable
 from functools import partial
 from operator import index
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ..kernel import (
@@ -52,16 +52,20 @@ _EPOLL_CLOEXEC = 0o2000000
 # The events for which ``select`` reports a descriptor as readable and as writable
 _SELECT_READ_EVENTS: Final = POLLIN | POLLHUP | POLLERR
 _SELECT_WRITE_EVENTS: Final = POLLOUT | POLLERR
-_EVENTS_MAX: Final = 0xFFFF  # ``poll`` takes the events as an unsigned short
+_EVENT_MASK_MAX: Final = 0xFFFF  # ``poll`` takes the events as an unsigned short
 _C_INT_LIMIT: Final = 1 << 31
 _RealSelector = selectors.DefaultSelector
 _RealEpoll: Any = getattr(_select, "epoll", None)
 
-#: The key of an entry in an epoll instance: a descriptor, and what that referred to when it was registered.
-_Entry: TypeAlias = tuple[int, Description]
+
+class _Entry(NamedTuple):
+    """The key under which an epoll instance stores a registration."""
+
+    descriptor: int
+    description: Description  # what the descriptor referred to when it was registered
 
 
-def _occurred(description: Description, wanted: int) -> int:
+def _occurred_events(description: Description, wanted: int) -> int:
     """Return the ``wanted`` events that have occurred. Errors and hangups are always wanted."""
     events = description.events()
     if wanted & (_POLLRDNORM | _POLLWRNORM):  # synonyms of POLLIN and POLLOUT
@@ -72,7 +76,7 @@ def _occurred(description: Description, wanted: int) -> int:
     return events & (wanted | POLLERR | POLLHUP)
 
 
-class _StandardStream(Description):
+class _AlwaysWritableStream(Description):
     """Standard output or error, which always accept data."""
 
     def readable(self) -> bool:
@@ -95,15 +99,15 @@ def _lookup(call: str, number: int) -> Description | None:
         require_standard_stream(call, number)
     except OSError:  # the real descriptor is closed
         return None
-    return _StandardStream()  # a description that is always writable, and never readable
+    return _AlwaysWritableStream()
 
 
-def _seconds(timeout: Any, per_second: int = 1) -> float | None:
+def _timeout_in_seconds(timeout: Any, units_per_second: int = 1) -> float | None:
     """Validate the timeout of ``poll`` or ``epoll`` as CPython does, and convert it to seconds.
 
     Args:
         timeout: None or a negative number means no limit, for which the result is None.
-        per_second: The number of the timeout's units in a second, such as 1000 for ms.
+        units_per_second: 1000 if the timeout is in ms, and 1 if it is in seconds.
     """
     if timeout is None or (type(timeout) is int and timeout == 0):  # a fast path for the common cases
         return timeout
@@ -112,12 +116,12 @@ def _seconds(timeout: Any, per_second: int = 1) -> float | None:
     if math.isnan(timeout):
         raise ValueError("Invalid value NaN (not a number)")
     # The real calls take the timeout as a C int of milliseconds, and Python checks that it fits.
-    milliseconds = timeout * 1000 / per_second
+    milliseconds = timeout * 1000 / units_per_second
     if not -_C_INT_LIMIT <= milliseconds < _C_INT_LIMIT:
         raise OverflowError("timeout is too large")
     if timeout < 0:
         return None
-    return float(timeout / per_second)
+    return float(timeout / units_per_second)
 
 
 def select(
@@ -158,7 +162,7 @@ def _with_descriptors(files: Iterable[Any]) -> list[tuple[Any, int]]:
 
 def new_poll() -> _Poll:
     """Stand in for ``select.poll``."""
-    poll = object.__new__(_Poll)
+    poll = object.__new__(_Poll)  # like the real class, ``_Poll`` rejects a direct call
     poll._wanted = {}
     return poll
 
@@ -175,13 +179,14 @@ class _Poll:
     def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS, /) -> None:
         if index(eventmask) < 0:
             raise ValueError("value must be positive")
-        if eventmask > _EVENTS_MAX:
+        if eventmask > _EVENT_MASK_MAX:
             raise OverflowError("Python int too large for C unsigned short")
         self._wanted[number_of(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
         # An invalid mask takes precedence over an unregistered descriptor. ``register`` raises that error.
-        if 0 <= index(eventmask) <= _EVENTS_MAX and number_of(fd) not in self._wanted:
+        is_mask_valid = 0 <= index(eventmask) <= _EVENT_MASK_MAX
+        if is_mask_valid and number_of(fd) not in self._wanted:
             raise os_error(errno.ENOENT)
         self.register(fd, eventmask)
 
@@ -190,7 +195,7 @@ class _Poll:
 
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
         """Wait at most ``timeout`` ms, and return each descriptor that has events, with their mask."""
-        seconds = _seconds(timeout, per_second=1000)
+        seconds = _timeout_in_seconds(timeout, units_per_second=1000)
         system_call()
         if self._is_polling:
             raise RuntimeError("concurrent poll() invocation")
@@ -221,13 +226,13 @@ def _collect_poll_events(wanted: dict[int, int], results: list[tuple[int, int]])
     for number, wanted_events in wanted.items():
         description = _lookup("poll", number)
         # ``poll`` reports a closed descriptor as an event, not as an error.
-        mask = POLLNVAL if description is None else _occurred(description, wanted_events)
+        mask = POLLNVAL if description is None else _occurred_events(description, wanted_events)
         if mask:
             results.append((number, mask))
     return bool(results)
 
 
-class _Interests(Description):
+class _EpollInstance(Description):
     """An epoll instance. As on Linux, an entry lasts until all descriptors of its object are closed."""
 
     def __init__(self) -> None:
@@ -238,6 +243,7 @@ class _Interests(Description):
         self.version = 0
 
     def events(self) -> int:
+        """Fail the test, because the program is passing this epoll instance to another polling call."""
         refuse("select", "waiting for an epoll descriptor is not simulated; call its poll method")
 
     def readable(self) -> bool:
@@ -256,30 +262,41 @@ class _Interests(Description):
             seconds: The timeout, or None for no limit.
 
         Returns:
-            Each entry (a descriptor with its description) that has events, and their mask. The list is empty
-            after a timeout.
+            Each entry that has events, with their mask. The list is empty after a timeout.
         """
         clock = machine_of(self.process).clock
         results: list[tuple[_Entry, int]] = []
         while True:
             started_at_ns = clock.monotonic_ns() if seconds else 0
-            # ``block`` calls ``collect_events`` whenever one of the queues fires. That function appends the
-            # ready entries to ``results``. It ends the wait if there are any, or if ``self.version`` has
-            # changed, which means that another thread has added or modified an entry.
+            self._remove_closed_entries()
+            queues = [entry.description.changed for entry in self.wanted]
+            # ``block`` calls this whenever a queue fires. It fills ``results``, and ends the wait if there
+            # are any, or if another thread has added or modified an entry.
             collect_events = partial(self._collect_events, results, self.version)
-            queues = [self.changed]
-            for entry in list(self.wanted):
-                _, description = entry
-                if description.references:
-                    queues.append(description.changed)
-                else:  # its last descriptor has been closed, which removes the entry on Linux too
-                    del self.wanted[entry]
-            has_timed_out = not block("select", collect_events, seconds, *queues)
+            has_timed_out = not block("select", collect_events, seconds, self.changed, *queues)
             if results or has_timed_out:
                 return results
-            # Another thread has added or modified an entry. Watch the new entries for the remaining time.
+            # The entries have changed. Watch the new ones for the remaining time.
             if seconds:
                 seconds -= (clock.monotonic_ns() - started_at_ns) / 1e9
+
+    def _remove_closed_entries(self) -> None:
+        """Remove each entry whose pipe or socket has no open descriptor left, as Linux does."""
+        for entry in list(self.wanted):
+            if entry.description.references == 0:
+                del self.wanted[entry]
+
+    def disable_one_shot_entry(self, entry: _Entry) -> None:
+        """If a reported entry has EPOLLONESHOT, disable it until the program modifies it."""
+        wanted_events = self.wanted.get(entry)
+        if wanted_events is not None and wanted_events & _EPOLLONESHOT:
+            self.wanted[entry] = None
+
+    def set_wanted_events(self, entry: _Entry, events: int) -> None:
+        """Add or modify an entry, and make the threads that are in ``wait`` watch it too."""
+        self.wanted[entry] = events
+        self.version += 1
+        self.changed.fire()
 
     def _collect_events(self, results: list[tuple[_Entry, int]], watched_version: int) -> bool:
         """Append each entry that has events to ``results``, and return whether the waiting thread must wake.
@@ -287,17 +304,28 @@ class _Interests(Description):
         It must also wake if an entry has been added or modified since it saw ``watched_version``.
         """
         for entry, wanted_events in self.wanted.items():
-            _, description = entry
+            description = entry.description
             if wanted_events is None:  # EPOLLONESHOT has disabled the entry
                 continue
             if wanted_events == POLLIN and not description.readable():  # a fast path for the common case
                 continue
-            if not description.references:  # its last descriptor has been closed
+            if description.references == 0:  # its last descriptor has been closed
                 continue
-            mask = _occurred(description, wanted_events)
+            mask = _occurred_events(description, wanted_events)
             if mask:
                 results.append((entry, mask))
         return bool(results) or self.version != watched_version
+
+
+def _find_watchable(descriptor: int) -> Description:
+    """Return the pipe, socket or epoll instance behind a descriptor, or raise as ``epoll_ctl`` does."""
+    description = _lookup("epoll", descriptor)
+    if description is None:
+        raise os_error(errno.EBADF)
+    # Linux rejects files, which are always ready.
+    if not description.is_pipe_or_socket and not isinstance(description, _EpollInstance):
+        raise os_error(errno.EPERM)
+    return description
 
 
 class Epoll:
@@ -306,7 +334,7 @@ class Epoll:
     _fd = -1  # its descriptor, or -1 if it is closed
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
-        if Kernel.current is None or not is_guarded_thread():
+        if Kernel.current is None or not is_guarded_thread():  # the caller is outside the simulation
             return _RealEpoll(*args, **options)
         return super().__new__(cls)
 
@@ -319,7 +347,7 @@ class Epoll:
         self._process = system_call()  # its creator
         self._kernel = current_kernel()
         self._owner = Owner(self._process)  # rejects calls by other processes
-        self._fd = self._kernel.add(_Interests())
+        self._fd = self._kernel.add(_EpollInstance())
 
     @classmethod
     def fromfd(cls, fd: int, /) -> Any:
@@ -335,7 +363,7 @@ class Epoll:
         return epoll
 
     def __enter__(self) -> Epoll:
-        self.fileno()
+        self.fileno()  # raises if the object is closed
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -352,7 +380,8 @@ class Epoll:
     def close(self) -> None:
         fd = self._fd
         self._fd = -1
-        if fd in self._kernel.descriptors:
+        is_open = fd in self._kernel.descriptors  # the program may have closed it with ``os.close``
+        if is_open:
             release(self._kernel, self._process, fd)
 
     def fileno(self) -> int:
@@ -360,17 +389,17 @@ class Epoll:
             raise ValueError("I/O operation on closed epoll object")
         return self._fd
 
-    def _interests(self) -> _Interests:
+    def _begin_call(self) -> _EpollInstance:
         """Begin a system call on this object, and return the epoll instance that its descriptor refers to."""
         fd = self.fileno()
         caller = system_call()
         self._owner.check(caller, "an epoll object")
-        interests = self._kernel.find(fd)
-        if not isinstance(interests, _Interests):  # ``fromfd`` accepts any descriptor
+        instance = self._kernel.find(fd)
+        if not isinstance(instance, _EpollInstance):  # ``fromfd`` accepts any descriptor
             raise os_error(errno.EINVAL)
-        return interests
+        return instance
 
-    def _control(self, fd: Any, eventmask: int | None, *, must_exist: bool) -> None:
+    def _epoll_ctl(self, fd: Any, eventmask: int | None, *, must_exist: bool) -> None:
         """Add, modify or remove the entry for the descriptor ``fd``, as ``epoll_ctl`` does.
 
         Args:
@@ -378,57 +407,44 @@ class Epoll:
             must_exist: True to modify or remove an entry, and False to add one.
         """
         number = number_of(fd)
-        interests = self._interests()  # the epoll instance, which has the registered entries
-        description = _lookup("epoll", number)  # the pipe or socket to which the descriptor refers
-        if description is None:
-            raise os_error(errno.EBADF)
-        # Only pipes, sockets and epoll instances can be watched. Linux rejects files, which are always ready.
-        is_pipe_or_socket = bool(description.file_type)
-        if not is_pipe_or_socket and not isinstance(description, _Interests):
-            raise os_error(errno.EPERM)
-        entry = (number, description)
-        exists = entry in interests.wanted
+        instance = self._begin_call()
+        entry = _Entry(number, _find_watchable(number))
+        exists = entry in instance.wanted
         if must_exist and not exists:
             raise os_error(errno.ENOENT)
         if exists and not must_exist:
             raise os_error(errno.EEXIST)
         if eventmask is None:
-            del interests.wanted[entry]
+            del instance.wanted[entry]
             return
         if eventmask & _EPOLLET:
             refuse("select.epoll", "EPOLLET is not simulated; use level-triggered events")
-        interests.wanted[entry] = eventmask
-        # A thread that is waiting in ``poll`` must wake up and watch this entry too.
-        interests.version += 1
-        interests.changed.fire()
+        instance.set_wanted_events(entry, eventmask)
 
     def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS) -> None:
-        self._control(fd, index(eventmask), must_exist=False)
+        self._epoll_ctl(fd, index(eventmask), must_exist=False)
 
     def modify(self, fd: Any, eventmask: int) -> None:
-        self._control(fd, index(eventmask), must_exist=True)
+        self._epoll_ctl(fd, index(eventmask), must_exist=True)
 
     def unregister(self, fd: Any) -> None:
-        self._control(fd, eventmask=None, must_exist=True)
+        self._epoll_ctl(fd, eventmask=None, must_exist=True)
 
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
         """Wait at most ``timeout`` seconds, and return each descriptor that has events, with their mask."""
         if index(maxevents) < 1 and maxevents != -1:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
-        seconds = _seconds(timeout)
-        interests = self._interests()
-        results = interests.wait(seconds)  # each is ((descriptor, description), mask)
+        seconds = _timeout_in_seconds(timeout)
+        instance = self._begin_call()
+        results = instance.wait(seconds)
         if len(results) > 1:
             # Linux promises no order, so the seed chooses one, and thereby which events ``maxevents`` omits.
             self._kernel.io_choices.shuffle(results)
             if maxevents > 0:
                 del results[maxevents:]
-        # An entry with EPOLLONESHOT is reported once. None disables it until the program modifies it.
         for entry, _ in results:
-            wanted = interests.wanted.get(entry)
-            if wanted is not None and wanted & _EPOLLONESHOT:
-                interests.wanted[entry] = None
-        return [(number, mask) for (number, _), mask in results]
+            instance.disable_one_shot_entry(entry)
+        return [(entry.descriptor, mask) for entry, mask in results]
 
 
 class EpollSelector(selectors._PollLikeSelector):
@@ -440,7 +456,9 @@ class EpollSelector(selectors._PollLikeSelector):
     _selector: Epoll
 
     def __new__(cls) -> Any:
-        return super().__new__(cls) if is_guarded_thread() else _RealSelector()
+        if not is_guarded_thread():  # the caller is outside the simulation
+            return _RealSelector()
+        return super().__new__(cls)
 
     def fileno(self) -> int:
         return self._selector.fileno()

@@ -38,7 +38,7 @@ from ...engine import escape_guard
 from ...engine.seeds import current_run_loop
 from ..kernel import FIRST_DESCRIPTOR, Kernel
 from . import supervisor
-from .supervisor import SIMULATED, WRITE_FLAGS, Call, Shared, call_numbers
+from .supervisor import SIMULATED_DESCRIPTOR, WRITE_FLAGS, Call, Report, SharedMemory, calls_by_number
 
 __all__ = ["UNGUARDED", "Barrier", "supervisor_connection"]
 
@@ -46,17 +46,17 @@ __all__ = ["UNGUARDED", "Barrier", "supervisor_connection"]
 UNGUARDED: Final = "that C code changes no real file and reaches no real address"
 
 
-class _Machine(NamedTuple):
+class _Architecture(NamedTuple):
     """The constants of Linux that differ between CPU architectures."""
 
-    audit_architecture: int  # from linux/audit.h
-    seccomp: int  # the number of that system call
+    audit_id: int  # from linux/audit.h
+    seccomp_call_number: int
 
 
-_MACHINES: Final = {"x86_64": _Machine(0xC000003E, 317), "aarch64": _Machine(0xC00000B7, 277)}
+_ARCHITECTURES: Final = {"x86_64": _Architecture(0xC000003E, 317), "aarch64": _Architecture(0xC00000B7, 277)}
 #: From this version, a listener reports that the last thread with its filter has ended.
-_LINUX_MIN: Final = (5, 9)
-_START_SECONDS: Final = 30.0
+_LINUX_VERSION_MIN: Final = (5, 9)
+_START_TIMEOUT_SECONDS: Final = 30.0
 _GREETING_BYTES_MAX: Final = 16
 
 # Classic BPF, and the layout of ``struct seccomp_data``
@@ -80,7 +80,7 @@ class _Instruction(NamedTuple):
     skip_if_false: int = 0
 
 
-class _Range(NamedTuple):
+class _CallRange(NamedTuple):
     """Consecutive system call numbers that have the same rule. It ends where the next range starts."""
 
     first_number: int
@@ -92,7 +92,7 @@ _ALLOW: Final = _Instruction(_RETURN, 0x7FFF0000)  # SECCOMP_RET_ALLOW
 _NOTIFY: Final = _Instruction(_RETURN, 0x7FC00000)  # SECCOMP_RET_USER_NOTIF: the supervisor decides
 _FAIL_WITH_ENOSYS: Final = _Instruction(_RETURN, 0x00050000 | 38)  # SECCOMP_RET_ERRNO
 
-_CLONE3: Final = 435
+_CLONE3_CALL_NUMBER: Final = 435
 _CLONE_THREAD: Final = 0x10000
 _MAP_SHARED: Final = 1
 _FIRST_NONSTANDARD_DESCRIPTOR: Final = 3  # after stdin, stdout and stderr
@@ -101,9 +101,11 @@ _SET_MODE_FILTER: Final = 1
 #: SECCOMP_FILTER_FLAG_NEW_LISTENER, and SPEC_ALLOW, without which older kernels slow the thread down.
 _FILTER_FLAGS: Final = 8 | 4
 
-_NEW_PROCESS: Final = ("fork", "vfork", "clone", "execve", "execveat")
+_PROCESS_STARTING_CALLS: Final = ("fork", "vfork", "clone", "execve", "execveat")
 _SOCKET_CALLS: Final = ("connect", "bind", "sendto")  # the others have a socket as their subject
 _FILE_WRITES: Final = ("write", "writev", "pwrite", "pwritev", "pwritev2", "ftruncate", "mmap")
+_DNS_PORT_SUFFIX: Final = ":53"
+_POSTGRESQL_ADDRESS_SUFFIXES: Final = (":5432", ".s.PGSQL.5432")  # of its TCP port and its Unix socket
 
 
 def _test_argument(
@@ -126,7 +128,7 @@ def _test_argument(
     ]
 
 
-def _rule(call: Call, channel: int) -> list[_Instruction]:
+def _rule_for_call(call: Call, channel: int) -> list[_Instruction]:
     """Return BPF code that allows a call's frequent, harmless uses, and passes the others to the supervisor.
 
     Args:
@@ -135,7 +137,7 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
     notify_if = partial(_test_argument, if_true=_NOTIFY, if_false=_ALLOW)
     allow_if = partial(_test_argument, if_true=_ALLOW, if_false=_NOTIFY)
     if call.name in ("open", "openat"):  # allow reading; the flags follow the path
-        return notify_if(position=call.position + 1, comparison=_JUMP_IF_ANY_BIT, value=WRITE_FLAGS)
+        return notify_if(position=call.subject_position + 1, comparison=_JUMP_IF_ANY_BIT, value=WRITE_FLAGS)
     if call.name in ("write", "writev"):  # allow the standard streams
         return notify_if(position=0, comparison=_JUMP_IF_AT_LEAST, value=_FIRST_NONSTANDARD_DESCRIPTOR)
     if call.name == "fcntl":  # allow real descriptors, which are lower than the simulated ones
@@ -151,7 +153,7 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
     return [_NOTIFY]
 
 
-def _select_rule(ranges: list[_Range]) -> list[_Instruction]:
+def _binary_search_for_rule(ranges: list[_CallRange]) -> list[_Instruction]:
     """Return BPF code that finds the range of the loaded call number by binary search, and runs its rule.
 
     The preceding BPF code must have loaded the number. When a filter is installed, Linux evaluates it once
@@ -161,32 +163,32 @@ def _select_rule(ranges: list[_Range]) -> list[_Instruction]:
     if len(ranges) == 1:
         return ranges[0].rule
     middle = len(ranges) // 2
-    lower_half = _select_rule(ranges[:middle])
-    upper_half = _select_rule(ranges[middle:])
+    lower_half = _binary_search_for_rule(ranges[:middle])
+    upper_half = _binary_search_for_rule(ranges[middle:])
     jump = _Instruction(_JUMP_IF_AT_LEAST, ranges[middle].first_number, skip_if_true=len(lower_half))
     return [jump, *lower_half, *upper_half]
 
 
-def _compile_filter(machine: _Machine, channel: int) -> bytes:
+def _compile_filter(architecture: _Architecture, channel: int) -> bytes:
     """Return the seccomp filter, as the array of ``struct sock_filter`` that Linux takes.
 
     Args:
         channel: The descriptor of the socket that is connected to the supervisor.
     """
-    rules = {number: _rule(call, channel) for number, call in call_numbers().items()}
+    rules = {number: _rule_for_call(call, channel) for number, call in calls_by_number().items()}
     # The filter distinguishes a new thread from a new process by the flags of the call. ``clone3`` passes its
     # flags in memory, which a filter cannot read. If the call fails with ENOSYS, glibc falls back to
     # ``clone``, which passes them in a register.
-    rules[_CLONE3] = [_FAIL_WITH_ENOSYS]
+    rules[_CLONE3_CALL_NUMBER] = [_FAIL_WITH_ENOSYS]
     program = [
         # The rules know only this architecture's call numbers. A call that uses the convention of another
         # one, such as 32-bit x86, has a different number and is allowed unchecked.
         _Instruction(_LOAD, _ARCHITECTURE_OFFSET),
-        _Instruction(_JUMP_IF_EQUAL, machine.audit_architecture, skip_if_true=1),
+        _Instruction(_JUMP_IF_EQUAL, architecture.audit_id, skip_if_true=1),
         _ALLOW,
         # Load the number of the system call, and run the rule for it.
         _Instruction(_LOAD, _NUMBER_OFFSET),
-        *_select_rule(_merge_into_ranges(rules)),
+        *_binary_search_for_rule(_merge_into_ranges(rules)),
     ]
     return b"".join(
         _INSTRUCTION_FORMAT.pack(step.code, step.skip_if_true, step.skip_if_false, step.value)
@@ -194,18 +196,18 @@ def _compile_filter(machine: _Machine, channel: int) -> bytes:
     )
 
 
-def _merge_into_ranges(rules: dict[int, list[_Instruction]]) -> list[_Range]:
+def _merge_into_ranges(rules: dict[int, list[_Instruction]]) -> list[_CallRange]:
     """Divide all system call numbers into ranges with the same rule, so that the filter has fewer cases.
 
     Args:
         rules: The BPF code for each restricted call, by its number. All other calls are allowed.
     """
-    ranges: list[_Range] = []
+    ranges: list[_CallRange] = []
     first_higher_number = max(rules) + 1  # starts the last range, which allows all higher numbers
     for number in range(first_higher_number + 1):
         rule = rules.get(number, [_ALLOW])
         if not ranges or ranges[-1].rule != rule:
-            ranges.append(_Range(number, rule))
+            ranges.append(_CallRange(number, rule))
     return ranges
 
 
@@ -214,7 +216,7 @@ def _start_supervisor(channel: int, shared: int) -> None:
 
     Args:
         channel: The descriptor of the supervisor's end of a socket pair.
-        shared: The descriptor of the file that holds the ``Shared`` structure.
+        shared: The descriptor of the file that holds the ``SharedMemory`` structure.
     """
     with ExitStack() as stack:
         # We open these for the supervisor, which would need the permission to trace us to do so itself.
@@ -226,14 +228,18 @@ def _start_supervisor(channel: int, shared: int) -> None:
         # The supervisor reads this variable to learn which thread may use the real system at the moment.
         exemption_address = ctypes.addressof(escape_guard.exempt_thread)
         arguments = [*descriptors, exemption_address]
-
-        # A fork is faster than a new interpreter. It is used only if Tercet has started this process for a
-        # single run (``is_disposable``). There must also be no other thread, because a lock that one of them
-        # holds would stay locked forever in the child.
-        if Kernel.is_disposable and threading.active_count() == 1:
+        if _can_fork_supervisor():
             _fork_supervisor(descriptors, arguments)
         else:
             _spawn_supervisor(descriptors, arguments)
+
+
+def _can_fork_supervisor() -> bool:
+    """Return whether this process is safe to fork: Tercet has started it for one run, and it has one thread.
+
+    A lock that another thread holds would stay locked forever in the child.
+    """
+    return Kernel.is_disposable and threading.active_count() == 1
 
 
 def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
@@ -249,7 +255,7 @@ def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> Non
         pass_fds=descriptors,
         start_new_session=True,  # Ctrl-C must not end it before the run
     )
-    launcher.wait(_START_SECONDS)  # it forks the supervisor, and exits at once
+    launcher.wait(_START_TIMEOUT_SECONDS)  # it forks the supervisor, and exits at once
 
 
 def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
@@ -265,18 +271,22 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
     if is_parent:
         return
     try:
-        # In the child, close everything except the standard streams and ``descriptors``.
-        first_to_close = _FIRST_NONSTANDARD_DESCRIPTOR
-        for kept in sorted(descriptors):
-            os.closerange(first_to_close, kept)
-            first_to_close = kept + 1
-        os.closerange(first_to_close, os.sysconf("SC_OPEN_MAX"))
+        _close_descriptors_except(descriptors)
         supervisor._Supervisor(*arguments).serve()
     finally:
         os._exit(0)  # the child must never return into the parent's code, or run its exit handlers
 
 
-def _start_and_connect() -> tuple[int, Shared]:
+def _close_descriptors_except(kept: tuple[int, ...]) -> None:
+    """Close all descriptors of this process, except the standard streams and ``kept``."""
+    first_to_close = _FIRST_NONSTANDARD_DESCRIPTOR
+    for descriptor in sorted(kept):
+        os.closerange(first_to_close, descriptor)
+        first_to_close = descriptor + 1
+    os.closerange(first_to_close, os.sysconf("SC_OPEN_MAX"))
+
+
+def _start_and_connect() -> tuple[int, SharedMemory]:
     """Start the supervisor, and wait until it is ready. Raise ``OSError`` if it fails to start.
 
     Returns:
@@ -285,12 +295,12 @@ def _start_and_connect() -> tuple[int, Shared]:
     channel, other_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     with closing(channel):
         with closing(other_end), TemporaryFile() as file:
-            file.truncate(ctypes.sizeof(Shared))
-            shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
+            file.truncate(ctypes.sizeof(SharedMemory))
+            shared = SharedMemory.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(SharedMemory)))
             _start_supervisor(other_end.fileno(), file.fileno())
         # The supervisor sends a greeting once it is ready. If it fails first, we read the end of the stream,
         # because our copy of its end is closed.
-        channel.settimeout(_START_SECONDS)
+        channel.settimeout(_START_TIMEOUT_SECONDS)
         greeting = channel.recv(_GREETING_BYTES_MAX)
         if not greeting:
             raise ConnectionError("the supervisor has exited")
@@ -304,40 +314,39 @@ class _Connection:
     Creating it starts the supervisor, and raises ``OSError`` if that fails.
     """
 
-    def __init__(self, machine: _Machine) -> None:
-        #: The constants of this CPU architecture.
-        self._machine = machine
+    def __init__(self, architecture: _Architecture) -> None:
+        self._architecture = architecture
         #: For ``prctl`` and ``syscall``, which Python lacks.
         self._libc = ctypes.CDLL(None)
-        #: How many runs have installed a filter.
-        self.runs = 0
+        #: How many runs have installed a filter. This is also the number of the latest run.
+        self.run_count = 0
         descriptor, shared = _start_and_connect()
         #: The memory that both processes read and write.
         self.shared = shared
         #: This end of the socket to the supervisor. A socket object would warn at exit that it is still open.
         self._descriptor = descriptor
         #: Distinguishes that socket from a file that gets its number after a test has closed it.
-        self._identity = os.fstat(descriptor)
+        self._socket_status = os.fstat(descriptor)
         #: Reports an event once the supervisor has exited, because it sends nothing after its greeting.
-        self._hangup = select.poll()
-        self._hangup.register(descriptor, select.POLLIN)
+        self._exit_poller = select.poll()
+        self._exit_poller.register(descriptor, select.POLLIN)
 
-        code = _compile_filter(machine, descriptor)
-        #: The filter's instructions, to which ``_program`` points.
-        self._code = ctypes.create_string_buffer(code)
+        code = _compile_filter(architecture, descriptor)
+        #: The filter's instructions, to which ``_filter_program`` points.
+        self._filter_code = ctypes.create_string_buffer(code)
         instruction_count = len(code) // _INSTRUCTION_FORMAT.size
         #: The filter as a ``struct sock_fprog``.
-        self._program = struct.pack("HP", instruction_count, ctypes.addressof(self._code))
+        self._filter_program = struct.pack("HP", instruction_count, ctypes.addressof(self._filter_code))
 
     def is_alive(self) -> bool:
         """Return whether the supervisor still runs, and the test has not closed its descriptor."""
         try:
             # If the test has closed the descriptor, another file may have got the same number.
-            is_open = os.path.samestat(_real_fstat(self._descriptor), self._identity)
+            is_open = os.path.samestat(_real_fstat(self._descriptor), self._socket_status)
         except OSError:
             return False
         # The supervisor sends nothing after its greeting, so any event means that it has exited.
-        return is_open and not self._hangup.poll(0)
+        return is_open and not self._exit_poller.poll(0)
 
     def confine_this_thread(self) -> bool:
         """Install the seccomp filter in the calling thread, and let the supervisor decide about its calls.
@@ -350,21 +359,21 @@ class _Connection:
         self._libc.prctl(*map(ctypes.c_long, prctl_arguments))
         # glibc has no wrapper for seccomp(2). With these flags, the call returns the listener: a descriptor
         # on which Linux delivers the calls that the filter does not allow by itself.
-        syscall_arguments = (self._machine.seccomp, _SET_MODE_FILTER, _FILTER_FLAGS)
-        listener = self._libc.syscall(*map(ctypes.c_long, syscall_arguments), self._program)
+        syscall_arguments = (self._architecture.seccomp_call_number, _SET_MODE_FILTER, _FILTER_FLAGS)
+        listener = self._libc.syscall(*map(ctypes.c_long, syscall_arguments), self._filter_program)
         if listener < 0:
             return False
-        self.runs += 1
-        self._hand_over(listener)
+        self.run_count += 1
+        self._send_listener(listener)
         return True
 
-    def _hand_over(self, listener: int) -> None:
+    def _send_listener(self, listener: int) -> None:
         """Send the new run's number and ``listener`` to the supervisor, and close our copy of the latter."""
         channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, proto=0, fileno=self._descriptor)
         try:
             # SCM_RIGHTS gives the supervisor its own copy of the descriptor.
             rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))
-            channel.sendmsg([str(self.runs).encode()], [rights])
+            channel.sendmsg([str(self.run_count).encode()], [rights])
         finally:
             channel.detach()  # the socket object has only borrowed our descriptor, which later runs need
             os.close(listener)
@@ -377,20 +386,24 @@ def _connect(pid: int) -> _Connection | None:
     Args:
         pid: The ID of this process. It is the key of the cache, so that a forked child gets its own.
     """
-    is_64_bit = sys.maxsize >= 2**32
-    if sys.platform != "linux" or not is_64_bit or os.uname().machine not in _MACHINES:
-        return None
-    release_numbers = re.findall(r"\d+", os.uname().release)
-    linux_version = tuple(int(number) for number in release_numbers[:2])
-    # An older kernel does not notify the supervisor when the last thread with a filter has ended.
-    if linux_version < _LINUX_MIN:
+    if not _is_platform_supported():
         return None
     # If the supervisor cannot start, for example in a restricted container, runs go on without a barrier.
     with suppress(OSError, TimeoutExpired):
         # If /proc belongs to another PID namespace, the supervisor could not find our threads in it.
         if os.readlink("/proc/self") == str(pid):
-            return _Connection(_MACHINES[os.uname().machine])
+            return _Connection(_ARCHITECTURES[os.uname().machine])
     return None
+
+
+def _is_platform_supported() -> bool:
+    """Return whether this is a recent 64-bit Linux, on a CPU whose system call numbers the filter knows."""
+    is_64_bit = sys.maxsize >= 2**32
+    if sys.platform != "linux" or not is_64_bit or os.uname().machine not in _ARCHITECTURES:
+        return False
+    release_numbers = re.findall(r"\d+", os.uname().release)
+    linux_version = tuple(int(number) for number in release_numbers[:2])
+    return linux_version >= _LINUX_VERSION_MIN
 
 
 def supervisor_connection() -> _Connection | None:
@@ -398,9 +411,7 @@ def supervisor_connection() -> _Connection | None:
 
     The result is None if the system does not support the barrier.
     """
-    # ``_connect`` caches one connection per PID, and compares the PID with the one in /proc. So it needs the
-    # real PID even if the test has mocked ``os.getpid``.
-    pid = _real_getpid()
+    pid = _real_getpid()  # the test may have mocked ``os.getpid``
     connection = _connect(pid)
     if connection is not None and not connection.is_alive():
         # The supervisor has died, or a test has closed its descriptor. Start a new one.
@@ -419,17 +430,22 @@ class Barrier:
         self._kernel = kernel
         #: None if the system has no barrier.
         self._connection = supervisor_connection()
-        #: The body of ``closed`` has begun. Until then, the shared memory has the reports of an earlier run.
+        #: ``blocking_calls`` has begun. Until then, the shared memory has the reports of an earlier run.
         self._has_started = False
 
     def confine_this_thread(self) -> None:
-        """Subject the calling thread, and all threads that it starts, to the supervisor for good."""
-        if self._connection is None or not self._connection.confine_this_thread():
+        """Let the supervisor check the system calls of this thread, and of all threads that it starts.
+
+        This cannot be undone. If the system does not support it, the run goes on without a barrier, and the
+        summary of a search says so.
+        """
+        is_confined = self._connection is not None and self._connection.confine_this_thread()
+        if not is_confined:
             self._connection = None
-            self._kernel.trusted.add(UNGUARDED)  # the summary of a search then lists this
+            self._kernel.trusted.add(UNGUARDED)
 
     @contextmanager
-    def closed(self) -> Iterator[None]:
+    def blocking_calls(self) -> Iterator[None]:
         """Make the supervisor block the system calls that change the real system, in the body.
 
         This affects the threads that have the filter. Outside the body, the supervisor lets all their calls
@@ -440,17 +456,17 @@ class Barrier:
             return
         # One supervisor serves all runs, so clear what the previous one has left in the shared memory.
         shared = self._connection.shared
-        shared.allowed = b""  # the real paths and addresses that the run may use
-        shared.reported = 0  # the number of blocked calls that the supervisor has described in ``reports``
-        shared.seen = 0  # how many of those reports ``record_escapes`` has read
+        shared.allowed_prefixes = b""
+        shared.reports_written = 0
+        shared.reports_read = 0
         self._allow_test_runner()
-        # Publish the number of this run, which starts at 1. The supervisor blocks calls while it is not 0.
-        shared.run = self._connection.runs
+        # Runs are numbered from 1, and the supervisor blocks calls while this is not 0.
+        shared.current_run = self._connection.run_count
         self._has_started = True
         try:
             yield
         finally:
-            shared.run = 0
+            shared.current_run = 0
 
     def _allow_test_runner(self) -> None:
         """Allow the real socket and files that Trio and pytest need during a run."""
@@ -470,7 +486,7 @@ class Barrier:
             prefix: An absolute path without symbolic links, or an address such as "127.0.0.1:5432".
         """
         if self._connection is not None:
-            self._connection.shared.allowed += os.fsencode(prefix) + b"\n"
+            self._connection.shared.allowed_prefixes += os.fsencode(prefix) + b"\n"
 
     def record_escapes(self) -> None:
         """Add a message for each newly blocked system call to ``engine.escapes``, which fails the run.
@@ -481,21 +497,13 @@ class Barrier:
         if self._connection is None or not self._has_started:
             return
         shared = self._connection.shared
-        # ``reported`` counts the reports that the supervisor has written, and ``seen`` those that we have
-        # read. The supervisor waits for ``seen`` to catch up, so incrementing it lets the blocked thread
-        # continue.
-        while shared.seen < shared.reported:
-            report = shared.reports[shared.seen]
-            call = report.call.decode()
-            subject = os.fsdecode(report.subject)
-            what = f"{call}({subject!r})" if subject else call
-            caller = _caller(report.thread, report.is_waiting)
-            text = f"the system call {what} from {caller} was blocked: {_reason(call, subject)}"
-            self._kernel.sim.engine.escapes.append(text)
-            shared.seen += 1
+        while shared.reports_read < shared.reports_written:
+            report = shared.reports[shared.reports_read]
+            self._kernel.sim.engine.escapes.append(_describe_blocked_call(report))
+            shared.reports_read += 1  # the supervisor now lets the blocked thread continue
 
     def finish(self) -> None:
-        """Record the last escapes, after the run."""
+        """After the run, record the last blocked calls. Also fail the run if the supervisor has died."""
         self.record_escapes()
         if self._connection is not None and not self._connection.is_alive():
             self._kernel.sim.engine.escapes.append(
@@ -503,7 +511,16 @@ class Barrier:
             )
 
 
-def _caller(native_id: int, is_waiting: bool) -> str:
+def _describe_blocked_call(report: Report) -> str:
+    """Return the error message for a system call that the supervisor has blocked."""
+    call = report.call.decode()
+    subject = os.fsdecode(report.subject)  # the path or address, or ""
+    call_text = f"{call}({subject!r})" if subject else call
+    caller = _describe_caller(report.thread, report.is_waiting)
+    return f"the system call {call_text} from {caller} was blocked: {_reason_for_blocking(call, subject)}"
+
+
+def _describe_caller(native_id: int, is_waiting: bool) -> str:
     """Return the place in the code from which a thread has made a blocked system call, for a message.
 
     Args:
@@ -518,8 +535,9 @@ def _caller(native_id: int, is_waiting: bool) -> str:
     location = escape_guard.describe_callers(frame)  # "module:line", or "?" if it is unknown
     if is_waiting:
         return location
-    # The thread has moved on. Its location helps only if it is known, and is still in the program.
-    if location.startswith(("?", "tercet.", "trio.")):
+    # The thread has moved on since the call.
+    is_unknown_or_outside_program = location.startswith(("?", "tercet.", "trio."))
+    if is_unknown_or_outside_program:
         return "C code"
     return f"C code near {location}"
 
@@ -533,15 +551,19 @@ def _current_frame_of(native_id: int) -> FrameType | None:
     return None
 
 
-def _reason(call: str, subject: str) -> str:
-    """Return the part of the error message that explains why a call was blocked, and what to do instead."""
-    if subject == SIMULATED:
+def _reason_for_blocking(call: str, subject: str) -> str:
+    """Return the part of the error message that explains why a call was blocked, and what to do instead.
+
+    Args:
+        subject: The path or address that the call acts on.
+    """
+    if subject == SIMULATED_DESCRIPTOR:
         return "C code cannot use a simulated file or socket; pass it an io.BytesIO, or bytes"
-    if call in _NEW_PROCESS:
+    if call in _PROCESS_STARTING_CALLS:
         return "C code tried to start a real process; subprocesses are not simulated"
-    if call == "connect" and subject.endswith(":53"):
+    if call == "connect" and subject.endswith(_DNS_PORT_SUFFIX):
         return "C code tried to look up a name in the real DNS; use a library that is written in Python"
-    if call == "connect" and subject.endswith((":5432", ".s.PGSQL.5432")):
+    if call == "connect" and subject.endswith(_POSTGRESQL_ADDRESS_SUFFIXES):
         return 'it would reach a real database; declare a private one with servers={"db": "postgresql"}'
     if call in _SOCKET_CALLS or subject.startswith("socket:"):
         return (

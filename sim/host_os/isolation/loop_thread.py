@@ -48,7 +48,12 @@ class _Interrupted(BaseException):
 
 
 def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
-    """Return a context manager factory that makes another thread part of this thread's Hypothesis example."""
+    """Capture this thread's Hypothesis example, so that other threads can take part in it.
+
+    Returns:
+        A function that another thread calls to get a context manager. In its body, that thread has the
+        example.
+    """
     if "hypothesis" not in sys.modules:  # it is slow to import
         return nullcontext
     from hypothesis.control import _current_build_context
@@ -60,11 +65,11 @@ def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
     reporter = current_reporter()
 
     @contextmanager
-    def adopt() -> Iterator[None]:
+    def in_example() -> Iterator[None]:
         with _current_build_context.with_value(example), with_reporter(reporter):
             yield
 
-    return adopt
+    return in_example
 
 
 def _use_batch_scheduling() -> None:
@@ -89,7 +94,7 @@ class LoopThread:
         self.barrier = Barrier(kernel)
         #: The watchdog's checks for a hang. Each ``next`` performs one, and yields the real seconds until the
         #: following one. The thread that waits for the run advances it. It is empty without a watchdog.
-        self.checks: Iterator[float] = iter(())
+        self.hang_checks: Iterator[float] = iter(())
         #: Released when the thread has its result.
         self._finished = allocate_lock()
         #: The outcome of the function; None while it runs.
@@ -102,22 +107,18 @@ class LoopThread:
 
         If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
         """
-        # Hypothesis keeps its current example per thread. Each thread of the run calls ``inherit`` to get the
-        # caller's example.
+        # Hypothesis keeps its current example per thread, and each thread of the run needs the caller's.
         self._kernel.inherit = context_for_thread()
-        caller = threading.current_thread()
-        target = partial(copy_context().run, self._main, function, is_daemon=caller.daemon)
-        # It starts as a daemon, so that Python can exit even if it is abandoned.
-        thread = threading.Thread(target=target, name=caller.name, daemon=True)
-        self._finished.acquire()  # the new thread releases it, which wakes ``_wait``
+        thread = self._create_thread(function)
+        self._finished.acquire()  # the new thread releases it when it has finished
         try:
             thread.start()
-            self._wait(seconds=inf)
+            self._wait_for_thread(seconds=inf)
         except BaseException as error:
-            self._end_run(thread, error)
+            self._fail_run(thread, error)
             raise
         finally:
-            self._dispose_of(thread)  # joins the thread, or blocks it forever if it hangs
+            self._join_or_freeze(thread)
             self.barrier.finish()  # reports the last system calls that it has blocked
 
         result = self._result
@@ -127,7 +128,14 @@ class LoopThread:
         value: T = result.unwrap()
         return value
 
-    def _dispose_of(self, thread: threading.Thread) -> None:
+    def _create_thread(self, function: Callable[[], object]) -> threading.Thread:
+        """Return an unstarted thread for ``function``, with the calling thread's name and context."""
+        caller = threading.current_thread()
+        target = partial(copy_context().run, self._main, function, is_daemon=caller.daemon)
+        # It starts as a daemon, so that Python can exit even if it is abandoned.
+        return threading.Thread(target=target, name=caller.name, daemon=True)
+
+    def _join_or_freeze(self, thread: threading.Thread) -> None:
         """Join the run's thread if it has finished. If it is stuck, clean up in its place."""
         has_finished = self._result is not None
         if has_finished:
@@ -149,21 +157,20 @@ class LoopThread:
             is_daemon: Whether the thread that has called ``run`` is a daemon.
         """
 
-        def confined() -> object:
+        def call_behind_barrier() -> object:
             _use_batch_scheduling()
             self.barrier.confine_this_thread()
             with self._kernel.inherit():
                 return function()
 
         thread: Any = threading.current_thread()
-        # ``run`` has started this thread as a daemon. A new thread inherits the daemon flag of its creator,
-        # so the threads that the run starts would all be daemons too. Take the flag of the caller of ``run``
-        # instead. The public attribute ``daemon`` cannot be set on a running thread.
+        # This thread has started as a daemon, and the threads of the run would inherit that. They must
+        # inherit the caller's setting instead. The public attribute cannot be set on a running thread.
         thread._daemonic = is_daemon
-        self._result = outcome.capture(confined)
+        self._result = outcome.capture(call_behind_barrier)
         self._finished.release()
 
-    def _wait(self, seconds: float) -> bool:
+    def _wait_for_thread(self, seconds: float) -> bool:
         """Wait at most ``seconds`` of real time for the thread, and return whether it has finished.
 
         Meanwhile, run the watchdog's checks, and record the calls that the barrier blocks.
@@ -172,14 +179,17 @@ class LoopThread:
         next_check_at = 0.0
         while self._result is None and not self._is_abandoned and monotonic() < deadline:
             if monotonic() >= next_check_at:
-                # Advancing this iterator performs a check. Without a watchdog, it is empty.
-                next_check_at = monotonic() + next(self.checks, inf)
+                next_check_at = monotonic() + self._check_for_hang()
             # This is a short sleep, which ends early when the thread finishes.
             self._finished.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
         return self._result is not None
 
-    def _end_run(self, thread: threading.Thread, error: BaseException) -> None:
+    def _check_for_hang(self) -> float:
+        """Let the watchdog, if there is one, check the run. Return the real seconds until its next check."""
+        return next(self.hang_checks, inf)
+
+    def _fail_run(self, thread: threading.Thread, error: BaseException) -> None:
         """Make the run fail with ``error``, by force if it does not end by itself within a second.
 
         Args:
@@ -188,7 +198,7 @@ class LoopThread:
         """
         engine = self._kernel.sim.engine
         engine.at(0, engine.fail, error)  # virtual time 0 is in the past, so this is the next event
-        has_finished = self._wait(_GRACE_SECONDS)
+        has_finished = self._wait_for_thread(_GRACE_SECONDS)
         if has_finished:
             return
         # The engine has not reached that event, so some code is running without ever yielding to it.
@@ -197,4 +207,4 @@ class LoopThread:
             raise_in_thread(thread.ident or 0, _Interrupted)
         else:
             simulated_thread.freeze()  # blocks it forever, and lets Trio's loop continue
-        self._wait(_UNWIND_SECONDS)
+        self._wait_for_thread(_UNWIND_SECONDS)

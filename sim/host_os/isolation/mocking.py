@@ -24,9 +24,16 @@ from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["change_directory", "is_test_double", "recorded", "start_patch", "undo", "undone_afterwards"]
+__all__ = [
+    "change_directory",
+    "is_test_double",
+    "start_patch",
+    "undo",
+    "undoing_changes_at_exit",
+    "undone_after_run",
+]
 
-_STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen ")
+_STANDARD_LIBRARY_PATH_PREFIXES: Final = (sysconfig.get_path("stdlib"), "<frozen ")
 
 
 class _Change(NamedTuple):
@@ -41,14 +48,14 @@ class _Changes(list[_Change]):
     """The changes of a run that have not been undone, oldest first."""
 
 
-def _changes() -> _Changes:
+def _changes_of_run() -> _Changes:
     return current_kernel().singleton(_Changes)
 
 
 def is_test_double(value: object, owner: str) -> bool:
     """Return whether ``value`` looks like something that a test has put in place of a library's function.
 
-    That is assumed for a mock, a ``partial``, and a function that is defined in the user's own code.
+    That is assumed for a mock, a ``partial``, and a function that is defined in the user's own_changes code.
 
     Args:
         owner: The top-level package to which the library's function belongs, such as "os".
@@ -64,11 +71,13 @@ def is_test_double(value: object, owner: str) -> bool:
     if package in ("tercet", owner) or "site-packages" in file or "dist-packages" in file:
         return False
     # The name alone is not enough, because a user's module can have that of a standard one.
-    is_standard_library = package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY)
+    is_standard_library = package in sys.stdlib_module_names and file.startswith(
+        _STANDARD_LIBRARY_PATH_PREFIXES
+    )
     return not is_standard_library
 
 
-def recorded(method: str) -> Callable[..., None]:
+def undone_after_run(method: str) -> Callable[..., None]:
     """Return the stand-in for a method of pytest's ``MonkeyPatch``, whose change the end of the run undoes.
 
     A ``MonkeyPatch`` saves each old value, and pytest restores that value when the test ends. During a run,
@@ -84,7 +93,7 @@ def recorded(method: str) -> Callable[..., None]:
         single_use = monkeypatch_class()
         # Record the test's ``MonkeyPatch`` with the change, so that the change is also reverted if the test
         # calls ``monkeypatch.undo()`` during the run.
-        _changes().append(_Change(monkeypatch, partial(real_undo, single_use)))
+        _changes_of_run().append(_Change(monkeypatch, partial(real_undo, single_use)))
         real_method(single_use, *args, **options)
 
     return stand_in
@@ -94,15 +103,18 @@ def change_directory(monkeypatch: object, path: Any) -> None:
     """Stand in for ``MonkeyPatch.chdir``, which changes the directory of the calling process."""
     previous = os.getcwd()
     os.chdir(path)
-    _changes().append(_Change(monkeypatch, partial(os.chdir, previous), ends_with_process=True))
+    _changes_of_run().append(_Change(monkeypatch, partial(os.chdir, previous), ends_with_process=True))
 
 
 def undo(monkeypatch: object) -> None:
-    """Stand in for ``MonkeyPatch.undo``. Changes from before the run stay."""
-    changes = _changes()
-    own = [change for change in changes if change.tool is monkeypatch]
+    """Stand in for ``MonkeyPatch.undo``: revert what ``monkeypatch`` has changed in this run, newest first.
+
+    Its changes from before the run stay in effect.
+    """
+    changes = _changes_of_run()
+    own_changes = [change for change in changes if change.tool is monkeypatch]
     changes[:] = [change for change in changes if change.tool is not monkeypatch]
-    for change in reversed(own):
+    for change in reversed(own_changes):
         change.undo()
 
 
@@ -113,17 +125,17 @@ def start_patch(patch: Any) -> Any:
     """
     real_start = type(patch).start.__wrapped__
     result = real_start(patch)
-    _changes().append(_Change(patch, patch.stop))
+    _changes_of_run().append(_Change(patch, patch.stop))
     return result
 
 
 @contextmanager
-def undone_afterwards() -> Iterator[None]:
+def undoing_changes_at_exit() -> Iterator[None]:
     """After the body, undo the ``monkeypatch`` and ``mock.patch`` changes made in it, newest first.
 
     The body performs a run. Changes that the test has already undone itself are not undone again.
     """
-    changes = _changes()
+    changes = _changes_of_run()
     try:
         yield
     finally:

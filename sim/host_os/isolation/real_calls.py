@@ -15,7 +15,7 @@ from typing import Final
 __all__ = ["unlisted_calls"]
 
 #: By module, the functions that only compute, read a setting, or change one that the run restores.
-_ALLOWED: Final = {
+_HARMLESS_FUNCTIONS_BY_MODULE: Final = {
     "os": """
         WCOREDUMP WEXITSTATUS WIFCONTINUED WIFEXITED WIFSIGNALED WIFSTOPPED WSTOPSIG WTERMSIG confstr ctermid
         device_encoding fspath getegid geteuid getgid getgrouplist getgroups getlogin
@@ -40,7 +40,7 @@ _ALLOWED: Final = {
 
 def unlisted_calls(simulated: Collection[str]) -> Iterator[str]:
     """Yield the qualified names of the system calls that are neither ``simulated`` nor allowed."""
-    for module_name, allowed in _ALLOWED.items():
+    for module_name, allowed in _HARMLESS_FUNCTIONS_BY_MODULE.items():
         try:
             module = import_module(module_name)
         except ImportError:  # the platform lacks it

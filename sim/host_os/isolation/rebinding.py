@@ -20,10 +20,10 @@ from typing import Any, Final, NamedTuple
 
 from ..process.hashes import can_number
 
-__all__ = ["Reference", "References", "SearchResult"]
+__all__ = ["Reference", "ReferenceFinder", "SearchResult"]
 
 #: Modules that need the real functions, because they run the simulation or the test.
-_SKIPPED: Final = (
+_MODULES_WITH_REAL_FUNCTIONS: Final = (
     "tercet.sim.", "importlib._bootstrap", "_frozen_importlib", "zipimport", "time_machine", "coverage",
     "_pytest", "execnet", "hypothesis.", "trio._core",
 )  # fmt: skip
@@ -46,13 +46,17 @@ class SearchResult(NamedTuple):
     classes: list[type]  # those whose instances should get deterministic hashes; see ``hashes``
 
 
-class _Findings(NamedTuple):
+class _ModuleFindings(NamedTuple):
     """The result of searching one module."""
 
     module: ModuleType
     size: int  # of its namespace, which grows while the module is being executed
     references: list[Reference]
     classes: list[type]
+
+    def is_outdated_for(self, module: ModuleType) -> bool:
+        """Return whether ``module`` is not the one that was searched, or has gained or lost globals."""
+        return self.module is not module or self.size != len(module.__dict__)
 
 
 def _needs_stable_hash(kind: type, module: str, file: str) -> bool:
@@ -68,9 +72,8 @@ def _needs_stable_hash(kind: type, module: str, file: str) -> bool:
     package = module.partition(".")[0]
     is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
     if is_library:
-        # This selects the protocols that other libraries derive from asyncio's, and not asyncio's own.
-        is_protocol = package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
-        if not is_protocol:
+        is_protocol_outside_asyncio = package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
+        if not is_protocol_outside_asyncio:
             return False
     return can_number(kind)  # whether its ``__hash__`` can be replaced
 
@@ -79,10 +82,12 @@ def _is_mutable_class(value: Any) -> bool:
     """Return whether ``value`` is a class whose attributes can be replaced, unlike a built-in type."""
     if not issubclass(type(value), type):  # ``isinstance`` could make a lazy object load
         return False
-    return bool(value.__flags__ & _HEAP_TYPE) and not value.__flags__ & _IMMUTABLE_TYPE
+    is_heap_type = bool(value.__flags__ & _HEAP_TYPE)
+    is_immutable = bool(value.__flags__ & _IMMUTABLE_TYPE)
+    return is_heap_type and not is_immutable
 
 
-class References:
+class ReferenceFinder:
     """Finds the references to a set of objects in all loaded modules. It searches each module only once.
 
     Args:
@@ -91,32 +96,32 @@ class References:
 
     def __init__(self, wanted: Mapping[int, object]) -> None:
         self._wanted = wanted
-        self._findings: dict[str, _Findings] = {}  # by the name of the module
+        self._findings: dict[str, _ModuleFindings] = {}  # by the name of the module
         # The input and the result of the last search. Most runs import nothing, and need no new search.
-        self._modules: list[object] = []  # the values of ``sys.modules``
-        self._namespaces: list[dict[str, Any]] = []  # of those modules
-        self._sizes: list[int] = []  # of those namespaces
-        self._result = SearchResult([], [])
+        self._last_modules: list[object] = []  # the values of ``sys.modules``
+        self._last_namespaces: list[dict[str, Any]] = []
+        self._last_namespace_sizes: list[int] = []
+        self._last_result = SearchResult([], [])
 
     def search(self) -> SearchResult:
         """Return the references in all loaded modules, and the classes that need deterministic hashes."""
         modules: list[object] = list(sys.modules.values())
-        if not self._is_unchanged(modules):
-            self._modules = modules
-            self._namespaces = [vars(module) for module in modules if type(module) is ModuleType]
+        if not self._is_same_as_last_search(modules):
+            self._last_modules = modules
+            self._last_namespaces = [vars(module) for module in modules if type(module) is ModuleType]
             # Measure before the search, so that a module which grows meanwhile is searched again next time.
-            sizes = list(map(len, self._namespaces))
-            self._result = self._search_all()
-            self._sizes = sizes
-        return self._result
+            sizes = list(map(len, self._last_namespaces))
+            self._last_result = self._search_all()
+            self._last_namespace_sizes = sizes
+        return self._last_result
 
-    def _is_unchanged(self, modules: list[object]) -> bool:
+    def _is_same_as_last_search(self, modules: list[object]) -> bool:
         """Return whether the last search saw the same modules, each with the same number of globals."""
-        if len(modules) != len(self._modules):
+        if len(modules) != len(self._last_modules):
             return False
-        if not all(map(operator.is_, modules, self._modules)):
+        if not all(map(operator.is_, modules, self._last_modules)):
             return False
-        return list(map(len, self._namespaces)) == self._sizes
+        return list(map(len, self._last_namespaces)) == self._last_namespace_sizes
 
     def _search_all(self) -> SearchResult:
         """Search the modules that are new or have grown, and combine the findings of all modules."""
@@ -125,24 +130,23 @@ class References:
             if type(module) is not ModuleType:  # attribute access could make a lazy module load
                 continue
             findings = self._findings.get(name)
-            # A module grows if it was still being imported at the last search, or has got new globals.
-            if findings is None or findings.module is not module or findings.size != len(module.__dict__):
+            if findings is None or findings.is_outdated_for(module):
                 findings = self._search_module(name, module)
                 self._findings[name] = findings
             result.references.extend(findings.references)
             result.classes.extend(findings.classes)
         return result
 
-    def _search_module(self, name: str, module: ModuleType) -> _Findings:
+    def _search_module(self, name: str, module: ModuleType) -> _ModuleFindings:
         """Find the references to the wanted objects in one module, and its classes that need stable hashes.
 
         The result is empty for a module that is not written in Python, or that must keep the real functions.
         """
         namespace = dict(vars(module))
-        findings = _Findings(module, size=len(namespace), references=[], classes=[])
+        findings = _ModuleFindings(module, size=len(namespace), references=[], classes=[])
         file = namespace.get("__file__") or ""
         is_python = file.endswith(".py") or name == "__main__"
-        if name.startswith(_SKIPPED) or not is_python:  # the skipped ones run the simulation or the test
+        if name.startswith(_MODULES_WITH_REAL_FUNCTIONS) or not is_python:
             return findings
 
         findings.references.extend(self._search_namespace(module, name))

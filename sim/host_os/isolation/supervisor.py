@@ -26,7 +26,15 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-__all__ = ["CALLS", "SIMULATED", "WRITE_FLAGS", "Call", "Shared", "call_numbers"]
+__all__ = [
+    "CALLS",
+    "SIMULATED_DESCRIPTOR",
+    "WRITE_FLAGS",
+    "Call",
+    "Report",
+    "SharedMemory",
+    "calls_by_number",
+]
 
 
 class Call(NamedTuple):
@@ -35,52 +43,52 @@ class Call(NamedTuple):
     name: str
     x86_64: int
     aarch64: int | None  # None: this architecture lacks the call
-    subject: str  # what it acts on: "path", "descriptor", "address", "process" or ""
-    position: int = 0  # of the argument with the subject
-    directory: int | None = None  # the position of the descriptor at which a relative path starts
+    subject_kind: str  # what it acts on: "path", "descriptor", "address", "process" or ""
+    subject_position: int = 0  # the index of the argument that names the subject
+    directory_position: int | None = None  # that of the descriptor at which a relative path starts
 
 
 CALLS: Final = (
     Call("open", 2, None, "path"),
     Call("creat", 85, None, "path"),
-    Call("openat", 257, 56, "path", position=1, directory=0),
-    Call("openat2", 437, 437, "path", position=1, directory=0),
+    Call("openat", 257, 56, "path", subject_position=1, directory_position=0),
+    Call("openat2", 437, 437, "path", subject_position=1, directory_position=0),
     Call("mkdir", 83, None, "path"),
-    Call("mkdirat", 258, 34, "path", position=1, directory=0),
+    Call("mkdirat", 258, 34, "path", subject_position=1, directory_position=0),
     Call("mknod", 133, None, "path"),
-    Call("mknodat", 259, 33, "path", position=1, directory=0),
+    Call("mknodat", 259, 33, "path", subject_position=1, directory_position=0),
     Call("rmdir", 84, None, "path"),
     Call("unlink", 87, None, "path"),
-    Call("unlinkat", 263, 35, "path", position=1, directory=0),
+    Call("unlinkat", 263, 35, "path", subject_position=1, directory_position=0),
     Call("rename", 82, None, "path"),
-    Call("renameat", 264, 38, "path", position=1, directory=0),
-    Call("renameat2", 316, 276, "path", position=1, directory=0),
-    Call("link", 86, None, "path", position=1),
-    Call("linkat", 265, 37, "path", position=3, directory=2),
-    Call("symlink", 88, None, "path", position=1),
-    Call("symlinkat", 266, 36, "path", position=2, directory=1),
+    Call("renameat", 264, 38, "path", subject_position=1, directory_position=0),
+    Call("renameat2", 316, 276, "path", subject_position=1, directory_position=0),
+    Call("link", 86, None, "path", subject_position=1),
+    Call("linkat", 265, 37, "path", subject_position=3, directory_position=2),
+    Call("symlink", 88, None, "path", subject_position=1),
+    Call("symlinkat", 266, 36, "path", subject_position=2, directory_position=1),
     Call("truncate", 76, 45, "path"),
     Call("chmod", 90, None, "path"),
-    Call("fchmodat", 268, 53, "path", position=1, directory=0),
-    Call("fchmodat2", 452, 452, "path", position=1, directory=0),
+    Call("fchmodat", 268, 53, "path", subject_position=1, directory_position=0),
+    Call("fchmodat2", 452, 452, "path", subject_position=1, directory_position=0),
     Call("chown", 92, None, "path"),
     Call("lchown", 94, None, "path"),
-    Call("fchownat", 260, 54, "path", position=1, directory=0),
+    Call("fchownat", 260, 54, "path", subject_position=1, directory_position=0),
     Call("utime", 132, None, "path"),
     Call("utimes", 235, None, "path"),
-    Call("futimesat", 261, None, "path", position=1, directory=0),
-    Call("utimensat", 280, 88, "path", position=1, directory=0),
+    Call("futimesat", 261, None, "path", subject_position=1, directory_position=0),
+    Call("utimensat", 280, 88, "path", subject_position=1, directory_position=0),
     Call("setxattr", 188, 5, "path"),
     Call("lsetxattr", 189, 6, "path"),
-    Call("setxattrat", 463, 463, "path", position=1, directory=0),
+    Call("setxattrat", 463, 463, "path", subject_position=1, directory_position=0),
     Call("removexattr", 197, 14, "path"),
     Call("lremovexattr", 198, 15, "path"),
-    Call("removexattrat", 466, 466, "path", position=1, directory=0),
+    Call("removexattrat", 466, 466, "path", subject_position=1, directory_position=0),
     Call("execve", 59, 221, "path"),
-    Call("execveat", 322, 281, "path", position=1, directory=0),
+    Call("execveat", 322, 281, "path", subject_position=1, directory_position=0),
     Call("chdir", 80, 49, "path"),
     Call("chroot", 161, 51, "path"),
-    Call("mount", 165, 40, "path", position=1),
+    Call("mount", 165, 40, "path", subject_position=1),
     Call("umount2", 166, 39, "path"),
     Call("write", 1, 64, "descriptor"),
     Call("writev", 20, 66, "descriptor"),
@@ -88,9 +96,9 @@ CALLS: Final = (
     Call("pwritev", 296, 70, "descriptor"),
     Call("pwritev2", 328, 287, "descriptor"),
     Call("sendfile", 40, 71, "descriptor"),
-    Call("splice", 275, 76, "descriptor", position=2),
-    Call("copy_file_range", 326, 285, "descriptor", position=2),
-    Call("mmap", 9, 222, "descriptor", position=4),
+    Call("splice", 275, 76, "descriptor", subject_position=2),
+    Call("copy_file_range", 326, 285, "descriptor", subject_position=2),
+    Call("mmap", 9, 222, "descriptor", subject_position=4),
     Call("ftruncate", 77, 46, "descriptor"),
     Call("fallocate", 285, 47, "descriptor"),
     Call("fchmod", 91, 52, "descriptor"),
@@ -105,9 +113,9 @@ CALLS: Final = (
     Call("shutdown", 48, 210, "descriptor"),
     Call("sendmsg", 46, 211, "descriptor"),
     Call("sendmmsg", 307, 269, "descriptor"),
-    Call("connect", 42, 203, "address", position=1),
-    Call("bind", 49, 200, "address", position=1),
-    Call("sendto", 44, 206, "address", position=4),
+    Call("connect", 42, 203, "address", subject_position=1),
+    Call("bind", 49, 200, "address", subject_position=1),
+    Call("sendto", 44, 206, "address", subject_position=4),
     Call("kill", 62, 129, "process"),
     Call("fork", 57, None, ""),
     Call("vfork", 58, None, ""),
@@ -123,13 +131,13 @@ CALLS: Final = (
 )
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 #: The subject of a call on a descriptor that only the simulator knows.
-SIMULATED: Final = "a simulated descriptor"
-_FIRST_SIMULATED: Final = 1 << 24  # ``kernel.FIRST_DESCRIPTOR``
+SIMULATED_DESCRIPTOR: Final = "a simulated descriptor"
+_FIRST_SIMULATED_DESCRIPTOR: Final = 1 << 24  # ``kernel.FIRST_DESCRIPTOR``
 
 # From linux/seccomp.h
-_RECEIVE: Final = 0xC0502100
-_SEND: Final = 0xC0182101
-_CONTINUE: Final = 1
+_IOCTL_NOTIF_RECV: Final = 0xC0502100
+_IOCTL_NOTIF_SEND: Final = 0xC0182101
+_FLAG_CONTINUE: Final = 1
 _NOTIFICATION: Final = struct.Struct("QIIiIQ6Q")
 _RESPONSE: Final = struct.Struct("QqiI")
 
@@ -150,13 +158,13 @@ _HARMLESS_PATHS: Final = (
     "/proc/self/task/", "/dev/shm/sem.",
 )  # fmt: skip
 #: glibc tries these daemons when it looks up a user, and reads the files in /etc if they are absent.
-_NAME_SERVICES: Final = ("/var/run/nscd/", "/run/nscd/", "/run/systemd/userdb/", "/var/lib/sss/pipes/")
+_NAME_SERVICE_SOCKETS: Final = ("/var/run/nscd/", "/run/nscd/", "/run/systemd/userdb/", "/var/lib/sss/pipes/")
 #: How long a blocked thread waits for the test's process to read its stack. That fails if it holds the GIL.
 _STACK_WAIT_SECONDS: Final = 0.1
 _STACK_POLL_SECONDS: Final = 0.002
 
 
-class _Report(ctypes.Structure):
+class Report(ctypes.Structure):
     """A blocked system call, in the memory that the supervisor shares with the test's process."""
 
     _fields_ = (
@@ -167,19 +175,19 @@ class _Report(ctypes.Structure):
     )
 
 
-class Shared(ctypes.Structure):
+class SharedMemory(ctypes.Structure):
     """The memory that the test's process shares with the supervisor."""
 
     _fields_ = (
-        ("run", ctypes.c_int),  # the number of the run in progress, from 1; 0 between runs
-        ("allowed", ctypes.c_char * 8192),  # lines with the beginnings of subjects that the run may use
-        ("reported", ctypes.c_int),  # how many ``reports`` the supervisor has written
-        ("seen", ctypes.c_int),  # how many of them the test's process has read
-        ("reports", _Report * 5),
+        ("current_run", ctypes.c_int),  # the number of the run in progress, from 1; 0 between runs
+        ("allowed_prefixes", ctypes.c_char * 8192),  # of the subjects that the run may use, one per line
+        ("reports_written", ctypes.c_int),  # by the supervisor
+        ("reports_read", ctypes.c_int),  # by the test's process
+        ("reports", Report * 5),
     )
 
 
-def call_numbers() -> dict[int, Call]:
+def calls_by_number() -> dict[int, Call]:
     """Return ``CALLS`` by their numbers on this machine, which must be x86-64 or AArch64."""
     machine = os.uname().machine
     calls = {}
@@ -188,6 +196,13 @@ def call_numbers() -> dict[int, Call]:
         if number is not None:
             calls[number] = call
     return calls
+
+
+class _Filter(NamedTuple):
+    """The record of one run's seccomp filter. A thread keeps its filter, even if it outlives the run."""
+
+    run: int  # the number of the run that has installed it
+    blocked_calls: set[tuple[str, str]]  # the name and the subject of each call that was blocked
 
 
 class _Supervisor:
@@ -200,33 +215,29 @@ class _Supervisor:
         channel: A socket that delivers the listener of each run's filter.
         process: A descriptor of the process's directory in /proc.
         memory: A descriptor of its memory. The process has opened it, so no permission to trace is needed.
-        shared: A descriptor of the file that holds the ``Shared`` structure.
+        shared: A descriptor of the file that holds the ``SharedMemory`` structure.
         exemption: The address of ``escape_guard.exempt_thread``.
     """
 
     def __init__(self, channel: int, process: int, memory: int, shared: int, exemption: int) -> None:
         self._channel = socket.socket(fileno=channel)
-        self._process = process
+        self._proc_directory = process
         self._memory = memory
-        self._exemption = exemption
-        self._shared = Shared.from_buffer(mmap.mmap(shared, ctypes.sizeof(Shared)))
-        self._calls = call_numbers()  # by the number of the system call
-        #: By listener, the calls that were blocked, with their subjects.
-        self._blocked: dict[int, set[tuple[str, str]]] = {}
-        #: By listener, the number of the run that has installed the filter.
-        self._runs: dict[int, int] = {}
+        self._exempt_thread_address = exemption
+        self._shared = SharedMemory.from_buffer(mmap.mmap(shared, ctypes.sizeof(SharedMemory)))
+        self._calls_by_number = calls_by_number()
+        #: The filters that still have threads, by their listener.
+        self._filters: dict[int, _Filter] = {}
         #: The files that the simulator has opened for writing in the latest run, such as bytecode caches.
-        self._own_files: set[str] = set()
+        self._files_opened_by_simulator: set[str] = set()
 
     def serve(self) -> None:
         """Respond to system calls until the test's process has ended, and no thread with a filter is left."""
-        self._exempt_thread()  # a trial read of that process's memory, which raises if it is forbidden
+        self._read_exempt_thread()  # fails before the greeting if reading that process's memory is forbidden
         self._channel.send(b"ready")
         poller = select.poll()
         poller.register(self._channel, select.POLLIN)
-        # The channel is closed when the test's process ends. ``_runs`` has a key for each open listener,
-        # which is the descriptor that delivers the calls of one run's filter.
-        while self._channel.fileno() >= 0 or self._runs:
+        while self._is_connected_to_test() or self._filters:
             for descriptor, events in poller.poll():
                 if descriptor == self._channel.fileno():
                     self._add_listener(poller)
@@ -235,111 +246,115 @@ class _Supervisor:
                     # withdraws the notification, and no response is needed.
                     with suppress(FileNotFoundError, InterruptedError):
                         self._respond(descriptor)
-                else:
+                else:  # the last thread with this filter has ended
                     self._remove_listener(poller, descriptor)
+
+    def _is_connected_to_test(self) -> bool:
+        """Return False once the test's process has ended, and the socket to it has been closed."""
+        return self._channel.fileno() >= 0
 
     def _remove_listener(self, poller: select.poll, listener: int) -> None:
         """Close the listener of a filter whose last thread has ended."""
         poller.unregister(listener)
         os.close(listener)
-        del self._blocked[listener]
-        del self._runs[listener]
+        del self._filters[listener]
 
     def _add_listener(self, poller: select.poll) -> None:
-        """Receive the number of a new run and the listener of its filter, and start to poll that listener."""
+        """Receive the number of a new run and the listener of its filter, and start to poll that listener.
+
+        If the test's process has ended instead, close the socket to it.
+        """
         run, descriptors, _, _ = socket.recv_fds(self._channel, _RUN_NUMBER_BYTES_MAX, maxfds=1)
-        # Every message has a listener, so this is the end of the stream: the test's process has ended.
-        if not descriptors:
+        if not descriptors:  # every message has one, so this is the end of the stream
             poller.unregister(self._channel)
             self._channel.close()
             return
         listener = descriptors[0]
         poller.register(listener, select.POLLIN)
-        self._blocked[listener] = set()
-        self._runs[listener] = int(run)
-        self._own_files.clear()  # they were exempt only for the previous run
+        self._filters[listener] = _Filter(run=int(run), blocked_calls=set())
+        self._files_opened_by_simulator.clear()  # they were exempt only for the previous run
 
     def _respond(self, listener: int) -> None:
         """Receive one system call from a filter's descriptor, and make Linux perform it or fail it."""
         import fcntl  # not on Windows
 
         notification = bytearray(_NOTIFICATION.size)
-        fcntl.ioctl(listener, _RECEIVE, notification)
+        fcntl.ioctl(listener, _IOCTL_NOTIF_RECV, notification)
         # This is a ``struct seccomp_notif``. The response must repeat the call's ID.
         call_id, thread, _flags, number, _architecture, _address, *args = _NOTIFICATION.unpack(notification)
-        call = self._calls[number]
+        call = self._calls_by_number[number]
+        thread_filter = self._filters[listener]
         try:
-            error = self._decide(listener, thread, call, args)
+            error = self._decide(thread_filter, thread, call, args)
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
 
-        # A thread can outlive its run, and keeps that run's filter. ``listener`` identifies the filter.
-        is_of_current_run = self._shared.run == self._runs[listener]
-        if not error:
-            response = _response(call_id, flags=_CONTINUE)  # Linux performs the call
-        elif error == errno.EPERM and call.name == "write" and is_of_current_run:
+        is_thread_of_current_run = thread_filter.run == self._shared.current_run
+        if error == _PROCEED:
+            response = _pack_response(call_id, flags=_FLAG_CONTINUE)  # Linux performs the call
+        elif error == errno.EPERM and call.name == "write" and is_thread_of_current_run:
             # After an error, a buffered file such as that of a log handler would keep the data, and write it
             # after the run. So the call appears to succeed. Its report still fails the test.
             size = args[2]
-            response = _response(call_id, result=size)
+            response = _pack_response(call_id, result=size)
         else:
-            response = _response(call_id, error=error)
-        fcntl.ioctl(listener, _SEND, response)
+            response = _pack_response(call_id, error=error)
+        fcntl.ioctl(listener, _IOCTL_NOTIF_SEND, response)
 
-    def _decide(self, listener: int, thread: int, call: Call, args: list[int]) -> int:
-        """Return the errno with which a call fails, or 0 if it may proceed. Report a newly blocked call.
+    def _decide(self, thread_filter: _Filter, thread: int, call: Call, args: list[int]) -> int:
+        """Return the errno with which a call fails, or ``_PROCEED``. Report a newly blocked call.
 
-        A thread keeps the filter of the run that has started it, so calls also arrive between runs, and from
-        the threads of earlier runs.
+        During a run, only harmless calls and those of the simulator proceed. Between runs, all calls proceed
+        except the retries of blocked ones.
 
         Args:
-            listener: Identifies the filter, and so the run that has started the thread.
+            thread_filter: The filter of the run that has started the thread, which may be an earlier run.
             thread: The native ID of the calling thread.
             args: The call's six argument registers.
         """
-        current_run = self._shared.run
+        current_run = self._shared.current_run
         is_between_runs = current_run == 0
-        blocked_before = self._blocked[listener]
-        # Between runs, a call is denied only if it repeats one that was blocked earlier (see below). If this
-        # filter has never blocked a call, there is nothing to check.
-        if is_between_runs and not blocked_before:
+        if is_between_runs and not thread_filter.blocked_calls:  # a fast path: the call cannot be a retry
             return _PROCEED
-        is_thread_of_test = os.access(f"task/{thread}", os.F_OK, dir_fd=self._process)
         # A child process inherits the filter. A thread can start one only after its run has ended, so the
         # child is not part of any run.
-        if not is_thread_of_test:
+        if not self._is_thread_of_test(thread):
             return _PROCEED
 
-        subject = self._subject(call, args)  # the path, address or PID that it acts on
-        if thread == self._exempt_thread():  # the simulator itself makes the call
+        subject = self._subject_of(call, args)  # the path, address or PID that it acts on
+        if thread == self._read_exempt_thread():  # the simulator itself makes the call
             if call.name in ("open", "openat"):
-                # The file may be written later, when the exemption has ended. Those writes are harmless too.
-                self._own_files.add(os.path.realpath(subject))
+                # Later writes to this file are harmless too.
+                self._files_opened_by_simulator.add(os.path.realpath(subject))
             return _PROCEED
-        has_own_run_ended = current_run != self._runs[listener]
         # A library's background thread can outlive its run and retry a call that was blocked. That call was
         # made for the simulated program, so it must not reach the real system now either.
-        if has_own_run_ended and (call.name, subject) in blocked_before:
+        has_outlived_its_run = thread_filter.run != current_run
+        if has_outlived_its_run and (call.name, subject) in thread_filter.blocked_calls:
             return errno.EPERM
         if is_between_runs or self._is_harmless(call, args, subject):
             return _PROCEED
-        return self._block(listener, thread, call, subject)
+        return self._block(thread_filter, thread, call, subject)
 
-    def _block(self, listener: int, thread: int, call: Call, subject: str) -> int:
-        """Return the errno for a forbidden call on ``subject``, and report the call unless it is a repeat.
+    def _is_thread_of_test(self, native_id: int) -> bool:
+        """Return whether the test's process has a thread with this ID. Its main thread has the PID as ID."""
+        return os.access(f"task/{native_id}", os.F_OK, dir_fd=self._proc_directory)
 
-        ``thread`` is the native ID of the caller, and ``listener`` identifies its run. A repeat is a call
-        with the same name and subject as an earlier one from that run.
+    def _block(self, thread_filter: _Filter, thread: int, call: Call, subject: str) -> int:
+        """Return the errno for a forbidden call, and report the call unless its run has made it before.
+
+        Args:
+            thread: The native ID of the caller.
+            subject: The path, address or PID that the call acts on.
         """
         # These two fail without a report, because their callers have a harmless fallback. Without io_uring,
         # libraries use ordinary calls. Without a name service daemon, glibc reads the files in /etc.
         if call.name == "io_uring_setup":
             return errno.ENOSYS
-        if call.name == "connect" and subject.startswith(_NAME_SERVICES):
+        if call.name == "connect" and subject.startswith(_NAME_SERVICE_SOCKETS):
             return errno.ENOENT
-        blocked_before = self._blocked[listener]
-        if (call.name, subject) not in blocked_before:
-            blocked_before.add((call.name, subject))
+        if (call.name, subject) not in thread_filter.blocked_calls:
+            thread_filter.blocked_calls.add((call.name, subject))
             self._report(thread, call, subject)
         return errno.EPERM
 
@@ -347,21 +362,26 @@ class _Supervisor:
         """Write a blocked call to the shared memory, and wait briefly for the test's process to read it."""
         shared = self._shared
         # The array is full. The call is still blocked, and the earlier reports already fail the test.
-        if shared.reported >= len(shared.reports):
+        if shared.reports_written >= len(shared.reports):
             return
-        report = shared.reports[shared.reported]
+        report = shared.reports[shared.reports_written]
         report.thread = thread
         report.call = call.name.encode()
-        report.subject = os.fsencode(subject)[: _Report.subject.size - 1]  # leave room for the null byte
+        report.subject = os.fsencode(subject)[: Report.subject.size - 1]  # leave room for the null byte
         report.is_waiting = True
-        # Incrementing the counter publishes the report. The test's process polls the counter, reads the stack
-        # of the blocked thread, and increments ``seen``. If the blocked thread holds the GIL, that process
-        # cannot run any Python code until we respond, so the wait needs a time limit.
-        shared.reported += 1
-        deadline = time.monotonic() + _STACK_WAIT_SECONDS
-        while shared.seen < shared.reported and time.monotonic() < deadline:
-            time.sleep(_STACK_POLL_SECONDS)
+        shared.reports_written += 1  # publishes the report, because the test's process polls this counter
+        self._wait_until_reports_are_read()
         report.is_waiting = False
+
+    def _wait_until_reports_are_read(self) -> None:
+        """Keep the blocked thread in its call briefly, so that the test's process can read its stack.
+
+        If that thread holds the GIL, the process cannot run any Python code, so the wait has a time limit.
+        """
+        shared = self._shared
+        deadline = time.monotonic() + _STACK_WAIT_SECONDS
+        while shared.reports_read < shared.reports_written and time.monotonic() < deadline:
+            time.sleep(_STACK_POLL_SECONDS)
 
     # -- which calls are harmless -----------------------------------------------------------------
 
@@ -372,44 +392,43 @@ class _Supervisor:
             args: The call's six argument registers.
             subject: The path, address or PID that the call acts on.
         """
-        allowed_prefixes = os.fsdecode(self._shared.allowed).splitlines()
+        allowed_prefixes = os.fsdecode(self._shared.allowed_prefixes).splitlines()
         if subject.startswith((*_HARMLESS_PATHS, *allowed_prefixes)):
             return True
         # C code is using the descriptor of a simulated file or socket. Linux does not know that number, so
         # the call cannot work, and the user should get a report.
-        if subject == SIMULATED:
+        if subject == SIMULATED_DESCRIPTOR:
             return False
         if call.name in ("open", "openat", "openat2"):
             return self._is_harmless_open(call, args)
-        if call.name == "mmap":
-            # Only shared maps get here. A writable one is checked below, like a write to its descriptor.
-            protection = args[2]
-            if not protection & mmap.PROT_WRITE:
-                return True
+        # A writable map is checked below, like a write to its descriptor.
+        if call.name == "mmap" and _is_read_only(protection=args[2]):
+            return True
         if call.name == "kill":
-            signal_number = args[1]
-            if signal_number == 0:  # it only checks that the target exists
-                return True
-            return os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)  # the process signals itself
+            return self._is_harmless_signal(target_pid=int(subject), signal_number=args[1])
         if subject == "netlink":
             # glibc uses a netlink socket to list the network interfaces. Binding or connecting it changes
             # nothing, but a message could reconfigure the network.
             return call.name != "sendto" or self._is_netlink_query(message_address=args[1])
-        if call.subject == "descriptor":
-            if subject in self._own_files:  # the simulator has opened it, as it does a bytecode cache
+        if call.subject_kind == "descriptor":
+            if subject in self._files_opened_by_simulator:  # such as a bytecode cache
                 return True
-            return self._holds_no_data(descriptor=_as_int(args[call.position]))
+            return self._holds_no_data(descriptor=_as_int(args[call.subject_position]))
         return False
 
     def _is_harmless_open(self, call: Call, args: list[int]) -> bool:
         """Return whether a call of ``open``, ``openat`` or ``openat2`` cannot change any lasting file."""
         if call.name == "openat2":
             open_how_address = args[2]
-            (flags,) = struct.unpack("Q", self._read(open_how_address, size=8))  # the first field
+            (flags,) = struct.unpack("Q", self._read_memory(open_how_address, size=8))  # the first field
             return not flags & WRITE_FLAGS
         # The filter passes the other two on only if they open for writing. Their flags follow the path.
-        flags = args[call.position + 1]
+        flags = args[call.subject_position + 1]
         return bool(flags & _O_TMPFILE)  # such a file has no name, and disappears when it is closed
+
+    def _is_harmless_signal(self, target_pid: int, signal_number: int) -> bool:
+        """Return whether ``kill`` only checks that its target exists, or signals the test's own process."""
+        return signal_number == 0 or self._is_thread_of_test(target_pid)
 
     def _is_netlink_query(self, message_address: int) -> bool:
         """Return whether a netlink message only lists the network interfaces, as those of glibc do.
@@ -417,7 +436,7 @@ class _Supervisor:
         Other messages could reconfigure the network.
         """
         # A ``struct nlmsghdr`` starts with four bytes for the length, and two for the type.
-        (message_type,) = struct.unpack("4xH", self._read(message_address, size=6))
+        (message_type,) = struct.unpack("4xH", self._read_memory(message_address, size=6))
         return message_type in _NETLINK_QUERIES
 
     def _holds_no_data(self, descriptor: int) -> bool:
@@ -426,87 +445,98 @@ class _Supervisor:
         That is so if it is closed, or is a standard stream, a pipe, a kernel object or a file without a name.
         """
         try:
-            status = os.stat(f"fd/{descriptor}", dir_fd=self._process)  # relative to /proc/PID
+            status = os.stat(f"fd/{descriptor}", dir_fd=self._proc_directory)  # relative to /proc/PID
         except FileNotFoundError:
             return True
-        # The descriptor may be a duplicate of standard output or error, and either of those may be closed.
-        for stream in (1, 2):
-            with suppress(FileNotFoundError):
-                if os.path.samestat(status, os.stat(f"fd/{stream}", dir_fd=self._process)):
-                    return True
+        if self._is_standard_output_or_error(status):
+            return True
         if stat.S_ISREG(status.st_mode) and status.st_nlink == 0:  # pytest captures output in such files
             return True
         # "anon_inode:" is how /proc shows kernel objects such as an eventfd.
-        return self._name_of(descriptor).startswith(("pipe:", "anon_inode:"))
+        return self._describe_descriptor(descriptor).startswith(("pipe:", "anon_inode:"))
+
+    def _is_standard_output_or_error(self, status: os.stat_result) -> bool:
+        """Return whether ``status`` describes the file behind descriptor 1 or 2 of the test's process."""
+        for stream in (1, 2):
+            with suppress(FileNotFoundError):  # the stream is closed
+                if os.path.samestat(status, os.stat(f"fd/{stream}", dir_fd=self._proc_directory)):
+                    return True
+        return False
 
     # -- reading the arguments --------------------------------------------------------------------
 
-    def _read(self, address: int, size: int) -> bytes:
+    def _read_memory(self, address: int, size: int) -> bytes:
         """Read from the memory of the test's process."""
         return os.pread(self._memory, size, address)
 
-    def _exempt_thread(self) -> int:
-        """Return the native ID of the thread that is in ``escape_guard.harness``, and so unrestricted."""
-        return int.from_bytes(self._read(self._exemption, 4), sys.byteorder)
+    def _read_exempt_thread(self) -> int:
+        """Return the native ID of the thread in which the simulator itself is using the real system."""
+        return int.from_bytes(
+            self._read_memory(self._exempt_thread_address, size=ctypes.sizeof(ctypes.c_int)), sys.byteorder
+        )
 
-    def _subject(self, call: Call, args: list[int]) -> str:
+    def _subject_of(self, call: Call, args: list[int]) -> str:
         """Return the absolute path, the address or the PID that a call acts on, or "" if it has none.
 
         Args:
             args: The call's six argument registers. A pointer among them refers to the memory of the test's
                 process.
         """
-        # ``call.subject`` is the kind of thing that the call acts on, and ``call.position`` which argument
-        # names it.
-        if call.subject == "path":
+        if call.subject_kind == "path":
             return self._path_of(call, args)
-        if call.subject == "descriptor":
-            return self._name_of(_as_int(args[call.position]))
-        if call.subject == "address":
+        if call.subject_kind == "descriptor":
+            return self._describe_descriptor(_as_int(args[call.subject_position]))
+        if call.subject_kind == "address":
             return self._address_of(call, args)
-        if call.subject == "process":
-            return str(_as_int(args[call.position]))
+        if call.subject_kind == "process":
+            return str(_as_int(args[call.subject_position]))
         return ""
 
     def _path_of(self, call: Call, args: list[int]) -> str:
         """Return the absolute form of the path among a call's argument registers ``args``."""
-        # A relative path starts at a descriptor in calls such as ``openat``, and otherwise at the working
-        # directory, for which ``_AT_FDCWD`` stands.
-        directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
-        pointer = args[call.position]
+        if call.directory_position is None:
+            directory = _AT_FDCWD  # a relative path starts at the working directory
+        else:
+            directory = _as_int(args[call.directory_position])  # it starts at a descriptor, as in ``openat``
+        pointer = args[call.subject_position]
         path = b""  # a null pointer means the directory's descriptor itself
         if pointer:
-            path = _c_string(self._read(pointer, _PATH_BYTES_MAX))
-        return os.path.normpath(os.path.join(self._name_of(directory), os.fsdecode(path)))
+            path = _c_string(self._read_memory(pointer, _PATH_BYTES_MAX))
+        return os.path.normpath(os.path.join(self._describe_descriptor(directory), os.fsdecode(path)))
 
     def _address_of(self, call: Call, args: list[int]) -> str:
         """Return the network address among a call's argument registers ``args``, as text."""
-        pointer = args[call.position]
+        pointer = args[call.subject_position]
         if not pointer:  # as in ``sendto`` on a connected socket, so name that socket instead
             socket_descriptor = _as_int(args[0])
-            return self._name_of(socket_descriptor)
-        # The next argument is the length of the address. The caller may have passed any number.
-        size = min(_as_int(args[call.position + 1]), _PATH_BYTES_MAX)
-        return _format_address(self._read(pointer, max(size, 0)))
+            return self._describe_descriptor(socket_descriptor)
+        stated_size = _as_int(args[call.subject_position + 1])  # the caller may have passed any number
+        size = max(0, min(stated_size, _PATH_BYTES_MAX))
+        return _format_address(self._read_memory(pointer, size))
 
-    def _name_of(self, descriptor: int) -> str:
+    def _describe_descriptor(self, descriptor: int) -> str:
         """Return a descriptor's path, or a name such as "socket:[1234]".
 
         The descriptor is one of the test's process, and ``_AT_FDCWD`` stands for its working directory. For a
-        simulated descriptor, which Linux does not know, the result is the marker ``SIMULATED``.
+        simulated descriptor, which Linux does not know, the result is the marker ``SIMULATED_DESCRIPTOR``.
         """
-        if descriptor >= _FIRST_SIMULATED:
-            return SIMULATED
+        if descriptor >= _FIRST_SIMULATED_DESCRIPTOR:
+            return SIMULATED_DESCRIPTOR
         link = "cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}"
         try:
-            return os.readlink(link, dir_fd=self._process)
+            return os.readlink(link, dir_fd=self._proc_directory)
         except FileNotFoundError:
             return f"descriptor {descriptor}"
 
 
-def _response(call_id: int, *, result: int = 0, error: int = 0, flags: int = 0) -> bytes:
+def _pack_response(call_id: int, *, result: int = 0, error: int = 0, flags: int = 0) -> bytes:
     """Return a ``struct seccomp_notif_resp``, which ends a call with ``result`` or the errno ``error``."""
     return _RESPONSE.pack(call_id, result, -error, flags)
+
+
+def _is_read_only(protection: int) -> bool:
+    """Return whether a memory map with these ``PROT_`` flags cannot be written."""
+    return not protection & mmap.PROT_WRITE
 
 
 def _as_int(register: int) -> int:

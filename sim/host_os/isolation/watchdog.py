@@ -34,28 +34,32 @@ __all__ = ["ProgramHung", "blocked_threads", "watch"]
 BLOCKED_SECONDS = 5.0
 #: CPU seconds that a program may use between two waits. Calls of state machines have a lower limit.
 CPU_SECONDS = 15.0
-_CHECKS: Final = 10  # per ``BLOCKED_SECONDS``
+#: The watchdog checks this many times during ``BLOCKED_SECONDS``.
+_CHECKS_UNTIL_BLOCKED: Final = 10
+#: After the first hang, the intervals and the CPU limit are divided by this.
+_SPEEDUP_AFTER_HANG: Final = 10
 #: A process that uses less CPU time between two checks is blocked, and not just competing with others.
-_IDLE_SECONDS: Final = 0.003
-_SIMULATOR: Final = ("tercet.sim.", "trio.", "outcome.")
+_IDLE_CPU_SECONDS_MAX: Final = 0.003
+_SIMULATOR_MODULES: Final = ("tercet.sim.", "trio.", "outcome.")
 #: The functions that start a Trio task and a thread. The frames from there outward are not the program's.
-_STACK_BOTTOMS: Final = ("unrolled_run", "_bootstrap_inner")
+_TASK_AND_THREAD_LAUNCHERS: Final = ("unrolled_run", "_bootstrap_inner")
 _SHOWN_FRAMES_MAX: Final = 20
-_BLOCKED: Final = (
+_BLOCKED_MESSAGE: Final = (
     "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
     " before the run (create it inside the program), or in C code that does its own I/O"
 )
-_SPINNING: Final = (
+_SPINNING_MESSAGE: Final = (
     "has used {:g} s of CPU time without a blocking call. A loop that waits for another thread or task must"
     " sleep, or call a lock, a queue or a clock"
 )
-_ONLY_READING: Final = (
+_READ_ONLY_LOOP_MESSAGE: Final = (
     "is in a loop that only reads, so no other thread can run and end it. Sleep in the loop, or wait for a"
     " threading.Event"
 )
-_READING_CHECKS: Final = 3  # that must find a thread in such a loop, one after another
+#: This many consecutive checks must find a thread in such a loop.
+_CHECKS_UNTIL_READ_ONLY_LOOP: Final = 3
 #: The beginnings of the names of the instructions that neither call nor store anything.
-_READING_INSTRUCTIONS: Final = (
+_READ_ONLY_OPNAME_PREFIXES: Final = (
     "LOAD_", "JUMP_", "POP_JUMP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "TO_BOOL", "UNARY_", "BINARY_",
     "COMPARE_OP", "IS_OP", "CONTAINS_OP",
 )  # fmt: skip
@@ -74,11 +78,11 @@ def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     watchdog = _Watchdog(kernel, loop)
     # The test's thread, which waits for the run to end, calls ``next`` on this generator at intervals. Each
     # call checks once whether the run hangs.
-    loop.checks = watchdog.check_periodically()
+    loop.hang_checks = watchdog.check_periodically()
     try:
         yield
     finally:
-        loop.checks = iter(())
+        loop.hang_checks = iter(())
         # If there is a report, the watchdog has ended the run by force, and any exception from the body is
         # only a consequence of that. Raise the first report instead, which describes the original hang.
         if watchdog.reports:
@@ -99,7 +103,7 @@ class _Standstill:
         self.progress = progress  # a value that changes when the run advances
         self._cpu_at_start = cpu  # the CPU seconds that the run had used before this period
         self._idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
-        self._reading_checks = 0  # consecutive checks that have found a thread in a loop that only reads
+        self._read_only_loop_checks = 0  # consecutive checks that have found a thread in a read-only loop
 
     def count_check(self, *, is_idle: bool, thread: HostThread | None) -> None:
         """Record one more check without progress.
@@ -108,11 +112,15 @@ class _Standstill:
             is_idle: The run has used almost no CPU time since the previous check.
             thread: The simulated thread that is running, or None for a Trio task.
         """
-        self._idle_checks = self._idle_checks + 1 if is_idle else 0
-        # Also count the checks that find the thread busy in a loop like ``while not flag: pass``. Such a loop
-        # only reads, so it cannot end while no other thread gets to run.
-        is_reading = not is_idle and _only_reads(thread)
-        self._reading_checks = self._reading_checks + 1 if is_reading else 0
+        if is_idle:
+            self._idle_checks += 1
+        else:
+            self._idle_checks = 0
+        # A loop like ``while not flag: pass`` cannot end while no other thread gets to run.
+        if not is_idle and _is_in_read_only_loop(thread):
+            self._read_only_loop_checks += 1
+        else:
+            self._read_only_loop_checks = 0
 
     def diagnose(self, cpu: float, *, cpu_seconds_max: float) -> str | None:
         """Return the part of an error message that says how the run hangs, or None if it may yet continue.
@@ -122,12 +130,12 @@ class _Standstill:
             cpu_seconds_max: How many it may use without progress. This is ``CPU_SECONDS``, except after a
                 first hang. Only the message of the first hang is shown, so it always names that constant.
         """
-        if self._reading_checks >= _READING_CHECKS:  # a loop such as ``while not flag: pass``
-            return _ONLY_READING
-        if self._idle_checks >= _CHECKS:  # a real blocking call
-            return _BLOCKED.format(BLOCKED_SECONDS)
+        if self._read_only_loop_checks >= _CHECKS_UNTIL_READ_ONLY_LOOP:  # such as ``while not flag: pass``
+            return _READ_ONLY_LOOP_MESSAGE
+        if self._idle_checks >= _CHECKS_UNTIL_BLOCKED:  # a real blocking call
+            return _BLOCKED_MESSAGE.format(BLOCKED_SECONDS)
         if cpu - self._cpu_at_start >= cpu_seconds_max:  # any other endless computation
-            return _SPINNING.format(CPU_SECONDS)
+            return _SPINNING_MESSAGE.format(CPU_SECONDS)
         return None
 
 
@@ -138,7 +146,7 @@ class _Watchdog:
         self._kernel = kernel
         self._loop = loop
         #: The real seconds between two checks.
-        self._interval = BLOCKED_SECONDS / _CHECKS
+        self._interval = BLOCKED_SECONDS / _CHECKS_UNTIL_BLOCKED
         #: A message with a stack for each hang. Those after the first come from ``finally`` blocks.
         self.reports: list[str] = []
         #: The places in the code at which threads were preempted when the first hang was found. Such a thread
@@ -146,32 +154,34 @@ class _Watchdog:
         self.preempted_at: set[str] = set()
         #: The value of ``_progress`` when an exception was last sent to a hanging Trio task. If the value is
         #: still the same at the next hang, the exception has had no effect.
-        self._interrupted_at: object = None
+        self._progress_at_last_interrupt: object = None
 
     def _progress(self) -> object:
         """Return a value that changes whenever the simulation advances or switches to a thread."""
         return self._kernel.sim.engine.progress, self._kernel.turns
 
     def check_periodically(self) -> Iterator[float]:
-        """Yield the real seconds to wait, then check for a hang, and repeat that forever."""
+        """Check for a hang each time this generator is resumed, and interrupt the run if there is one.
+
+        Yields:
+            The real seconds that the caller should wait before it resumes the generator.
+        """
         own_cpu_at_start = thread_time()
         cpu_at_last_check = 0.0
         standstill: _Standstill | None = None
         while True:
-            # Once a hang has been reported, the run has failed and only its ``finally`` blocks still execute.
-            # They can hang too, so divide the interval and the CPU limit by ``_CHECKS``, to end the test
-            # sooner. A real wait, which normally takes ``_CHECKS`` intervals to detect, is then found within
-            # one.
-            speedup = _CHECKS if self.reports else 1
+            # After a hang, only the run's ``finally`` blocks execute. If they hang too, give up sooner.
+            speedup = _SPEEDUP_AFTER_HANG if self.reports else 1
             yield self._interval / speedup
 
-            cpu = process_time() - (thread_time() - own_cpu_at_start)  # without this thread's polling
+            own_cpu = thread_time() - own_cpu_at_start  # this thread's polling is not part of the run
+            cpu = process_time() - own_cpu
             progress = self._progress()
-            is_idle = cpu - cpu_at_last_check < _IDLE_SECONDS
+            is_idle = cpu - cpu_at_last_check < _IDLE_CPU_SECONDS_MAX
             cpu_at_last_check = cpu
-            # Start counting again after progress. The same applies while the guard against real system calls
-            # is inactive, because the simulator is then doing real work of its own, which may take long.
-            if standstill is None or progress != standstill.progress or not escape_guard.is_active():
+            # The simulator's own use of the real system may take long, and counts as progress.
+            is_simulator_working = not escape_guard.is_active()
+            if standstill is None or progress != standstill.progress or is_simulator_working:
                 standstill = _Standstill(progress, cpu)
                 continue
 
@@ -191,17 +201,19 @@ class _Watchdog:
         """
         engine = self._kernel.sim.engine
         thread = self._kernel.thread  # None if a Trio task hangs
-        ident = engine.loop_thread if thread is None else thread.thread.ident
-        innermost = sys._current_frames().get(ident or 0)
-        frames = list(traceback.walk_stack(innermost)) if innermost else []
+        frames = _stack_of_thread(engine.loop_thread if thread is None else thread.thread.ident)
         # ``bdb`` is the module of the standard library on which ``pdb`` is built.
-        is_in_debugger = any(_module(frame) == "bdb" for frame, _ in frames)
+        is_in_debugger = any(_module_name(frame) == "bdb" for frame, _ in frames)
         if is_in_debugger:
             return
 
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
         self.reports.append(f"{culprit} {problem}:\n{_format_stack(frames)}")
-        self._abandon_threads()  # the other threads could hang in the same way, so make them all unwind
+        is_first_hang = len(self.reports) == 1
+        if is_first_hang:
+            self._record_preempted_threads()
+        for simulated_thread in list(self._kernel.threads.values()):
+            simulated_thread.abandon()  # it could hang in the same way, so make it unwind
         # Virtual time 0 is in the past, so the run fails as soon as the engine gets control again.
         engine.at(0, _raise_hung)
         if thread is None:
@@ -209,27 +221,24 @@ class _Watchdog:
         else:
             thread.freeze()  # Python cannot kill a thread, so block it forever, and let the engine continue
 
-    def _abandon_threads(self) -> None:
-        """Make each simulated thread unwind at its next turn, because it could hang in the same way."""
-        is_first_hang = len(self.reports) == 1
+    def _record_preempted_threads(self) -> None:
+        """Note where threads are preempted. One may hold a lock in C code, and so have caused the hang."""
         for thread in list(self._kernel.threads.values()):
-            # A preempted thread may hold a lock in C code and so have caused the hang. Note where it stopped.
-            if is_first_hang and thread.preempted_at is not None:
+            if thread.preempted_at is not None:
                 self.preempted_at.add(thread.preempted_at)
-            thread.abandon()
 
     def _interrupt_trio_task(self) -> None:
         """Raise ``ProgramHung`` in the task that hangs. If that has failed before, give up Trio's thread."""
-        if self._interrupted_at == self._progress():
+        if self._progress_at_last_interrupt == self._progress():
             # Nothing has happened since the last attempt. The task is in a real wait, where it cannot receive
             # an exception.
             self._loop.abandon()
         else:
-            self._interrupted_at = self._progress()
+            self._progress_at_last_interrupt = self._progress()
             raise_in_thread(self._kernel.sim.engine.loop_thread, ProgramHung)
 
 
-def _only_reads(thread: HostThread | None) -> bool:
+def _is_in_read_only_loop(thread: HostThread | None) -> bool:
     """Return whether a thread is in a loop like ``while not flag: pass``, which it cannot end itself."""
     if thread is None:
         return False
@@ -247,12 +256,20 @@ def _only_reads(thread: HostThread | None) -> bool:
         if current_offset not in loop_offsets:
             continue
         names = [instruction.opname for instruction in instructions if instruction.offset in loop_offsets]
-        if all(name.startswith(_READING_INSTRUCTIONS) for name in names):
+        if all(name.startswith(_READ_ONLY_OPNAME_PREFIXES) for name in names):
             return True
     return False
 
 
-def _module(frame: FrameType) -> str:
+def _stack_of_thread(ident: int | None) -> list[tuple[FrameType, Any]]:
+    """Return a thread's frames with their line numbers, innermost first, or [] if it is not running."""
+    innermost = sys._current_frames().get(ident or 0)
+    if innermost is None:
+        return []
+    return list(traceback.walk_stack(innermost))
+
+
+def _module_name(frame: FrameType) -> str:
     """Return the name of the module whose code a frame runs."""
     return str(frame.f_globals.get("__name__"))
 
@@ -265,13 +282,13 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
     """
     entries = []
     for frame, line in frames:
-        # ``_STACK_BOTTOMS`` names the functions of Trio and ``threading`` that start a task or a thread.
-        # Their frames, and all frames further out, are not the program's.
-        if frame.f_code.co_name in _STACK_BOTTOMS:
+        if frame.f_code.co_name in _TASK_AND_THREAD_LAUNCHERS:  # no frame from here outward is the program's
             break
         entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line
     # Hide the frames of the simulator and of Trio.
-    shown = [(frame, line) for frame, line in entries if not _module(frame).startswith(_SIMULATOR)]
+    shown = [
+        (frame, line) for frame, line in entries if not _module_name(frame).startswith(_SIMULATOR_MODULES)
+    ]
     if not shown:  # the simulator itself hangs
         shown = entries
     summary = traceback.StackSummary.extract(shown, limit=_SHOWN_FRAMES_MAX)
@@ -279,13 +296,16 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
 
 
 def blocked_threads() -> list[str]:
-    """Return a line for each simulated thread and asyncio task: its host, and where it waits in user code."""
+    """Return the lines of a report on what the run is waiting for.
+
+    Each simulated thread and asyncio task gets a line with its host and the place in the user's code. Further
+    lines describe the threads that wait for each other's locks.
+    """
     lines = []
     innermost_frames = sys._current_frames()
     if Kernel.current is not None:
         for thread in Kernel.current.threads.values():
             lines += _describe_waits(thread, innermost_frames[thread.thread.ident or 0])
-    # Also describe the threads that wait for each other's locks.
     locks = current_locks()
     if locks is not None:
         lines += locks.describe_cycles()
@@ -304,7 +324,7 @@ def _describe_waits(thread: HostThread, innermost: FrameType) -> list[str]:
     user_frame = _first_user_frame(stack)
     if user_frame is not None:
         # The stack is innermost first, so the frames before the user's are those that it has called.
-        library_call = _library_call(stack[: stack.index(user_frame)])
+        library_call = _describe_library_call(stack[: stack.index(user_frame)])
         lines.append(f"{host} waits in {locate(user_frame)} (thread {thread.thread.name}{library_call})")
     # A suspended task is not on the thread's stack. Its frames are those of its chain of coroutines.
     for task in thread.tasks.values():
@@ -321,7 +341,7 @@ def _first_user_frame(stack: list[FrameType]) -> FrameType | None:
     return next(filter(_is_user_code, stack), None)
 
 
-def _library_call(inner: list[FrameType]) -> str:
+def _describe_library_call(inner: list[FrameType]) -> str:
     """Return text such as ", in Queue.get" if user code waits in a library function, and otherwise "".
 
     Args:
@@ -332,7 +352,7 @@ def _library_call(inner: list[FrameType]) -> str:
     # The outermost frame is the function that the user has called. The names of the simulator's replacements
     # would mean nothing to the user.
     called = inner[-1]
-    if _module(called).startswith(_SIMULATOR):
+    if _module_name(called).startswith(_SIMULATOR_MODULES):
         return ""
     return f", in {called.f_code.co_qualname}"
 
@@ -347,6 +367,6 @@ def _awaited_frames(coroutine: Any) -> list[FrameType]:
 
 def _is_user_code(frame: FrameType) -> bool:
     """Return whether a frame belongs to neither the standard library, Tercet nor an installed package."""
-    package = _module(frame).partition(".")[0]
+    package = _module_name(frame).partition(".")[0]
     is_library = package in sys.stdlib_module_names or package == "tercet"
     return not is_library and "site-packages" not in frame.f_code.co_filename
