@@ -144,37 +144,43 @@ net/statemachine/attempts.py:
   Attempts._attempt_for_all_requests: A second request must repeat a call whose leader stays down, which few runs draw.
   Attempts._store: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
-  StateMachine.__init_subclass__: The classes of the workloads are valid.
+  _check_name_and_version: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
   _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
-  _annotations: The branch depends on the version of Python.
+  _own_annotations: The branch depends on the version of Python.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   StoredModels.__contains__: No workload uses Pydantic, which is optional.
   _is_valid_without_exemptions: No workload uses Pydantic, which is optional.
+  _keys_of_models_in: No workload uses Pydantic, which is optional.
   _equality_key: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
-  _declared_names: No workload uses Pydantic, which is optional.
+  _field_names_of_class: No workload uses Pydantic, which is optional.
 net/statemachine/compatibility.py:
-  _check_fields: No table outgrows a dict.
-  _check_tables_fit_in_dicts: No table outgrows a dict.
-  _check_skipped_versions: Every release that skips a version has an upgrade.
+  _field_problem: No table outgrows a dict.
+  _oversized_dict_problem: No table outgrows a dict.
+  _skipped_version_problem: Every release that skips a version has an upgrade.
   merged_events: Only the model test of releases has classes that cannot read their events.
+  _merge_event: Only the model test of releases has classes that cannot read their events.
   _check_omitted_event: No release of a workload omits a class of event.
   _is_event_being_converted: No release of a workload omits a class of event.
   _check_omitted_command: The only command that a release of a workload omits has no parameters.
   _has_convertible_class: The only command that a release of a workload omits has no parameters.
   merged_commands: Only the model test of releases has classes that cannot read their timers.
+  _merge_command: Only the model test of releases has classes that cannot read their timers.
   _merge_parameters: No release of a workload renames, moves, adds or removes a parameter.
+  _hide_removed_parameter: No release of a workload renames, moves, adds or removes a parameter.
+  _check_required_parameters: No release of a workload renames, moves, adds or removes a parameter.
   _name_at_position: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/conversion.py:
   _typed_children: No release has a TypedDict next to hidden attributes.
   _normalize_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
+  _reject_unconverted_rename: This mistake of a conversion is one of many that machine-lifecycle draws.
   _copy_hidden_attributes: A release must write a new value that lacks a hidden field with a default, which is rare.
 net/statemachine/errors.py:
-  error_of: Simulated clients share a process with the members, so they have every error class.
+  typed_error_of: Simulated clients share a process with the members, so they have every error class.
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
   Evaluator._fire_timer: A timer must end two leaders, which few runs draw.
@@ -198,21 +204,21 @@ net/statemachine/rewrite.py:
   RewriteBatch._convert_timer: No release removes the command of a timer whose conversion is still pending.
   RewriteBatch.skip_value.fail_to_convert: The conversion of an event must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
-  _check_order: No conversion moves a nested record that an earlier version converts.
-  Merger._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.
+  _check_conversion_order: No conversion moves a nested record that an earlier version converts.
+  Merger._merge_into_union: This incompatible schema is one of many that machine-lifecycle draws.
 net/statemachine/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.
 net/statemachine/shape.py:
-  _Builder._conversions: The classes of the workloads are valid.
+  _ShapeBuilder._check_base_conversions: The classes of the workloads are valid.
   as_plain: No stored value is invalid msgpack.
 net/statemachine/subscriptions.py:
   change_subscription: A replaced consumer must acknowledge an event, which few runs draw.
   _why_not_acknowledged: A replaced consumer must acknowledge an event, which few runs draw.
 net/statemachine/table.py:
-  Table._remaining: Only a unit test outside a cluster gives a table other stored rows during a loop.
+  Table._current_items: Only a unit test outside a cluster gives a table other stored rows during a loop.
 net/statemachine/table_keys.py:
-  _encoder: No workload has an invalid key type.
+  _encoder_for: No workload has an invalid key type.
   _encoder_of_values: No workload has an invalid key type.
 net/statemachine/transaction.py:
   Transaction.emit: No workload uses Pydantic, which is optional.

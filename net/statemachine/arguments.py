@@ -27,8 +27,7 @@ def arguments_to_stable_json(arguments: Any) -> bytes:
 
 def _with_sorted_sets(value: Any) -> Any:
     """Return a copy that has the same JSON, except for the order of sets. Dicts keep their order."""
-    # An enum may derive from a tuple or a dataclass. The branches below would rebuild such a member from its
-    # parts, which could change its JSON.
+    # An enum may derive from a tuple or a dataclass, but must not be rebuilt as one.
     if isinstance(value, Enum):
         return value
     if isinstance(value, set | frozenset):
@@ -42,17 +41,22 @@ def _with_sorted_sets(value: Any) -> Any:
     # counts as a model, but msgspec encodes it like any other dataclass.
     if is_model(type(value)) and not is_dataclass(value):
         return _with_sorted_sets(model_as_given(value))
-    # What remains is either a record, such as a dataclass, or a single value without parts.
     names = field_names(value)
-    if not names:
+    if not names:  # not a record, such as a number
         return value
     record = copy(value)
-    # These setters also work on frozen classes.
-    assign: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
     for name in names:
         if hasattr(value, name):  # a field with ``init=False`` may never have been assigned
-            assign(record, name, _with_sorted_sets(getattr(value, name)))
+            _force_setattr(record, name, _with_sorted_sets(getattr(value, name)))
     return record
+
+
+def _force_setattr(record: Any, name: str, value: Any) -> None:
+    """Set an attribute of a record, even if its class is frozen."""
+    if isinstance(record, msgspec.Struct):
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        object.__setattr__(record, name, value)
 
 
 @cache
@@ -76,22 +80,19 @@ def encode_arguments(
 
     An argument of the wrong type is not an error here, because the member rejects it.
 
-    By default, the JSON omits the unset fields of Pydantic models, and lists a set in its iteration order.
-    Each of the two flags changes one of these rules. No caller passes both.
-
     Args:
         args, named: The positional and the keyword arguments of the call, without ``self``.
-        for_timer: Include the unset fields, because the arguments are stored in a timer, which a later class
-            with other defaults may run. The validation of models is left to the caller of this function.
-        sort_sets: Sort each set, so that every process produces the same text. A call with an idempotency key
-            needs this, because the cluster compares the arguments of a retry with those of the first call.
+        for_timer: Include the unset fields of Pydantic models, because a later class with other defaults may
+            run the timer. The models are then not validated here.
+        sort_sets: Produce the same text in every process, so that the cluster can compare a retry with the
+            first call that had its idempotency key. This cannot be combined with ``for_timer``.
 
     Raises:
-        TypeError: The names do not match the signature, or an argument would reach the method changed by its
-            encoding as JSON, such as a tuple that would become a list.
+        TypeError: The names do not match the signature, or JSON would change an argument, such as a tuple
+            that would become a list.
     """
     if named:
-        by_name = _bind(function, args, named)
+        by_name = _arguments_by_name(function, args, named)
     else:
         # Fast path: if all arguments are None, bool, int or str, JSON preserves them, so they need no check.
         for value in args:
@@ -100,7 +101,7 @@ def encode_arguments(
         else:
             return arguments_to_json(args).decode()
         # The member reports a wrong number of arguments, so the lengths may differ here.
-        by_name = dict(zip(_parameters(function), args, strict=False))
+        by_name = dict(zip(_parameter_names(function), args, strict=False))
 
     # ``to_json`` includes the unset fields of models, and ``arguments_to_json`` omits them.
     encode: Callable[[Any], bytes] = to_json if for_timer else arguments_to_json
@@ -127,11 +128,14 @@ def _check_argument(
     except msgspec.ValidationError:
         return  # the value does not have the declared type at all, which the member reports
     # A tuple may become a list if the parameter is declared as a list, but not if it is ``Any``.
-    may_convert = _is_fully_typed(function, name)
-    check_round_trip(value, decoded, f"the argument {name} of {function.__qualname__}", convert=may_convert)
+    may_change_type = _is_fully_typed(function, name)
+    what = f"the argument {name} of {function.__qualname__}"
+    check_round_trip(value, decoded, what, may_change_type=may_change_type)
 
 
-def _bind(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> dict[str, Any]:
+def _arguments_by_name(
+    function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return all arguments of a method by name. Raises ``TypeError`` if they do not match its signature."""
     try:
         bound = signature(function).bind(None, *args, **named)  # None stands for ``self``
@@ -142,7 +146,7 @@ def _bind(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str,
 
 
 @cache
-def _parameters(function: Callable[..., Any]) -> list[str]:
+def _parameter_names(function: Callable[..., Any]) -> list[str]:
     """Return the names of the parameters of a method, without ``self``."""
     return list(signature(function).parameters)[1:]
 

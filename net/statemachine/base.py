@@ -32,10 +32,15 @@ E = TypeVar("E")
 #: Marks a field without an initial value, here and in ``tercet.field``.
 _NO_DEFAULT = ...
 #: Creates the initial value of a container that has no default. None stands for an empty ``Table``.
-_EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
+_CONTAINER_FACTORIES: dict[str, Callable[[], Any]] = {
+    "dict": dict,
+    "list": list,
+    "set": set,
+    "Table": lambda: None,
+}
 # These match ``str(annotation)``, because an annotation may be a string that cannot be evaluated yet.
-_CONTAINER = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
-_CLASS_VARIABLE = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
+_CONTAINER_ANNOTATION = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
+_CLASS_VARIABLE_ANNOTATION = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
 
 
 class _MachineClass(ABCMeta):
@@ -43,6 +48,7 @@ class _MachineClass(ABCMeta):
 
     def __setattr__(cls, name: str, value: Any) -> None:
         # Python and its libraries keep caches in special attributes, such as ``__annotations__``.
+        """Set a class attribute. Raises ``TypeError`` inside a call, because it would not be replicated."""
         is_special = name.startswith("__") or name == "_abc_impl"
         if not is_special and is_in_call():
             raise TypeError(
@@ -110,14 +116,8 @@ class StateMachine(metaclass=_MachineClass):
         super().__init_subclass__(**rest)
         cls.machine_name = name or _snake_case(cls.__name__)
         cls.machine_version = version
-        # Calls may run in another thread, which has its own ``decimal`` context. Capture the one in which the
-        # class is defined, without the flags that earlier arithmetic has set.
-        cls.__decimal_context__ = getcontext().copy()
-        cls.__decimal_context__.clear_flags()
-        if not MACHINE_NAME.fullmatch(cls.machine_name):
-            raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
-        if not 1 <= version <= VERSION_MAX:
-            raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
+        cls.__decimal_context__ = _capture_decimal_context()
+        _check_name_and_version(cls)
 
         # A client that is given ``Counter.add`` must know which state machine to call.
         for value in vars(cls).values():
@@ -125,10 +125,9 @@ class StateMachine(metaclass=_MachineClass):
                 value.machine = cls.machine_name
         _declare_fields(cls)
 
-        # Building the definition raises ``TypeError`` for a mistake in the class. If an annotation names a
-        # type that is defined later in the module, that check is left to the first use of the class.
+        # If an annotation names a type that the module defines later, the first use validates the class.
         with suppress(UnresolvedType):
-            Definition(cls)
+            Definition(cls)  # raises ``TypeError`` for a mistake in the class
 
     def __delattr__(self, name: str) -> None:
         # The instance holds only a decoded copy, so ``del`` would discard the changes and keep the field.
@@ -206,18 +205,43 @@ class StateMachine(metaclass=_MachineClass):
         return self._standalone().emitted(self, (kind, *others))
 
     def _current(self) -> Transaction:
-        """Return the transaction of the running call, or in a unit test the one for code between calls."""
+        """Return the transaction of the running call.
+
+        A unit test may also use an instance between calls. It then gets a transaction on the instance's own
+        rows.
+        """
         if self._transaction is not None:
             return self._transaction
         return self._standalone().direct_transaction()
 
     def _standalone(self) -> Standalone:
-        """Return the rows and the time of this instance. Raises ``TypeError`` inside a call."""
+        """Return the ``Standalone`` that replaces the cluster in a unit test, and create it on first use.
+
+        Raises ``TypeError`` inside a command or a query.
+        """
         if self._transaction is not None:
             raise TypeError("this method is for unit tests: a command or query cannot call it")
         if self._alone is None:
             self._alone = Standalone(type(self))
         return self._alone
+
+
+def _capture_decimal_context() -> Context:
+    """Return a copy of this thread's ``decimal`` context, without the flags that arithmetic has set.
+
+    Calls may run in another thread, which would not have the precision that the user's module has set.
+    """
+    context = getcontext().copy()
+    context.clear_flags()
+    return context
+
+
+def _check_name_and_version(cls: type[StateMachine]) -> None:
+    """Raise ``ValueError`` if a state machine class has an invalid name or version."""
+    if not MACHINE_NAME.fullmatch(cls.machine_name):
+        raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
+    if not 1 <= cls.machine_version <= VERSION_MAX:
+        raise ValueError(f"{cls.__name__}: version must be a positive integer, got {cls.machine_version!r}")
 
 
 def _snake_case(class_name: str) -> str:
@@ -234,22 +258,27 @@ def _declare_fields(cls: type) -> None:
     annotations: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base is not StateMachine:
-            annotations |= _annotations(base)
+            annotations |= _own_annotations(base)
     members = members_of(cls)
     for name, annotation in annotations.items():
-        is_class_variable = _CLASS_VARIABLE.match(str(annotation))
+        is_class_variable = _CLASS_VARIABLE_ANNOTATION.match(str(annotation))
         is_inherited_field = isinstance(members.get(name), Field)
         if not is_class_variable and not is_inherited_field:
             _declare_field(cls, name, annotation, assigned=members.get(name, _NO_DEFAULT))
 
 
 def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None:
-    """Install the ``Field`` for ``name: annotation = assigned`` in a class. Raises ``TypeError``.
+    """Install the ``Field`` for ``name: annotation = assigned`` in a class.
+
+    This does nothing if a mixin has only annotated a property or a method that another class provides.
 
     Args:
         assigned: The initial value, the result of ``tercet.field``, or ``_NO_DEFAULT``.
+
+    Raises:
+        TypeError: The name is reserved, or the field needs an initial value.
     """
-    if name in vars(StateMachine) or name in _annotations(StateMachine):
+    if name in vars(StateMachine) or name in _own_annotations(StateMachine):
         raise TypeError(f"{cls.__name__}.{name} would hide an attribute of StateMachine: rename the field")
     if isinstance(assigned, FieldOptions):
         options = assigned
@@ -259,8 +288,7 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
     if default is _NO_DEFAULT:
         default = _empty_container(cls, name, annotation)
 
-    # A mixin may annotate a property or a method that another class provides. That is not a field.
-    is_annotated_by_mixin = name not in _annotations(cls)
+    is_annotated_by_mixin = name not in _own_annotations(cls)
     is_property_or_method = hasattr(type(default), "__get__")
     if is_annotated_by_mixin and is_property_or_method:
         return
@@ -274,14 +302,14 @@ def _empty_container(cls: type, field: str, kind: Any) -> Any:
     ``Table``, the result is None, which stands for an empty one.
     """
     # The annotation may be a string that cannot be evaluated yet, so its text is matched.
-    match = _CONTAINER.match(str(kind))
+    match = _CONTAINER_ANNOTATION.match(str(kind))
     if match is None:
         raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
     container_name = match[1]
-    return _EMPTY[container_name]()
+    return _CONTAINER_FACTORIES[container_name]()
 
 
-def _annotations(cls: type) -> dict[str, Any]:
+def _own_annotations(cls: type) -> dict[str, Any]:
     """Return the annotations of a class that is being defined, without those of its base classes.
 
     An annotation may name a class that the module defines later. From Python 3.14 on, annotations are

@@ -30,14 +30,14 @@ from .models import create_decoder
 __all__ = ["check_class", "event_classes", "members_of"]
 
 #: Values of these types hold no state of an application.
-_CONSTANTS: Final = (
+_STATELESS_TYPES: Final = (
     type(None), Number, str, bytes, range, date, time, timedelta, tzinfo, UUID, Enum, Pattern, PurePath, type,
     FunctionType, BuiltinFunctionType, ModuleType, Logger,
 )  # fmt: skip
 #: The attribute in which ``ABCMeta`` keeps its caches.
-_ABC_CACHES: Final = "_abc_impl"
+_ABC_CACHE_ATTRIBUTE: Final = "_abc_impl"
 #: Enough for ``self.emit(package.module.Name(...))`` with deeply nested packages.
-_INSTRUCTIONS_MAX: Final = 16
+_INSTRUCTIONS_PER_USE_MAX: Final = 16
 
 
 def members_of(machine: type) -> dict[str, Any]:
@@ -51,15 +51,22 @@ def members_of(machine: type) -> dict[str, Any]:
 def check_class(machine: type) -> None:
     """Raise ``TypeError`` if the class or a base class has state that would not be replicated."""
     members = members_of(machine)
-    # ``StateMachine`` itself is exempt. Importing it here would be circular, so it is recognized as the first
-    # base class that has the slot ``_transaction``.
-    state_machine_class = next(base for base in reversed(machine.__mro__) if "_transaction" in vars(base))
-    for base in machine.__mro__:
-        if base in (state_machine_class, object):
-            continue
-        _check_construction(base)
+    for base in _user_classes(machine):
+        _reject_constructor_and_slots(base)
         for name, value in vars(base).items():
             _check_member(base, name, value, members)
+
+
+def _user_classes(machine: type) -> list[type]:
+    """Return a state machine class and its base classes, except ``StateMachine`` and ``object``."""
+    # Importing ``StateMachine`` would be circular, so it is recognized by its slot ``_transaction``.
+    state_machine_class = next(base for base in reversed(machine.__mro__) if "_transaction" in vars(base))
+    return [base for base in machine.__mro__ if base not in (state_machine_class, object)]
+
+
+def _is_descriptor(value: Any) -> bool:
+    """Return whether a class attribute is a field, a method or a property, and not plain data."""
+    return hasattr(type(value), "__get__")
 
 
 def _check_member(base: type, name: str, value: Any, members: Mapping[str, Any]) -> None:
@@ -71,18 +78,18 @@ def _check_member(base: type, name: str, value: Any, members: Mapping[str, Any])
     """
     where = f"{base.__name__}.{name}"
     for function in _functions_of(value):
-        _check_function(function, where)
+        _reject_cache_and_mutable_defaults(function, where)
         has_self = not isinstance(value, staticmethod | classmethod)
         if has_self:
-            _check_body(function, where, members)
+            _check_assignments_to_self(function, where, members)
 
-    is_used_by_python = name == _ABC_CACHES or (name.startswith("__") and name.endswith("__"))
+    is_used_by_python = name == _ABC_CACHE_ATTRIBUTE or (name.startswith("__") and name.endswith("__"))
     # A name that ends up as a field is replicated, even if a base class has a plain value for it.
     if not is_used_by_python and not isinstance(members[name], Field):
-        _check_attribute(value, where)
+        _reject_mutable_class_variable(value, where)
 
 
-def _check_construction(base: type) -> None:
+def _reject_constructor_and_slots(base: type) -> None:
     """Raise ``TypeError`` if a class has a constructor or slots."""
     for name in ("__init__", "__new__"):
         if name in vars(base):
@@ -97,13 +104,11 @@ def _check_construction(base: type) -> None:
         )
 
 
-def _check_attribute(value: Any, where: str) -> None:
+def _reject_mutable_class_variable(value: Any, where: str) -> None:
     """Raise ``TypeError`` if a class attribute that is not a field could hold state."""
     if isinstance(value, cached_property):
         raise TypeError(f"{where} is a cached_property, whose value would not be replicated: use @property")
-    # Methods and properties are descriptors, and are not data.
-    is_descriptor = hasattr(type(value), "__get__")
-    if not is_descriptor and not _is_constant(value):
+    if not _is_descriptor(value) and not _is_immutable(value):
         _, _, name = where.partition(".")
         annotation = type(value).__name__
         if isinstance(value, dict | list | set):
@@ -115,21 +120,21 @@ def _check_attribute(value: Any, where: str) -> None:
         )
 
 
-def _is_constant(value: Any) -> bool:
+def _is_immutable(value: Any) -> bool:
     """Return whether a value is immutable at every level."""
     is_sentinel = type(value) is object
     is_type_alias = get_origin(value) is not None  # such as ``list[int]``
-    if isinstance(value, _CONSTANTS) or is_sentinel or is_type_alias:
+    if isinstance(value, _STATELESS_TYPES) or is_sentinel or is_type_alias:
         return True
     if isinstance(value, tuple | frozenset):
-        return all(map(_is_constant, value))
+        return all(map(_is_immutable, value))
     if isinstance(value, MappingProxyType):
-        return all(map(_is_constant, value.values()))
+        return all(map(_is_immutable, value.values()))
     if not _is_frozen(type(value)):
         return False
     # A frozen record, such as a dataclass, may still hold a mutable value.
     names = field_names(value) or ()
-    return all(_is_constant(getattr(value, name)) for name in names)
+    return all(_is_immutable(getattr(value, name)) for name in names)
 
 
 def _is_frozen(kind: Any) -> bool:
@@ -149,8 +154,8 @@ def _functions_of(value: Any) -> Iterator[Any]:
     elif isinstance(value, property):
         yield from filter(None, (value.fget, value.fset))
     elif isinstance(value, staticmethod | classmethod):
-        # Such a method has no ``self`` and cannot read the state, so a cache on it is harmless. Yield the
-        # function beneath its decorators, so that ``_check_function`` does not see and reject the cache.
+        # Such a method has no ``self`` and cannot read the state, so a cache on it is harmless. Skip its
+        # decorators, so that the cache is not rejected.
         yield unwrap(value.__func__)
     elif isinstance(value, FunctionType) or hasattr(type(value), "cache_info"):
         # This is a plain method, or one that ``functools.cache`` has wrapped.
@@ -161,7 +166,7 @@ def _has_cache(function: Any) -> bool:
     return hasattr(function, "cache_info")
 
 
-def _check_function(function: Any, where: str) -> None:
+def _reject_cache_and_mutable_defaults(function: Any, where: str) -> None:
     """Raise ``TypeError`` if a function keeps state between calls, in a cache or in a mutable default."""
     # The cache may be beneath other decorators, so remove those until one with a cache appears, or none is
     # left.
@@ -175,43 +180,45 @@ def _check_function(function: Any, where: str) -> None:
     if not isinstance(function, FunctionType):
         return
     for parameter in signature(function).parameters.values():
-        if parameter.default is not parameter.empty and not _is_constant(parameter.default):
+        if parameter.default is not parameter.empty and not _is_immutable(parameter.default):
             raise TypeError(
                 f"{where}: the default of {parameter.name} is mutable, so the calls on one member would "
                 f"share it: write {parameter.name}: ... | None = None"
             )
 
 
-def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
-    """Yield the bytecode instructions that follow each use of ``self`` in a method; see ``_uses_of``."""
+def _instructions_after_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
+    """For each place where a method loads ``self``, yield the bytecode instructions that follow."""
     function = unwrap(function)
     if isinstance(function, FunctionType) and function.__code__.co_argcount:
         self_name = function.__code__.co_varnames[0]
-        yield from _uses_of(self_name, function.__code__)
+        yield from _instructions_after_loads(self_name, function.__code__)
 
 
-def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
-    """For each place where ``code`` loads ``variable``, yield the instructions that follow.
+def _instructions_after_loads(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
+    """For each place where ``code`` or a function nested in it loads ``variable``, yield what follows.
 
-    They show what the code does with the variable, such as assigning an attribute of it. Each result has from
-    2 to ``_INSTRUCTIONS_MAX`` instructions.
+    Each result has from 2 to ``_INSTRUCTIONS_PER_USE_MAX`` instructions. They show what the code does with
+    the variable, such as assigning an attribute of it.
     """
-    # Drop the bookkeeping instructions that may stand between a variable and its use.
-    instructions = [
-        instruction
-        for instruction in dis.get_instructions(code)
-        if instruction.opname not in ("EXTENDED_ARG", "PUSH_NULL")
-    ]
+    instructions = _significant_instructions(code)
     for index, instruction in enumerate(instructions[:-2]):  # the last two have too few successors
         if _loaded_variable(instruction) == variable:
             start = index + 1
-            yield instructions[start : start + _INSTRUCTIONS_MAX]
-    # Also search nested functions that capture the variable. These include comprehensions in Python 3.11,
-    # which later versions inline. The uses of ``self.emit`` determine the events in the schema of a class,
-    # and members compare their schemas, so every version of Python must find the same uses.
+            yield instructions[start : start + _INSTRUCTIONS_PER_USE_MAX]
+    # A comprehension is a nested function in Python 3.11, but inlined later. Every version must find the same
+    # uses of ``self.emit``, because they determine the schema that members compare.
     for nested in code.co_consts:
         if isinstance(nested, CodeType) and variable in nested.co_freevars:
-            yield from _uses_of(variable, nested)
+            yield from _instructions_after_loads(variable, nested)
+
+
+def _significant_instructions(code: CodeType) -> list[dis.Instruction]:
+    """Return the bytecode of ``code``, without the bookkeeping between a variable and its use."""
+    bookkeeping = ("EXTENDED_ARG", "PUSH_NULL")
+    return [
+        instruction for instruction in dis.get_instructions(code) if instruction.opname not in bookkeeping
+    ]
 
 
 def _loaded_variable(instruction: dis.Instruction) -> object:
@@ -223,13 +230,12 @@ def _loaded_variable(instruction: dis.Instruction) -> object:
     return instruction.argval
 
 
-def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
+def _check_assignments_to_self(function: Any, where: str, members: Mapping[str, Any]) -> None:
     """Raise ``TypeError`` if a method's bytecode assigns an attribute of ``self`` that cannot be a field.
 
     This only reports mistakes early. An assignment that it misses, such as by ``setattr``, fails its command.
     """
-    # ``first`` and ``second`` are the two instructions that follow a place where the method loads ``self``.
-    for first, second, *_ in _uses_of_self(function):
+    for first, second, *_ in _instructions_after_self(function):
         if first.opname == "STORE_ATTR":  # as in self.name = 1
             _check_assignment(first.argval, where, members)
         elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
@@ -242,8 +248,7 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
     Args:
         members: All attributes of the state machine class.
     """
-    # Fields and properties are descriptors, so their classes have ``__get__``.
-    is_field_or_property = hasattr(type(members.get(name)), "__get__")
+    is_field_or_property = _is_descriptor(members.get(name))
     if is_field_or_property:
         return
     is_private = name.startswith("_")
@@ -260,39 +265,50 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
 def event_classes(machine: type) -> dict[str, type]:
     """Return the classes that a state machine may emit, by name.
 
-    They are those in its attribute ``events``. The default is the classes that its methods emit in the form
-    ``self.emit(Name(...))``.
-
     Raises:
-        TypeError: The attribute is malformed, two classes have one name, or one cannot be sent as JSON.
+        TypeError: The attribute ``events`` is malformed, two classes have one name, or one cannot be sent as
+            JSON.
         NameError: An event refers to a class that is not defined yet.
+    """
+    classes: dict[str, type] = {}
+    for kind in _declared_or_emitted_classes(machine):
+        name = kind.__name__
+        if name in classes and classes[name] is not kind:
+            raise TypeError(
+                f"{machine.__name__} has two events with the name {name}, from the modules "
+                f"{classes[name].__module__} and {kind.__module__}: events are stored by name, so rename one "
+                "of them"
+            )
+        _check_event_is_json(machine, kind)
+        classes[name] = kind
+    return classes
+
+
+def _declared_or_emitted_classes(machine: type) -> tuple[type, ...]:
+    """Return the attribute ``events`` of a class. Raises ``TypeError`` if it is malformed.
+
+    The default is the classes that its methods emit in the form ``self.emit(Name(...))``.
     """
     members = members_of(machine)
     declared = members.get("events")
-    is_field_or_method = hasattr(type(declared), "__get__")  # that just happens to be called "events"
-    if declared is None or is_field_or_method:
-        declared = tuple(_emitted_classes(members))
+    # A field or a method may just happen to be called "events".
+    if declared is None or _is_descriptor(declared):
+        return tuple(_emitted_classes(members))
     if not isinstance(declared, tuple) or not all(map(is_record_class, declared)):
         raise TypeError(
             f"{machine.__name__}.events must be a tuple of dataclasses, Structs or Pydantic models, as in "
             f"events = (Paid,), got {declared!r}"
         )
-    classes: dict[str, type] = {}
-    for kind in declared:
-        other = classes.get(kind.__name__, kind)
-        if other is not kind:
-            raise TypeError(
-                f"{machine.__name__} has two events with the name {kind.__name__}, from the modules "
-                f"{other.__module__} and {kind.__module__}: events are stored by name, so rename one of them"
-            )
-        classes[kind.__name__] = kind
-        # Creating a decoder checks that the class has only supported types.
-        try:
-            create_decoder(msgspec.json.Decoder, kind)
-        except TypeError as problem:
-            text = f"the event {kind.__name__} cannot be sent as JSON: {problem}"
-            raise TypeError(f"{machine.__name__}: {text}") from None
-    return classes
+    return declared
+
+
+def _check_event_is_json(machine: type, event_class: type) -> None:
+    """Raise ``TypeError`` if a class of event contains a type for which no JSON decoder can be created."""
+    try:
+        create_decoder(msgspec.json.Decoder, event_class)
+    except TypeError as problem:
+        text = f"the event {event_class.__name__} cannot be sent as JSON: {problem}"
+        raise TypeError(f"{machine.__name__}: {text}") from None
 
 
 def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
@@ -303,33 +319,42 @@ def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
         for function in _functions_of(value):
             # In the bytecode, ``self`` is followed by the access to ``emit``, and then by the instructions
             # that compute its argument. Those start by loading the class.
-            for attribute_access, *argument_instructions in _uses_of_self(function):
+            for attribute_access, *argument_instructions in _instructions_after_self(function):
                 if attribute_access.argval != "emit":
                     continue
-                kind = _loaded_value(unwrap(function), argument_instructions)
+                kind = _first_loaded_object(unwrap(function), argument_instructions)
                 if is_record_class(kind):
                     yield kind
 
 
-def _loaded_value(function: FunctionType, instructions: Sequence[dis.Instruction]) -> Any:
+def _first_loaded_object(function: FunctionType, instructions: Sequence[dis.Instruction]) -> Any:
     """Return the object that some instructions of ``function`` start by loading, without running them.
 
     This understands a name such as ``Paid`` or ``events.Paid`` that is not a local variable. For anything
     else, it returns None.
     """
     first, *following = instructions
-    value = None
-    # The name is either a global, or a variable of an enclosing function, which is held in a closure cell.
-    if first.opname == "LOAD_GLOBAL":
-        value = function.__globals__.get(first.argval)
-    elif first.opname == "LOAD_DEREF" and first.argval in function.__code__.co_freevars:
-        assert function.__closure__ is not None
-        cell = function.__closure__[function.__code__.co_freevars.index(first.argval)]
-        with suppress(ValueError):  # the enclosing function has not assigned the variable yet
-            value = cell.cell_contents
+    value = _loaded_global_or_nonlocal(function, first)
     # Follow a dotted name through its modules.
     for instruction in following:
         if not isinstance(value, ModuleType) or instruction.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
             break
         value = getattr(value, instruction.argval, None)
     return value
+
+
+def _loaded_global_or_nonlocal(function: FunctionType, instruction: dis.Instruction) -> Any:
+    """Return the value of the global, or variable of an enclosing function, that an instruction loads.
+
+    Return None if it loads anything else, or if the variable has no value yet.
+    """
+    name = instruction.argval
+    if instruction.opname == "LOAD_GLOBAL":
+        return function.__globals__.get(name)
+    nonlocal_names = function.__code__.co_freevars
+    if instruction.opname == "LOAD_DEREF" and name in nonlocal_names:
+        assert function.__closure__ is not None
+        cell = function.__closure__[nonlocal_names.index(name)]
+        with suppress(ValueError):  # the cell is empty
+            return cell.cell_contents
+    return None

@@ -39,10 +39,10 @@ __all__ = [
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
 #: Nesting levels of a stored value. Deeper ones could be written but fail to be read from a deeper stack.
 NESTING_MAX: Final = 128
-#: The built-in types that ``check_round_trip(convert=True)`` allows to become a declared type.
-_CONVERTIBLE: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
+#: The built-in types that ``check_round_trip(may_change_type=True)`` allows to become a declared type.
+_CONVERTIBLE_BUILTINS: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
 #: What msgspec raises for a value that it cannot encode or decode.
-_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+_MSGSPEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _SHOWN_CHARACTERS_MAX: Final = 80  # of a value in an error message
 
 encode: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
@@ -66,28 +66,34 @@ class StoredModels(msgspec.Struct):
         self.reads.append((decode, data))
 
     def __bool__(self) -> bool:
+        """Return whether any read was recorded. If not, no model is exempt from validation."""
         return bool(self.reads or self.index)
 
     def __contains__(self, model: object) -> bool:
         """Return whether a stored value that the call has read contains a model equal to ``model``."""
-        # First index the models in the values that were read since the last lookup.
         if self.index is None:
             self.index = set()
+        # Index the values that were read since the last lookup.
         while self.reads:
             decode, data = self.reads.pop()
-            # This adds the key of each model in the value to ``index``. Its result is not needed.
-            _equality_key(decode(data), model_keys=self.index)
-        # The keys of the models nested in ``model`` are not needed, so they go into a throwaway set.
-        return _equality_key(model, model_keys=set()) in self.index
+            self.index |= _keys_of_models_in(decode(data))
+        return _equality_key(model) in self.index
 
 
-def _equality_key(value: Any, model_keys: set[Hashable]) -> Hashable:
+def _keys_of_models_in(value: Any) -> set[Hashable]:
+    """Return the ``_equality_key`` of each Pydantic model that occurs in ``value``, at any level."""
+    model_keys: set[Hashable] = set()
+    _equality_key(value, model_keys)  # fills ``model_keys``
+    return model_keys
+
+
+def _equality_key(value: Any, model_keys: set[Hashable] | None = None) -> Hashable:
     """Return a hashable key that two values share if they are equal and have the same types at every level.
 
     Args:
-        model_keys: Receives the key of each Pydantic model that occurs in ``value``.
+        model_keys: If given, this set receives the key of each Pydantic model that occurs in ``value``.
     """
-    parts = _parts(value)
+    parts = _parts_of(value)
     if parts is None:
         return repr(value)  # unlike the values themselves, the ``repr`` of 1, 1.0 and True differ
     part_keys = [_equality_key(part, model_keys) for part in parts]
@@ -97,7 +103,7 @@ def _equality_key(value: Any, model_keys: set[Hashable]) -> Hashable:
         key = (kind, frozenset(part_keys))  # equal sets may iterate in different orders
     else:
         key = (kind, tuple(part_keys))
-    if is_model(kind):
+    if model_keys is not None and is_model(kind):
         model_keys.add(key)
     return key
 
@@ -109,7 +115,14 @@ class Codec:
         name: Names the values in error messages.
     """
 
-    __slots__ = ("_has_open_records", "_validate", "decode", "has_models", "name", "plain")
+    __slots__ = (
+        "_decode_with_validators",
+        "_may_have_extra_attributes",
+        "decode",
+        "has_models",
+        "name",
+        "primitive_type",
+    )
 
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
@@ -118,13 +131,15 @@ class Codec:
         #: Whether the type contains a Pydantic model.
         self.has_models = has_models(kind)
         #: Like ``decode``, but runs the validators of the models; None if the type has no model.
-        self._validate = (
+        self._decode_with_validators = (
             create_decoder(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
         )
         #: Whether the type has a class whose instances accept attributes that are not fields.
-        self._has_open_records = any(_is_open_record(part) for part in component_types(kind))
+        self._may_have_extra_attributes = any(
+            _accepts_extra_attributes(part) for part in component_types(kind)
+        )
         #: The type itself if it is a primitive that needs no check; otherwise None.
-        self.plain = kind if kind in (int, str, bytes, bool, float) else None
+        self.primitive_type = kind if kind in (int, str, bytes, bool, float) else None
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value. Raises ``TypeError`` if it has no encoding.
@@ -137,13 +152,12 @@ class Codec:
         """
         try:
             data = encode(value)
-            has_unencoded_attributes = self._has_open_records and _has_non_field_attributes(value)
-        except _ERRORS as problem:
+            has_unencoded_attributes = self._may_have_extra_attributes and _has_non_field_attributes(value)
+        except _MSGSPEC_ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
         if has_unencoded_attributes:
-            # Only the fields of a record are encoded. If a command has only assigned some other attribute,
-            # the encoding equals the stored one, so the caller skips ``check`` and would not notice that the
-            # attribute is lost. Therefore check the value here.
+            # ``order.typo = 1`` does not change the encoding, so the caller would skip ``check``, and the
+            # attribute would be lost without an error.
             self._check_round_trip(value, data)
         return data
 
@@ -156,8 +170,8 @@ class Codec:
             stored: The models that the call has read from the state, which are exempt from validation.
         """
         self._check_round_trip(value, data)
-        if self._validate is not None:
-            check_models(value, data, self._validate, self.name, stored)
+        if self._decode_with_validators is not None:
+            check_models(value, data, self._decode_with_validators, self.name, stored)
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
@@ -166,15 +180,15 @@ class Codec:
         The check is skipped if the declared type is a primitive such as ``int`` and the value has exactly
         that type, because msgpack preserves such a value.
         """
-        if type(value) is not self.plain:
+        if type(value) is not self.primitive_type:
             try:
                 decoded = self.decode(data)
-            except _ERRORS as problem:
+            except _MSGSPEC_ERRORS as problem:
                 raise TypeError(f"{self.name} does not have its declared type: {problem}") from None
             check_round_trip(value, decoded, self.name)
 
 
-def _is_open_record(info: types.Type) -> bool:
+def _accepts_extra_attributes(info: types.Type) -> bool:
     """Return whether a type is a dataclass or a Struct whose instances have a ``__dict__``."""
     if not isinstance(info, types.DataclassType | types.StructType):
         return False
@@ -189,22 +203,22 @@ def check_models(
 
     Args:
         data: The encoding of ``value``.
-        validate: Decodes ``data`` and runs the validators, except on the models in its second argument.
+        validate: ``validate(data, exempt)`` decodes ``data``, and validates the models that are not exempt.
         what: Names the value in messages.
         stored: The models that the call has read from the state. They are exempt, because their validators
             may have become stricter since they were stored.
     """
-    # ``stored`` is false if the call has read no values, so that no model can be exempt.
-    exempt = stored if stored else None
-    # To find an exempt model, ``StoredModels`` must decode again all values that the call has read. Most
-    # values are valid anyway, so first validate without exemptions.
-    if exempt is not None and _is_valid_without_exemptions(value, data, validate):
-        return
+    exempt = None
+    if stored:
+        # Looking up an exempt model is slow, and most values are valid anyway.
+        if _is_valid_without_exemptions(value, data, validate):
+            return
+        exempt = stored
     try:
         validated = validate(data, exempt)
     except msgspec.ValidationError as problem:
         raise TypeError(f"{what} is invalid: {problem}") from None
-    difference = _difference(value, validated, convert=False, levels=NESTING_MAX)
+    difference = _first_difference(value, validated, may_change_type=False, levels_left=NESTING_MAX)
     if difference is not None:
         before = _abbreviated(difference.original)
         after = _abbreviated(difference.decoded)
@@ -217,38 +231,40 @@ def check_models(
 def _is_valid_without_exemptions(value: Any, data: bytes | str, validate: Callable[..., Any]) -> bool:
     """Return whether all validators accept ``value``, whose encoding is ``data``, and leave it unchanged."""
     try:
-        return _difference(value, validate(data), convert=False, levels=NESTING_MAX) is None
+        validated = validate(data)
+        return _first_difference(value, validated, may_change_type=False, levels_left=NESTING_MAX) is None
     except Exception:  # a validator may raise anything for a value of an earlier release
         return False
 
 
-def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = False) -> None:
+def check_round_trip(value: Any, decoded: Any, what: str, *, may_change_type: bool = False) -> None:
     """Raise ``TypeError`` unless ``decoded`` equals ``value`` and has the same types at every level.
 
     Args:
         what: Names the value in the message.
-        convert: Allow a built-in value to be decoded as another type, such as a tuple as a ``list[int]``.
+        may_change_type: A built-in value may be decoded as another type, such as a tuple as a ``list[int]``.
     """
     try:
-        # ``_difference`` raises ``RecursionError`` itself beyond ``NESTING_MAX`` levels.
-        difference = _difference(value, decoded, convert, NESTING_MAX)
+        difference = _first_difference(value, decoded, may_change_type, levels_left=NESTING_MAX)
     except RecursionError:
         raise TypeError(f"{what} is nested more than {NESTING_MAX} levels deep") from None
-    if difference is None:
-        return
+    if difference is not None:
+        raise TypeError(f"{what} {_describe_difference(difference)}")
+
+
+def _describe_difference(difference: _Difference) -> str:
+    """Return the end of an error message: how a value would change when it is read back, and the remedy."""
     kind = type(difference.original)
     decoded_kind = type(difference.decoded)
     # A record that has kept its class may have lost an attribute, which has a more specific remedy.
     if kind is decoded_kind:
         lost = _lost_attribute(difference.original, difference.decoded)
         if lost:
-            raise TypeError(
-                f"{what} would lose the attribute {lost}: declare it as a field of {kind.__name__}"
-            )
+            return f"would lose the attribute {lost}: declare it as a field of {kind.__name__}"
     before = f"{_abbreviated(difference.original)} ({kind.__name__})"
     after = f"{_abbreviated(difference.decoded)} ({decoded_kind.__name__})"
-    raise TypeError(
-        f"{what} holds {before}, which would be read back as {after}: declare its exact type, "
+    return (
+        f"holds {before}, which would be read back as {after}: declare its exact type, "
         "or convert it to the declared type"
     )
 
@@ -264,50 +280,60 @@ class _Difference(NamedTuple):
     decoded: Any
 
 
-def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Difference | None:
+def _first_difference(
+    value: Any, decoded: Any, may_change_type: bool, levels_left: int
+) -> _Difference | None:
     """Compare a value with its decoded copy at every level, and return the first pair of parts that differ.
 
     Return None if they have equal values and equal types throughout.
 
     Args:
-        convert: Allow a built-in value to be decoded as another type, such as a tuple as a list.
-        levels: How deep the value may be nested. A deeper one raises ``RecursionError``.
+        may_change_type: A built-in value may be decoded as another type, such as a tuple as a list.
+        levels_left: How deep the value may be nested. A deeper one raises ``RecursionError``.
     """
     kind = type(value)
     if kind is not type(decoded):
-        # Python's typing rules allow an int where a float is declared.
-        is_widened = kind is int and type(decoded) is float and value == decoded
-        # If the type may change, as from a tuple to a list, the two values are not compared any further.
-        is_converted = convert and kind in _CONVERTIBLE
-        return None if is_widened or is_converted else _Difference(value, decoded)
+        is_allowed = _is_allowed_type_change(value, decoded, may_change_type)
+        return None if is_allowed else _Difference(value, decoded)
     if kind in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
         return None if value == decoded else _Difference(value, decoded)
-    parts = _parts(value)
+    parts = _parts_of(value)
     if parts is None:
-        return None if _is_same_single_value(value, decoded) else _Difference(value, decoded)
+        return None if _is_same_leaf_value(value, decoded) else _Difference(value, decoded)
 
     # The value is a collection or a record.
-    if levels == 0:
+    if levels_left == 0:
         raise RecursionError
-    decoded_parts = _parts(decoded)
+    decoded_parts = _parts_of(decoded)
     if decoded_parts is None or len(parts) != len(decoded_parts):
         return _Difference(value, decoded)
-    is_builtin_collection = kind in _CONVERTIBLE
+    is_builtin_collection = kind in _CONVERTIBLE_BUILTINS
     if not is_builtin_collection and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
     if isinstance(value, set | frozenset):
-        decoded_parts = _in_same_order(parts, decoded_parts)
+        decoded_parts = _reordered_to_match(parts, decoded_parts)
         if decoded_parts is None:
             # Some element has no equal counterpart. That is expected if elements may change their type.
-            return None if convert else _Difference(value, decoded)
+            return None if may_change_type else _Difference(value, decoded)
     for part, decoded_part in zip(parts, decoded_parts, strict=True):
-        difference = _difference(part, decoded_part, convert, levels - 1)
+        difference = _first_difference(part, decoded_part, may_change_type, levels_left - 1)
         if difference is not None:
             return difference
     return None
 
 
-def _is_same_single_value(value: Any, decoded: Any) -> bool:
+def _is_allowed_type_change(value: Any, decoded: Any, may_change_type: bool) -> bool:
+    """Return whether ``value`` may be read back as ``decoded``, which has another type.
+
+    An int may always become an equal float, as in Python's typing rules. With ``may_change_type``, any value
+    of a common built-in type may become anything.
+    """
+    if type(value) is int and type(decoded) is float and value == decoded:
+        return True
+    return may_change_type and type(value) in _CONVERTIBLE_BUILTINS
+
+
+def _is_same_leaf_value(value: Any, decoded: Any) -> bool:
     """Compare two values of one type without parts, such as floats or datetimes. NaN equals NaN here."""
     if hasattr(value, "utcoffset") and value.utcoffset() != decoded.utcoffset():
         return False  # ``==`` would accept the same instant in another time zone
@@ -317,7 +343,7 @@ def _is_same_single_value(value: Any, decoded: Any) -> bool:
     return bool(are_both_nan)
 
 
-def _in_same_order(elements: Sequence[Any], decoded_elements: Sequence[Any]) -> list[Any] | None:
+def _reordered_to_match(elements: Sequence[Any], decoded_elements: Sequence[Any]) -> list[Any] | None:
     """Return the decoded element of a set that equals each original one; None if one has no equal.
 
     Two equal sets may iterate in different orders, so their elements cannot be compared by position.
@@ -348,10 +374,10 @@ def _non_field_attributes(value: Any) -> list[str]:
 
 
 def _has_non_field_attributes(value: Any) -> bool:
-    """Return whether ``value`` or any record in it has ``_non_field_attributes``."""
+    """Return whether ``value``, or any record in it, has an attribute that is not a declared field."""
     if _non_field_attributes(value):
         return True
-    parts = _parts(value) or ()
+    parts = _parts_of(value) or ()
     return any(_has_non_field_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
 
 
@@ -365,15 +391,17 @@ def _lost_attribute(value: Any, decoded: Any) -> str:
             return name
         original = vars(value)[name]
         derived = vars(decoded)[name]
-        # An instance of a class without ``__eq__``, such as a lock, equals only itself. Comparing it with the
-        # one that was derived again would always report a loss.
-        is_comparable = any("__eq__" in vars(base) for base in type(original).__mro__ if base is not object)
-        if is_comparable and original != derived:
+        if _is_compared_by_value(original) and original != derived:
             return name
     return ""
 
 
-def _parts(value: Any) -> Sequence[Any] | None:
+def _is_compared_by_value(value: object) -> bool:
+    """Return whether the class of ``value`` defines ``__eq__``. A lock, for example, equals only itself."""
+    return any("__eq__" in vars(base) for base in type(value).__mro__ if base is not object)
+
+
+def _parts_of(value: Any) -> Sequence[Any] | None:
     """Return the elements of a collection or the field values of a record; None for any other value.
 
     The parts of a dict are its keys, followed by its values.
@@ -396,7 +424,7 @@ def field_names(value: object) -> tuple[str, ...] | None:
     kind: Any = type(value)
     if isinstance(value, msgspec.Struct):
         return value.__struct_fields__
-    return _declared_names(kind)
+    return _field_names_of_class(kind)
 
 
 def is_record_class(kind: Any) -> bool:
@@ -405,11 +433,11 @@ def is_record_class(kind: Any) -> bool:
     is_class = isinstance(kind, type)
     if not is_class:
         return False
-    return issubclass(kind, msgspec.Struct) or _declared_names(kind) is not None
+    return issubclass(kind, msgspec.Struct) or _field_names_of_class(kind) is not None
 
 
 @lru_cache(1024)
-def _declared_names(kind: Any) -> tuple[str, ...] | None:
+def _field_names_of_class(kind: Any) -> tuple[str, ...] | None:
     """Return the field names of a Pydantic model, a dataclass or an attrs class; None for another class."""
     if is_model(kind):
         return tuple(kind.__pydantic_fields__)
@@ -424,11 +452,11 @@ def _declared_names(kind: Any) -> tuple[str, ...] | None:
 def fill_defaults(value: Any) -> None:
     """Copy the defaults of the dataclasses in ``value`` from their classes into the instances.
 
-    If stored data lacks an attribute that has a plain default, msgspec does not set it in the instance, which
-    then inherits it from the class. But msgspec encodes only what an instance has itself. An item that was
-    stored before the attribute was added would therefore lack it in a result.
+    Suppose that ``Order`` gains ``note: str = ""`` after an order was stored. The decoded order only inherits
+    ``note`` from its class. msgspec encodes just the attributes that an instance has itself, so without this
+    function, a result with that order would lack ``note``.
     """
-    parts = _parts(value)  # for a dataclass, the values of all fields, including the inherited defaults
+    parts = _parts_of(value)  # for a dataclass, the values of all fields, including the inherited defaults
     if not parts:
         return
     if is_dataclass(value):
@@ -443,5 +471,5 @@ def fill_defaults(value: Any) -> None:
 
 
 def component_types(kind: Any) -> Iterator[types.Type]:
-    """Yield the type and each of its component types once."""
+    """Yield ``msgspec.inspect``'s description of a type, and of each type that occurs in it, once."""
     return walk(type_info(kind))

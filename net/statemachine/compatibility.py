@@ -40,7 +40,7 @@ __all__ = ["Candidate", "contents_of", "merged_commands", "merged_events", "why_
 
 #: The size of a table as a dict is extrapolated from this many items.
 _SAMPLED_ITEMS: Final = 256
-_EMPTY: Final = Group()
+_NO_ROWS: Final = Group()
 
 
 class Candidate(msgspec.Struct, frozen=True, array_like=True):
@@ -66,14 +66,14 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
     schema = candidate.schema
     if schema == active:
         return ""  # the class declares the same version and types as the active one
-    # Each check returns its reason, or "" if it passes. The first reason is reported.
+    # Report the first problem. Each function returns "" if it finds none.
     reason = (
-        _check_version(schema, active)
-        or _check_needed_conversions(schema, active)
-        or _check_added_conversions(schema, active)
-        or _check_renames(schema, active)
-        or _check_fields(candidate, active, contents)
-        or _check_events_and_timers(schema, active, contents)
+        _rollback_problem(schema, active)
+        or _missing_conversion_problem(schema, active)
+        or _late_conversion_problem(schema, active)
+        or _ignored_rename_problem(schema, active)
+        or _field_problem(candidate, active, contents)
+        or _event_or_timer_problem(schema, active, contents)
     )
     if not reason:
         return ""
@@ -88,44 +88,51 @@ def contents_of(rows: Rows, machine: str, active: Schema) -> Contents:
 
     The summary has the classes of the retained events, the commands with timers, and the size of each table.
     """
-    oldest_retained = EventLog(rows.get(machine + EVENTS, _EMPTY)).first
-    newest_by_class = rows.get(machine + NEWEST_EVENTS, _EMPTY)
-    contents = Contents()
-    # Events expire oldest first, so a class has retained events exactly if its newest one is retained.
-    for name in active.stored_events:
-        newest = newest_by_class.get(short_key(name.encode()))
-        if newest is not None and msgspec.msgpack.decode(newest) >= oldest_retained:
-            contents.events.append(name)
+    contents = Contents(events=_retained_event_classes(rows, machine, active))
     for command in active.stored_commands:
-        # A timer holds its arguments either as a JSON array (by position) or as an object (by name).
         if has_timers(rows, machine, command, by_name=False):
             contents.timers_by_position.append(command)
         if has_timers(rows, machine, command, by_name=True):
             contents.timers_by_name.append(command)
     for stored in active.stored.values():
         if stored.shape.kind == TABLE:
-            table = rows.get(f"{machine}.{stored.row}", _EMPTY)
-            contents.table_bytes[stored.row] = _bytes_as_dict(table)
+            table = rows.get(f"{machine}.{stored.row}", _NO_ROWS)
+            contents.table_bytes[stored.row] = _estimate_bytes_as_dict(table)
     return contents
 
 
-def _bytes_as_dict(table: Group) -> int:
-    """Estimate from its first items how many bytes a table would take as one encoded dict."""
-    row_bytes = 0
-    dict_bytes = 0
-    for key, value in islice(table.items(), _SAMPLED_ITEMS):
-        row_bytes += len(key) + len(value)
-        # A row may start with a stamp, which tells which conversions it has had. The items of a dict have no
-        # stamps, and their keys are msgpack instead of the sortable encoding of rows.
-        _stamp, data = split_stamp(value)
-        dict_bytes += len(encode(decode_key(key))) + len(data)
-    # Scale the size of all rows by the ratio in the sample. ``max`` avoids a division by 0 for an empty
-    # table.
-    return table.size * dict_bytes // max(row_bytes, 1)
+def _retained_event_classes(rows: Rows, machine: str, active: Schema) -> list[str]:
+    """Return the names of the classes of which at least one event is retained."""
+    oldest_retained = EventLog(rows.get(machine + EVENTS, _NO_ROWS)).first
+    newest_number_by_class = rows.get(machine + NEWEST_EVENTS, _NO_ROWS)
+    names = []
+    # Events expire oldest first, so a class has retained events exactly if its newest one is retained.
+    for name in active.stored_events:
+        encoded_number = newest_number_by_class.get(short_key(name.encode()))
+        if encoded_number is not None and msgspec.msgpack.decode(encoded_number) >= oldest_retained:
+            names.append(name)
+    return names
 
 
-def _version_advice(schema: Schema, active: Schema) -> str:
-    """Return the words that precede the advice to convert; "" if the class already has a new version."""
+def _estimate_bytes_as_dict(table: Group) -> int:
+    """Estimate from its first items how many bytes a table would take as one encoded dict.
+
+    A dict encodes its keys differently, and its values lack the stamps that precede those of a table.
+    """
+    sample_bytes_as_rows = 0
+    sample_bytes_as_dict = 0
+    for row_key, row in islice(table.items(), _SAMPLED_ITEMS):
+        sample_bytes_as_rows += len(row_key) + len(row)
+        dict_key = encode(decode_key(row_key))
+        _stamp, dict_value = split_stamp(row)
+        sample_bytes_as_dict += len(dict_key) + len(dict_value)
+    if sample_bytes_as_rows == 0:
+        return 0
+    return table.size * sample_bytes_as_dict // sample_bytes_as_rows
+
+
+def _new_version_advice(schema: Schema, active: Schema) -> str:
+    """Return "declare version=N and ", to start an error's advice; "" if the class has a new version."""
     if schema.version > active.version:
         return ""
     return f"declare version={active.version + 1} and "
@@ -134,7 +141,7 @@ def _version_advice(schema: Schema, active: Schema) -> str:
 # ---- fields
 
 
-def _check_version(schema: Schema, active: Schema) -> str:
+def _rollback_problem(schema: Schema, active: Schema) -> str:
     """Return the reason to reject a class that is older than the active one; "" if it is not."""
     if schema.version >= active.version:
         return ""
@@ -144,13 +151,13 @@ def _check_version(schema: Schema, active: Schema) -> str:
     )
 
 
-def _check_needed_conversions(schema: Schema, active: Schema) -> str:
+def _missing_conversion_problem(schema: Schema, active: Schema) -> str:
     """Return the reason to reject a class that lacks a conversion which stored values still need; else "".
 
     A class must keep each conversion until the leader has rewritten all older values in the background.
     """
     for name, stored in active.stored.items():
-        missing = _needed_conversions(stored) - set(schema.conversions)
+        missing = _pending_conversions(stored) - set(schema.conversions)
         if missing:
             version, function = min(missing)
             values = name.lstrip("/")  # the name is that of a field, "/events" or "/timers"
@@ -161,10 +168,10 @@ def _check_needed_conversions(schema: Schema, active: Schema) -> str:
     return ""
 
 
-def _check_added_conversions(schema: Schema, active: Schema) -> str:
-    """Return the reason to reject a class with a new conversion that would never run; else "".
+def _late_conversion_problem(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class that adds a conversion to an already deployed version; else "".
 
-    A conversion applies only to the values of earlier versions, so a new one needs a new version.
+    A conversion applies only to the values of earlier versions, so such a conversion would never run.
     """
     deployed_before = {*active.conversions, *active.past_conversions}
     added = set(schema.conversions) - deployed_before
@@ -177,20 +184,19 @@ def _check_added_conversions(schema: Schema, active: Schema) -> str:
     return ""
 
 
-def _check_renames(schema: Schema, active: Schema) -> str:
+def _ignored_rename_problem(schema: Schema, active: Schema) -> str:
     """Return the reason to reject a class whose ``tercet.field(formerly=...)`` would be ignored; else "".
 
-    A rename is ignored if a field with the new name is already stored.
+    A rename is ignored if the old and the new name both belong to stored fields.
     """
     for new_name, former_name in schema.formerly.items():
         is_already_renamed = active.formerly.get(new_name) == former_name
         if new_name == former_name or is_already_renamed:
             continue
-        # ``row`` is the name under which a field was first stored. If it differs from ``new_name``, the
-        # stored field got that name by an earlier rename. ``formerly`` may describe that very rename, as
-        # after a rollback, so it is not treated as a mistake.
-        is_name_taken = new_name in active.stored and active.stored[new_name].row == new_name
-        if is_name_taken and former_name in active.stored:
+        are_both_stored = new_name in active.stored and former_name in active.stored
+        # If the field got ``new_name`` by an earlier rename, ``formerly`` may only repeat that rename, as
+        # after a rollback. That is no mistake.
+        if are_both_stored and _has_original_name(new_name, active):
             return (
                 f"the fields {new_name} and {former_name} are both stored, so formerly={former_name!r} would "
                 f"have no effect. First deploy a class that renames or removes {new_name}"
@@ -198,7 +204,12 @@ def _check_renames(schema: Schema, active: Schema) -> str:
     return ""
 
 
-def _needed_conversions(stored: Stored) -> set[tuple[int, str]]:
+def _has_original_name(field: str, active: Schema) -> bool:
+    """Return whether a stored field has the name of its rows, which a rename does not change."""
+    return active.stored[field].row == field
+
+
+def _pending_conversions(stored: Stored) -> set[tuple[int, str]]:
     """Return the version and the name of each conversion that some stored values of a field may still need.
 
     ``stored.steps`` has one element for each deployment whose older values are not all rewritten yet.
@@ -210,13 +221,13 @@ def _needed_conversions(stored: Stored) -> set[tuple[int, str]]:
     return needed
 
 
-def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> str:
+def _field_problem(candidate: Candidate, active: Schema, contents: Contents) -> str:
     """Return why a class can neither read nor convert the stored fields; "" if it can."""
     schema = candidate.schema
     plan = Plan(schema, active)  # tells what becomes of each stored field
     # The activation moves a table into a dict before it runs ``upgrade``, so this check applies even to a
     # class that has one.
-    reason = _check_tables_fit_in_dicts(plan, contents, candidate.writes_max)
+    reason = _oversized_dict_problem(plan, contents, candidate.writes_max)
     if reason:
         return reason
     will_run_upgrade = candidate.has_upgrade and schema.version > active.version
@@ -225,14 +236,14 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
     if plan.unreadable:
         reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
         return (
-            f"{reasons}. Deploy a class that has the stored types, or {_version_advice(schema, active)}"
+            f"{reasons}. Deploy a class that has the stored types, or {_new_version_advice(schema, active)}"
             "convert them: with @tercet.convert for the values of a class, with "
             "tercet.field(formerly=...) for a renamed field, or else in upgrade"
         )
-    return _check_skipped_versions(schema, active)
+    return _skipped_version_problem(schema, active)
 
 
-def _check_tables_fit_in_dicts(plan: Plan, contents: Contents, writes_max: int) -> str:
+def _oversized_dict_problem(plan: Plan, contents: Contents, writes_max: int) -> str:
     """Return the reason to reject a class that turns too large a table into a dict; else "".
 
     A dict is written whole, and a call may write at most ``writes_max`` bytes, so no call could change a
@@ -249,7 +260,7 @@ def _check_tables_fit_in_dicts(plan: Plan, contents: Contents, writes_max: int) 
     return ""
 
 
-def _check_skipped_versions(schema: Schema, active: Schema) -> str:
+def _skipped_version_problem(schema: Schema, active: Schema) -> str:
     """Return the reason to reject a class without ``upgrade`` that skips a version; else "".
 
     It may skip the versions to which it has a conversion. For any other, it might omit a migration that the
@@ -265,7 +276,7 @@ def _check_skipped_versions(schema: Schema, active: Schema) -> str:
 # ---- events and timers
 
 
-def _check_events_and_timers(schema: Schema, active: Schema, contents: Contents) -> str:
+def _event_or_timer_problem(schema: Schema, active: Schema, contents: Contents) -> str:
     """Return why a class cannot read the retained events or the pending timers; "" if it can."""
     # Only the exceptions matter here. The activation computes the merged shapes again, and stores them.
     try:
@@ -279,32 +290,37 @@ def _check_events_and_timers(schema: Schema, active: Schema, contents: Contents)
 def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
     """Return the shape of each class of event that may be stored once ``schema`` replaces ``active``.
 
-    The result becomes ``Schema.stored_events``. Raises ``Mismatch`` if retained events would be unreadable.
+    These are the events that the new class declares, plus the retained events of earlier classes. The result
+    becomes ``Schema.stored_events``. Raises ``Mismatch`` if retained events would be unreadable.
     """
-    merger = Merger(is_same_version=schema.version == active.version)
-    # Start with the events of the new class, and then account for those that earlier classes have emitted.
     shapes = dict(schema.events)
     for name, stored in active.stored_events.items():
-        # A class of event that has no retained events may change or disappear freely.
-        if name not in contents.events:
+        has_retained_events = name in contents.events
+        if not has_retained_events:
             continue
-        if name not in schema.events:
+        if name in schema.events:
+            shapes[name] = _merge_event(name, schema, active)
+        else:
             _check_omitted_event(name, schema, active)
-            # The events stay, so keep their shape for the check of a later class that has them again.
-            shapes[name] = stored
-            continue
-        # The merger accepts any change of a type that has a conversion. But the class may still declare
-        # conversions from earlier deployments, which cannot handle a change that this deployment makes. So
-        # pass it only the conversions to versions after the active one.
-        declared = schema.events[name].with_conversions_after(active.version)
-        try:
-            shapes[name] = merger.merge(name, stored, declared)
-        except Mismatch as reason:
-            raise Mismatch(
-                f"the event {reason}. Deploy a class that has the stored types, or "
-                f"{_version_advice(schema, active)}convert them with @tercet.convert"
-            ) from None
+            shapes[name] = stored  # a later class may declare this event again, and must match it
     return shapes
+
+
+def _merge_event(name: str, schema: Schema, active: Schema) -> Shape:
+    """Check that the new class can read the retained events of the class ``name``. Raises ``Mismatch``.
+
+    Return the shape that the new class declares, plus the stored attributes that it lacks.
+    """
+    merger = Merger(is_same_version=schema.version == active.version)
+    # The conversions of earlier deployments cannot handle a change that this one makes.
+    declared = schema.events[name].with_conversions_after(active.version)
+    try:
+        return merger.merge(name, active.stored_events[name], declared)
+    except Mismatch as reason:
+        raise Mismatch(
+            f"the event {reason}. Deploy a class that has the stored types, or "
+            f"{_new_version_advice(schema, active)}convert them with @tercet.convert"
+        ) from None
 
 
 def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
@@ -317,8 +333,8 @@ def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
     remedy = f"List {name} in the attribute events of the class while they are retained"
     added = [other for other in schema.events if other not in active.stored_events]
     # If the active class already lacks the event, the events that are added now are not new names for it.
-    is_removed_by_this_deployment = name in active.events
-    if is_removed_by_this_deployment and added:  # this looks like a rename
+    looks_like_rename = bool(added) and name in active.events
+    if looks_like_rename:
         raise Mismatch(
             f"events of the class {name} are retained, but the class has the new event {added[0]} instead. "
             f"{remedy}, and subscribe to both. A subscriber of only {added[0]} would skip them"
@@ -340,43 +356,45 @@ def _is_event_being_converted(name: str, active: Schema) -> bool:
 def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
     """Return the shape of the arguments that timers may hold once ``schema`` replaces ``active``, by command.
 
-    The result becomes ``Schema.stored_commands``. Raises ``Mismatch`` if a timer would be unreadable.
-
-    A pending timer holds the arguments for a command in the form of the class that has set it. If the new
-    class has that command, it must be able to read those arguments. It may also lack the command, as after a
-    rollback, unless it brings a conversion that the arguments might need.
-
-    Args:
-        schema: The new class. Its ``commands`` have the parameters that it declares.
-        active: The schema so far. Its ``stored_commands`` have the arguments that existing timers may hold.
-        contents: Tells which commands have timers.
+    These are the parameters that the new class declares, plus what the pending timers of earlier classes
+    hold. The result becomes ``Schema.stored_commands``. Raises ``Mismatch`` if a timer would be unreadable.
     """
-    merger = Merger(is_same_version=schema.version == active.version)
-    # A command without timers simply gets the parameters that the new class declares.
     shapes = dict(schema.commands)
     for command, stored in active.stored_commands.items():
-        is_used_by_timers = command in contents.timers_by_position or command in contents.timers_by_name
-        if not is_used_by_timers:
+        has_pending_timers = command in contents.timers_by_position or command in contents.timers_by_name
+        if not has_pending_timers:
             continue
-        if command not in schema.commands:
-            _check_omitted_command(command, schema, active)  # raises if the arguments might need converting
-            # Without their command, these timers fail and are eventually suspended, but they stay stored.
-            # Keep the shape of their arguments for the check of a later class that has the command again.
+        if command in schema.commands:
+            shapes[command] = _merge_command(command, schema, active, contents)
+        else:
+            _check_omitted_command(command, schema, active)
+            # The timers fail but stay stored. A later class may have the command again, and must match them.
             shapes[command] = stored
-            continue
-        # The merger accepts any change of a type that has a conversion. But the class may still declare
-        # conversions from earlier deployments, which cannot handle a change that this deployment makes. So
-        # pass it only the conversions to versions after the active one.
-        declared = schema.commands[command].with_conversions_after(active.version)
-        try:
-            shapes[command] = _merge_parameters(merger, command, stored, declared, contents)
-        except Mismatch as reason:
-            raise Mismatch(
-                f"{command} has pending timers, and its parameter {reason}. Keep the command as it is until "
-                "those timers have fired or are cancelled, and add another command for new timers. To change "
-                f"the class of an argument, {_version_advice(schema, active)}use @tercet.convert"
-            ) from None
     return shapes
+
+
+def _merge_command(command: str, schema: Schema, active: Schema, contents: Contents) -> Shape:
+    """Check that the new class can run the pending timers of ``command``. Raises ``Mismatch``.
+
+    Return the shape of the arguments that the timers of this command may hold from now on.
+    """
+    merger = Merger(is_same_version=schema.version == active.version)
+    # The conversions of earlier deployments cannot handle a change that this one makes.
+    declared = schema.commands[command].with_conversions_after(active.version)
+    try:
+        return _merge_parameters(
+            merger,
+            old=active.stored_commands[command],
+            new=declared,
+            is_called_by_position=command in contents.timers_by_position,
+            is_called_by_name=command in contents.timers_by_name,
+        )
+    except Mismatch as reason:
+        raise Mismatch(
+            f"{command} has pending timers, and its parameter {reason}. Keep the command as it is until "
+            "those timers have fired or are cancelled, and add another command for new timers. To change "
+            f"the class of an argument, {_new_version_advice(schema, active)}use @tercet.convert"
+        ) from None
 
 
 def _check_omitted_command(command: str, schema: Schema, active: Schema) -> None:
@@ -405,58 +423,62 @@ def _has_new_conversion(schema: Schema, active: Schema) -> bool:
     return any(version > active.version for version, _ in schema.conversions)
 
 
-def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, contents: Contents) -> Shape:
-    """Check that the new parameters of a command can receive the arguments that its pending timers hold.
+def _merge_parameters(
+    merger: Merger, old: Shape, new: Shape, *, is_called_by_position: bool, is_called_by_name: bool
+) -> Shape:
+    """Check that timers which were set for the ``old`` parameters of a command can call the ``new`` ones.
 
-    Return the shape of what timers may hold from now on: ``new``, and then the optional parameters that
-    only ``old`` has. Those are marked as hidden.
+    Return ``new``, followed by the optional parameters that only ``old`` has, which are marked as hidden.
 
     Args:
-        old: The parameters for which pending timers may hold arguments.
-        new: The parameters that the new class declares.
+        is_called_by_position, is_called_by_name: Whether any pending timer passes its arguments in that way.
 
     Raises:
         Mismatch: A timer could not call the command.
     """
-    is_called_by_position = command in contents.timers_by_position
-    is_called_by_name = command in contents.timers_by_name
-    # The parts of a shape have keys such as "0:first". Work with the plain names, in the same order, and
-    # restore the positions at the end.
-    merged = _by_name(new)
+    merged = _parameters_by_name(new)
     new_names = list(merged)
     always_given = set()  # the new parameters for which every timer has an argument
-    for position, (old_name, stored) in enumerate(_by_name(old).items()):
-        new_name = old_name
+    for position, (old_name, old_parameter) in enumerate(_parameters_by_name(old).items()):
         if is_called_by_position:
-            # A parameter may be renamed if no timer passes it by name. A hidden parameter is one that an
-            # earlier class has removed, so another name at its position is not a rename. That new parameter
-            # would receive arguments that were meant for the removed one.
-            can_rename = not is_called_by_name and not stored.is_hidden
+            # An earlier class has removed a hidden parameter, so another name in its place is not a rename.
+            can_rename = not is_called_by_name and not old_parameter.is_hidden
             new_name = _name_at_position(new_names, old_name, position, can_rename)
+        else:
+            new_name = old_name
 
         if new_name in new_names:
-            merged[new_name] = merger.merge(new_name, stored, merged[new_name])
-        elif stored.is_optional:
-            # The new class has removed an optional parameter, as in a rollback. That is accepted, because
-            # only the timers that do pass this argument will fail.
-            merged[old_name] = replace(stored, is_hidden=True)
+            merged[new_name] = merger.merge(new_name, old_parameter, merged[new_name])
+            if not old_parameter.is_optional:
+                always_given.add(new_name)
         else:
-            raise Mismatch(f"{old_name} is stored, but the class does not have it")
-        if not stored.is_optional:
-            always_given.add(new_name)
+            merged[old_name] = _hide_removed_parameter(old_name, old_parameter)
 
-    for name, parameter in merged.items():
+    _check_required_parameters(merged, always_given)
+    return replace(new, parts=_with_positional_keys(merged))
+
+
+def _hide_removed_parameter(name: str, parameter: Shape) -> Shape:
+    """Mark a parameter that the new class lacks as hidden. Raises ``Mismatch`` if it was required.
+
+    A rollback may remove an optional parameter, because only the timers that pass it will fail.
+    """
+    if not parameter.is_optional:
+        raise Mismatch(f"{name} is stored, but the class does not have it")
+    return replace(parameter, is_hidden=True)
+
+
+def _check_required_parameters(parameters: dict[str, Shape], always_given: set[str]) -> None:
+    """Raise ``Mismatch`` if a required parameter is not among those that every pending timer passes."""
+    for name, parameter in parameters.items():
         if not parameter.is_optional and name not in always_given:
             raise Mismatch(f"{name} is required, but stored values may lack it")
-    return replace(new, parts=_by_position_and_name(merged))
 
 
 def _name_at_position(new_names: list[str], old_name: str, position: int, can_rename: bool) -> str:
-    """Return the name of the new parameter that receives the argument which timers pass at ``position``.
+    """Return the new name of the parameter ``old_name``, to which timers pass an argument at ``position``.
 
-    That is ``old_name``, the name which the parameter had when the timers were set, unless the new class has
-    renamed it. If the new class has no parameter at that position, the result is also ``old_name``, and the
-    caller treats the parameter as removed.
+    If the new class has kept the name, or has no parameter at that position, the result is ``old_name``.
 
     Args:
         new_names: The parameters that the new class declares, in order.
@@ -477,11 +499,11 @@ def _name_at_position(new_names: list[str], old_name: str, position: int, can_re
     return new_names[position]
 
 
-def _by_name(arguments: Shape) -> dict[str, Shape]:
+def _parameters_by_name(arguments: Shape) -> dict[str, Shape]:
     """Return the shape of each parameter of a command by its name, in order."""
     return {arguments.part_name(key): part for key, part in arguments.parts.items()}
 
 
-def _by_position_and_name(parameters: dict[str, Shape]) -> dict[str, Shape]:
+def _with_positional_keys(parameters: dict[str, Shape]) -> dict[str, Shape]:
     """Return the parameters of a command with keys such as "0:first", as ``Shape.parts`` has them."""
     return {f"{position}:{name}": shape for position, (name, shape) in enumerate(parameters.items())}

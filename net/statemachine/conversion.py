@@ -10,8 +10,7 @@ Terms:
 - *Plain data* is a value that was decoded without its type: a record (a dataclass, a Struct and so on) is a
   dict or a list, and a set or a tuple is a list.
 - A *shape* is the structure of a type (``shape``). Functions that walk plain data along a shape pass on
-  ``outer``, the shapes of the enclosing records. ``resolve`` needs them to follow a recursive type, and also
-  picks the matching alternative of a union.
+  ``enclosing``, the shapes of the enclosing records, which ``resolve_shape`` needs for a recursive type.
 - A *hidden* attribute is stored, but the active class lacks it, as after a rollback.
 - A *tag* is the extra attribute that tells the records of a union apart.
 """
@@ -19,18 +18,17 @@ Terms:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from .codec import Codec, StoredModels, encode, to_json
 from .schema import Step, Stored
-from .shape import TABLE, Outer, Shape, as_plain, children, resolve
+from .shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 
 __all__ = [
+    "ConversionsByName",
     "Converter",
-    "Functions",
     "StampedCodec",
     "StoredForms",
     "convert_json",
@@ -42,13 +40,22 @@ __all__ = [
 _STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte
 _STAMP_BYTES: Final = 4
 _PREFIX_BYTES: Final = len(_STAMP_MARKER) + _STAMP_BYTES
-#: The ``outer`` of a whole value, which no record encloses.
-_TOP_LEVEL: Final[Outer] = ()
+#: The ``enclosing`` of a whole value, which no record encloses.
+_TOP_LEVEL: Final[EnclosingRecords] = ()
 
 #: The conversions of a class, by name.
-Functions: TypeAlias = Mapping[str, Callable[[Any], Any]]
-#: For each record with hidden attributes that a call has read, by ``id``: the record and its plain data.
-StoredForms: TypeAlias = dict[int, tuple[Any, dict[str, Any]]]
+ConversionsByName: TypeAlias = Mapping[str, Callable[[Any], Any]]
+
+
+class _StoredForm(NamedTuple):
+    """A record that a call has read from a field with hidden attributes."""
+
+    record: Any  # this reference keeps the ``id`` of the record from being reused
+    plain: Any  # the plain data from which it was decoded, with the hidden attributes
+
+
+#: The records that the running call has read, by ``id``.
+StoredForms: TypeAlias = dict[int, _StoredForm]
 
 
 def stamp_prefix(stamp: int) -> bytes:
@@ -73,45 +80,46 @@ class Converter:
         is_json: The values are stored as JSON, not as msgpack.
     """
 
-    def __init__(self, steps: Sequence[Step], functions: Functions, *, is_json: bool = False) -> None:
+    def __init__(self, steps: Sequence[Step], functions: ConversionsByName, *, is_json: bool = False) -> None:
         self._functions = functions
         self._encode = to_json if is_json else encode
         self._decode: Callable[[bytes], Any] = msgspec.json.decode if is_json else as_plain
         #: Each step, with the versions to which it converts in ascending order.
-        self._steps = [(step, step.shape.conversion_versions()) for step in steps]
+        self._steps_with_versions = [(step, step.shape.conversion_versions()) for step in steps]
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
         """Apply the steps that a value with this stamp has not had yet, and return its current form.
 
+        A step runs its conversions, and then adds the defaults that the class had in that deployment. An old
+        value thus gets the same attributes whenever it is converted, even if a later class has other
+        defaults.
+
         ``data`` may be changed in place. Raises ``TypeError`` if a conversion fails.
         """
-        for step, versions in self._steps:
+        for step, versions in self._steps_with_versions:
             if stamp >= step.stamp:
                 continue
             for version in versions:
-                data = self._convert(step.shape, data, version, outer=_TOP_LEVEL)
-            # Each step stores the defaults that the class had in that deployment. Adding them here gives an
-            # old value the same attributes whenever it is converted, even if a later class has other
-            # defaults. The steps of events and timers, which are JSON, store no defaults.
-            if not self._is_json:
-                _normalize_records(step.shape, data, outer=_TOP_LEVEL)
+                data = self._convert(step.shape, data, version, enclosing=_TOP_LEVEL)
+            if not self._is_json:  # the steps of events and timers, which are JSON, have no defaults
+                _normalize_records(step.shape, data, enclosing=_TOP_LEVEL)
         return data
 
-    def _convert(self, shape: Shape, data: Any, version: int, outer: Outer) -> Any:
+    def _convert(self, shape: Shape, data: Any, version: int, enclosing: EnclosingRecords) -> Any:
         """Convert plain ``data`` to ``version``, and return the result.
 
         The conversion of the value itself runs first, if it has one, and then those of its elements or
         attributes.
         """
-        shape, outer = resolve(shape, data, outer)
+        shape, enclosing = resolve_shape(shape, data, enclosing)
         function_name = shape.conversions.get(version)
         if function_name:
             data = self._run_conversion(function_name, shape, data, version)
         if shape.is_record:
-            outer = (*outer, shape)
-        for key, part in children(shape, data):
-            data[key] = self._convert(part, data[key], version, outer)
+            enclosing = (*enclosing, shape)
+        for key, part in children_to_visit(shape, data):
+            data[key] = self._convert(part, data[key], version, enclosing)
         return data
 
     def _run_conversion(self, function_name: str, shape: Shape, data: Any, version: int) -> Any:
@@ -123,22 +131,23 @@ class Converter:
         # The function may change its argument, so copy the attributes for the comparison below.
         old_attributes = data.copy() if isinstance(data, dict) else {}
         try:
-            result = self._functions[function_name](data)
-            # Encode and decode the result, as storing it would. The next conversion then receives the same
-            # plain data, whether or not the value was stored in between.
-            converted = self._decode(self._encode(result))
+            converted = self._as_if_stored(self._functions[function_name](data))
         except Exception as problem:
             raise TypeError(f"{what} {self._describe_exception(problem)}") from problem
         if converted is None:
             raise TypeError(f"{what} returned None")
-        loss = _lost_data(shape, old_attributes, converted, version)
+        loss = _describe_data_loss(shape, old_attributes, converted, version)
         if loss:
             raise TypeError(f"{what} {loss}")
-        # The user's function need not return the tag, but decoding the union requires it.
-        if shape.tag and isinstance(converted, dict):
-            tag_attribute, tag_value = shape.tag
-            converted.setdefault(tag_attribute, tag_value)
+        _add_missing_tag(shape, converted)
         return converted
+
+    def _as_if_stored(self, value: Any) -> Any:
+        """Encode and decode the result of a conversion.
+
+        The next conversion then receives the same plain data, whether or not the value was stored in between.
+        """
+        return self._decode(self._encode(value))
 
     def _describe_exception(self, problem: Exception) -> str:
         """Return the end of the message for an exception of a conversion, with a hint if one applies."""
@@ -149,7 +158,14 @@ class Converter:
         return text
 
 
-def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str:
+def _add_missing_tag(shape: Shape, converted: Any) -> None:
+    """Add its tag to a converted record. A conversion need not return it, but decoding a union needs it."""
+    if shape.tag and isinstance(converted, dict):
+        tag_attribute, tag_value = shape.tag
+        converted.setdefault(tag_attribute, tag_value)
+
+
+def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str:
     """Describe how the conversion of a record from ``old`` to ``new`` loses data; "" if it does not.
 
     An attribute that the conversion omits would silently get its default. That is a loss if ``old`` had
@@ -159,25 +175,27 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
         shape: The record as the class declares it now.
         version: The version to which the conversion converts.
     """
-    # Only a record that is stored as a dict has names by which a loss can be detected.
-    if not shape.is_record or shape.is_array or not isinstance(new, dict):
+    has_named_attributes = shape.is_record and not shape.is_array and isinstance(new, dict)
+    if not has_named_attributes:
         return ""
     omitted = [name for name in shape.parts if name not in new]
     if not omitted:
         return ""
     for name in omitted:
-        encoded_default = shape.parts[name].default  # None if it has no default, so any old value is lost
-        if name in old and encode(old[name]) != encoded_default:
+        if name in old and not _is_default(old[name], attribute=shape.parts[name]):
             return f"does not return the attribute {name}, whose value would be lost"
 
-    # ``shape`` has the names that the class declares now, and only the last conversion must return those. An
-    # earlier conversion may rightly return a name that a later one changes.
+    # An earlier conversion may rightly return a name that a later one changes.
     is_last_conversion = version == max(shape.conversions)
-    if is_last_conversion:
-        for name in _unknown_attributes(shape, new):
-            if name not in old:  # the conversion has introduced this name, probably as a misspelling
-                return f"returns the unknown attribute {name}, but not {omitted[0]}"
+    misspelled = [name for name in _unknown_attributes(shape, new) if name not in old]
+    if is_last_conversion and misspelled:
+        return f"returns the unknown attribute {misspelled[0]}, but not {omitted[0]}"
     return ""
+
+
+def _is_default(value: Any, attribute: Shape) -> bool:
+    """Return whether an attribute has a default, and the plain ``value`` equals it."""
+    return encode(value) == attribute.default
 
 
 def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:
@@ -189,22 +207,22 @@ def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:
     return [name for name in record if name not in expected]
 
 
-def _normalize_records(shape: Shape, data: Any, outer: Outer) -> None:
+def _normalize_records(shape: Shape, data: Any, enclosing: EnclosingRecords) -> None:
     """Give each record in plain ``data`` exactly the attributes of its shape, in place.
 
     The effect is as if the class of that shape had decoded the value and stored it again.
     """
-    shape, outer = resolve(shape, data, outer)
+    shape, enclosing = resolve_shape(shape, data, enclosing)
     if shape.is_record:
-        outer = (*outer, shape)
+        enclosing = (*enclosing, shape)
         # A record is stored either as a dict or as an array. If a conversion has returned the other form, the
         # record is left as it is.
         if isinstance(data, dict) and not shape.is_array:
             _normalize_dict_record(shape, data)
         elif isinstance(data, list) and shape.is_array:
             _normalize_array_record(shape, data)
-    for key, part in children(shape, data):
-        _normalize_records(part, data[key], outer)
+    for key, part in children_to_visit(shape, data):
+        _normalize_records(part, data[key], enclosing)
 
 
 def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
@@ -214,22 +232,28 @@ def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
     """
     if record.keys() == shape.parts.keys():
         return
-    missing = shape.parts.keys() - record.keys()
+    _reject_unconverted_rename(shape, record)
     for name in _unknown_attributes(shape, record):
-        if missing and not shape.conversions:
-            # The record has an unknown attribute and lacks a declared one, which suggests a rename, but its
-            # class has no conversion that could have handled that. The check of a deployment normally rejects
-            # such a class. But that check skips everything inside a record that has a conversion, so for a
-            # nested record, the mistake shows only here.
-            raise TypeError(
-                f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
-                "it in the conversion of the enclosing class"
-            )
         del record[name]
     for name, part in shape.parts.items():
         # ``default`` is encoded, so None means that the attribute has no default.
         if part.default is not None and name not in record:
             record[name] = as_plain(part.default)
+
+
+def _reject_unconverted_rename(shape: Shape, record: dict[str, Any]) -> None:
+    """Raise ``TypeError`` if a record seems to have a renamed attribute, but its class has no conversion.
+
+    The check of a deployment normally rejects such a class. But it does not look inside a record that has a
+    conversion, so for a record nested in that one, the mistake shows only here.
+    """
+    unknown = _unknown_attributes(shape, record)
+    missing = shape.parts.keys() - record.keys()
+    if unknown and missing and not shape.conversions:
+        raise TypeError(
+            f"a nested record has the attribute {unknown[0]}, but not {min(missing)}: rename or remove "
+            "it in the conversion of the enclosing class"
+        )
 
 
 def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
@@ -245,32 +269,36 @@ def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
         record.append(as_plain(part.default))
 
 
-def needs_conversion(steps: Sequence[Step], part: str, version: int) -> bool:
+def needs_conversion(steps: Sequence[Step], name: str, version: int) -> bool:
     """Return whether a stored event or timer still needs one of ``steps``.
 
     Args:
-        part: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote the event or the timer. A step applies only if its stamp,
-            which is the version that added the step, is higher.
+        name: The name of the event's class, or of the timer's command.
+        version: The version of the class that wrote the event or the timer.
     """
-    return any(version < step.stamp and part in step.shape.parts for step in steps)
+    for step in steps:
+        is_written_before_step = version < step.stamp  # the stamp of such a step is the version that added it
+        if is_written_before_step and name in step.shape.parts:
+            return True
+    return False
 
 
-def convert_json(steps: Sequence[Step], functions: Functions, part: str, version: int, text: str) -> str:
+def convert_json(
+    steps: Sequence[Step], functions: ConversionsByName, name: str, version: int, text: str
+) -> str:
     """Return the JSON of an event, or of the arguments of a timer, in the form of the active class.
 
     Args:
         steps: The steps of all events or of all timers. The shape of each has one part for every class of
-            event, or every command, that it converts.
-        part: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``. A step applies only if its stamp, which is the
-            version that added the step, is higher.
+            event, or every command, that it converts. Its stamp is the version that added it.
+        name: The name of the event's class, or of the timer's command.
+        version: The version of the class that wrote ``text``.
 
     Raises:
         TypeError: A conversion has failed.
     """
-    steps_of_part = [Step(step.stamp, step.shape.parts[part]) for step in steps if part in step.shape.parts]
-    converter = Converter(steps_of_part, functions, is_json=True)
+    own_steps = [Step(step.stamp, step.shape.parts[name]) for step in steps if name in step.shape.parts]
+    converter = Converter(own_steps, functions, is_json=True)
     old = msgspec.json.decode(text or "[]")  # an empty text means that there are no arguments
     new = converter.apply(stamp=version, data=old)
     return to_json(new).decode()
@@ -283,57 +311,60 @@ class StampedCodec(Codec):
     hidden attributes, which the active class lacks, from a decoded value over to its next encoding.
     """
 
-    __slots__ = ("_base", "_converter", "_has_hidden", "_origins", "_prefix", "_shape")
+    __slots__ = ("_base", "_converter", "_has_hidden_attributes", "_shape", "_stamp_prefix", "_stored_forms")
 
-    def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: StoredForms) -> None:
+    def __init__(
+        self, base: Codec, stored: Stored, functions: ConversionsByName, stored_forms: StoredForms
+    ) -> None:
         """Wrap the codec of a field, so that it can read the values of earlier classes.
 
         Args:
             base: The codec of the type that the class declares.
             stored: The stored shape of the field, its current stamp, and the steps that old values may need.
             functions: The user's conversions, by name.
-            origins: Where to remember the stored form of each record that the running call reads.
+            stored_forms: Where to remember the stored form of each record that the running call reads.
         """
         # ``Codec.__init__`` is not called, because ``base`` does the work. Set only its public attributes.
         self.name = base.name
-        self.plain = None  # not even a primitive value is stored as plain msgpack
+        self.primitive_type = None  # not even a primitive value is stored as plain msgpack
         self.decode = self._decode
         self.has_models = base.has_models
 
         self._base = base  # the codec of the declared type
-        #: The shape of one row: the value of an item, or a whole ordinary field.
-        self._shape = stored.shape.parts["value"] if stored.shape.kind == TABLE else stored.shape
-        self._has_hidden = any(part.is_hidden for part in self._shape.nested())
-        self._prefix = stamp_prefix(stored.stamp)  # starts each row that needs no step
+        self._shape = stored.shape.row_shape
+        self._has_hidden_attributes = any(part.is_hidden for part in self._shape.nested())
+        self._stamp_prefix = stamp_prefix(stored.stamp)  # starts each row that needs no step
         self._converter = Converter(stored.steps, functions)
-        self._origins = origins  # shared by all fields, because a call may move a record between them
+        self._stored_forms = (
+            stored_forms  # shared by all fields, because a call may move a record between them
+        )
 
     def is_current(self, data: bytes) -> bool:
         """Return whether a stored value needs no step."""
-        return data.startswith(self._prefix)
+        return data.startswith(self._stamp_prefix)
 
-    def _decode_and_convert(self, data: bytes) -> Any:
+    def _to_current_plain_data(self, data: bytes) -> Any:
         """Return a stored value as plain data in its current form, with its hidden attributes."""
         stamp, body = split_stamp(data)
         return self._converter.apply(stamp, as_plain(body))
 
     def _decode(self, data: bytes) -> Any:
         """Return a stored value as the declared type. Convert it first if an earlier class wrote it."""
-        if self._has_hidden:
+        if self._has_hidden_attributes:
             return self._decode_with_hidden_attributes(data)
-        if data.startswith(self._prefix):  # the value has the current stamp, so it needs no step
-            return self._base.decode(data[len(self._prefix) :])
-        return self._to_declared_type(self._decode_and_convert(data))
+        if data.startswith(self._stamp_prefix):  # the value has the current stamp, so it needs no step
+            return self._base.decode(data[len(self._stamp_prefix) :])
+        return self._to_declared_type(self._to_current_plain_data(data))
 
     def _decode_with_hidden_attributes(self, data: bytes) -> Any:
         """Return a stored value as the declared type, and remember its hidden attributes for ``encode``."""
-        with_hidden = self._decode_and_convert(data)
+        with_hidden = self._to_current_plain_data(data)
         # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
         without_hidden = _copy_plain_data(with_hidden)
-        _remove_hidden_attributes(self._shape, without_hidden, outer=_TOP_LEVEL)
+        _remove_hidden_attributes(self._shape, without_hidden, enclosing=_TOP_LEVEL)
         value = self._to_declared_type(without_hidden)
         # If the call writes the value back, ``encode`` takes the hidden attributes from ``with_hidden``.
-        self._remember_origins(self._shape, with_hidden, value, outer=_TOP_LEVEL)
+        self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
         return value
 
     def _to_declared_type(self, plain: Any) -> Any:
@@ -348,53 +379,55 @@ class StampedCodec(Codec):
                 has created takes its hidden attributes from the record at the same place in this row.
         """
         data = self._base.encode(value)
-        if not self._has_hidden:
-            return self._prefix + data
+        if not self._has_hidden_attributes:
+            return self._stamp_prefix + data
         # The class knows nothing of the hidden attributes, so add them to the plain form of its encoding.
         plain = as_plain(data)
-        replaced = None
-        if previous is not None:
-            # If the conversion of the stored row fails, its hidden attributes are given up. Raising instead
-            # would keep the user from repairing the row by overwriting it.
-            with suppress(TypeError):
-                replaced = self._decode_and_convert(previous)
-        self._restore_hidden(self._shape, plain, value, replaced, outer=_TOP_LEVEL)
-        return self._prefix + encode(plain)
+        replaced = None if previous is None else self._read_replaced_row(previous)
+        self._restore_hidden_attributes(self._shape, plain, value, replaced, enclosing=_TOP_LEVEL)
+        return self._stamp_prefix + encode(plain)
+
+    def _read_replaced_row(self, row: bytes) -> Any:
+        """Return a row that is being overwritten as plain data; None if its conversion fails.
+
+        Raising instead would keep the user from repairing the row by overwriting it.
+        """
+        try:
+            return self._to_current_plain_data(row)
+        except TypeError:
+            return None
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
         # The base codec does the check, but understands neither the stamp nor the hidden attributes in
         # ``data``. The stamp is a prefix that can be cut off. Hidden attributes are inside the records, so
         # the value must be encoded again without them.
-        if self._has_hidden:
+        if self._has_hidden_attributes:
             base_encoding = self._base.encode(value)
         else:
-            base_encoding = data[len(self._prefix) :]
+            base_encoding = data[len(self._stamp_prefix) :]
         self._base.check(value, base_encoding, stored)
         return data
 
-    def _remember_origins(self, shape: Shape, data: Any, value: Any, outer: Outer) -> None:
-        """Record in ``_origins`` the plain data from which each record in ``value`` was decoded.
+    def _remember_stored_forms(
+        self, shape: Shape, data: Any, value: Any, enclosing: EnclosingRecords
+    ) -> None:
+        """Record in ``_stored_forms`` the plain data from which each record in ``value`` was decoded.
 
         Args:
             data, value: The same stored value twice: as plain data with its hidden attributes, and as its
                 type.
         """
-        shape, outer = resolve(shape, data, outer)
+        shape, enclosing = resolve_shape(shape, data, enclosing)
         if shape.is_record:
-            outer = (*outer, shape)
-            self._origins[id(value)] = value, data  # the reference keeps the ``id`` from being reused
+            enclosing = (*enclosing, shape)
+            self._stored_forms[id(value)] = _StoredForm(record=value, plain=data)
         for child in _typed_children(shape, data, value):
-            self._remember_origins(child.shape, data[child.key], child.value, outer)
+            self._remember_stored_forms(child.shape, data[child.key], child.value, enclosing)
 
-    def _origin_of(self, value: Any, default: Any) -> Any:
-        """Return the plain data that a record was decoded from; ``default`` if the call has created it."""
-        if id(value) not in self._origins:
-            return default
-        _, data = self._origins[id(value)]
-        return data
-
-    def _restore_hidden(self, shape: Shape, data: Any, value: Any, replaced: Any, outer: Outer) -> None:
+    def _restore_hidden_attributes(
+        self, shape: Shape, data: Any, value: Any, replaced: Any, enclosing: EnclosingRecords
+    ) -> None:
         """Add the hidden attributes to each record in a value that is about to be stored.
 
         A record that the call has read gets its own back. A new record inherits those of the stored record
@@ -405,52 +438,67 @@ class StampedCodec(Codec):
             value: The same value as its declared type. Its objects tell which records the call has read.
             replaced: The plain data that is stored in the same position; None if there is none.
         """
-        shape, outer = resolve(shape, data, outer)
-        # ``source`` is the stored plain data from which the hidden attributes are copied. By default, that is
-        # the replaced data, unless it has another type and so cannot be an earlier form of this value.
-        source = replaced if type(replaced) is type(data) else None
+        shape, enclosing = resolve_shape(shape, data, enclosing)
+        earlier_form = self._earlier_form(shape, data, value, replaced)
         if shape.is_record:
-            outer = (*outer, shape)
-            # If the call has read this record from the state, use the data from which it was decoded.
-            source = self._origin_of(value, default=source)
+            enclosing = (*enclosing, shape)
             if isinstance(data, dict):  # a record that is stored as an array has no hidden attributes
-                _copy_hidden_attributes(shape, source=source, target=data)
+                _copy_hidden_attributes(shape, source=earlier_form, target=data)
 
         typed_children = _typed_children(shape, data, value)
-        replaced_children = self._replaced_children(source, data, typed_children)
+        replaced_children = self._replaced_children_by_key(earlier_form, data, typed_children)
         for child in typed_children:
             replaced_child = replaced_children.get(child.key)
-            self._restore_hidden(child.shape, data[child.key], child.value, replaced_child, outer)
+            self._restore_hidden_attributes(
+                child.shape, data[child.key], child.value, replaced_child, enclosing
+            )
 
-    def _replaced_children(self, old: Any, new: Any, new_children: list[_Child]) -> dict[Any, Any]:
-        """Return the elements or attributes of the stored plain data ``old``, by key or index.
+    def _earlier_form(self, shape: Shape, data: Any, value: Any, replaced: Any) -> Any:
+        """Return the stored plain data whose hidden attributes a value inherits; None if there is none.
 
-        The part of ``new`` with the same key or index replaces each of them, and may inherit its hidden
-        attributes. The result is empty if the parts of the two values cannot be matched.
+        For a record that the call has read, that is the data from which it was decoded. For any other value,
+        it is the data that the value replaces, if that has the same type.
 
         Args:
-            new, new_children: The plain data that replaces ``old``, and its parts.
+            data, value: The same value twice: as plain data, and as its declared type.
+        """
+        if shape.is_record and id(value) in self._stored_forms:
+            return self._stored_forms[id(value)].plain
+        if type(replaced) is type(data):
+            return replaced
+        return None
+
+    def _replaced_children_by_key(
+        self, old: Any, new: Any, new_children: list[_TypedChild]
+    ) -> dict[Any, Any]:
+        """Return the parts of stored plain data, each by the key or index of its replacement in ``new``.
+
+        The result is empty if the parts of the two values cannot be matched.
+
+        Args:
+            old, new: The stored plain data, and the plain data that replaces it.
+            new_children: The elements or attributes of ``new``.
         """
         if isinstance(old, dict):
             return old
         if not isinstance(old, list):
             return {}
         # In a list, an index identifies an element only if none was added, removed or moved.
-        if len(old) != len(new) or self._has_moved(new_children, old):
+        if len(old) != len(new) or self._has_moved_record(new_children, old):
             return {}
         return dict(enumerate(old))
 
-    def _has_moved(self, elements: list[_Child], stored_list: list[Any]) -> bool:
+    def _has_moved_record(self, new_elements: list[_TypedChild], stored_list: list[Any]) -> bool:
         """Return whether a record that the call has read is now at another index than in ``stored_list``.
 
-        ``elements`` are those of the new list, each with its index as ``key``. The caller has checked that
-        the two lists have the same length.
+        The new list must have the same length as the stored one.
         """
-        for element in elements:
-            stored_here = stored_list[element.key]
-            # The origin of a record is the stored plain data from which it was decoded. A record that the
-            # call has created has none, and the default makes it count as not moved.
-            if self._origin_of(element.value, default=stored_here) != stored_here:
+        for element in new_elements:
+            stored_at_index = stored_list[element.key]
+            stored_form = self._stored_forms.get(id(element.value))
+            # An element that the call has created has no stored form, and counts as not moved.
+            decoded_from = stored_at_index if stored_form is None else stored_form.plain
+            if decoded_from != stored_at_index:
                 return True
         return False
 
@@ -467,7 +515,7 @@ def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target:
             target[name] = as_plain(part.default)
 
 
-class _Child(NamedTuple):
+class _TypedChild(NamedTuple):
     """A part of a value that exists both as plain data and as its declared type."""
 
     key: Any  # its key or index in the plain data
@@ -475,30 +523,36 @@ class _Child(NamedTuple):
     value: Any  # the part as its declared type
 
 
-def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
+def _typed_children(shape: Shape, data: Any, value: Any) -> list[_TypedChild]:
     """Pair each element or attribute of plain ``data`` with the same one in ``value``. Omit hidden ones.
 
     Args:
         data, value: The same value twice: as plain data, and decoded as its declared type.
     """
-    visible = [(key, part) for key, part in children(shape, data) if not part.is_hidden]
+    visible = [(key, part) for key, part in children_to_visit(shape, data) if not part.is_hidden]
     if not visible:
         return []
     if isinstance(value, set | frozenset):
         return []  # the elements of a set have no position by which the two forms could be paired
     if shape.is_record and isinstance(value, dict):  # a TypedDict
-        return [_Child(key, part, value.get(key)) for key, part in visible]
+        return [_TypedChild(key, part, value.get(key)) for key, part in visible]
     if shape.is_record and not isinstance(value, list | tuple):  # an object, such as a dataclass
         return _attributes_of_object(shape, visible, value)
     if isinstance(value, dict):
-        # A key such as a date is a string in ``data``, but an object in ``value``, so one cannot be looked up
-        # by the other. Both dicts have the same order, so pair their items by position.
-        value_by_plain_key = dict(zip(data, value.values(), strict=False))
-        return [_Child(key, part, value_by_plain_key[key]) for key, part in visible]
-    return [_Child(index, part, value[index]) for index, part in visible]  # a list or a tuple
+        values = _values_by_plain_key(data, value)
+        return [_TypedChild(key, part, values[key]) for key, part in visible]
+    return [_TypedChild(index, part, value[index]) for index, part in visible]  # a list or a tuple
 
 
-def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: Any) -> list[_Child]:
+def _values_by_plain_key(plain: dict[Any, Any], typed: dict[Any, Any]) -> dict[Any, Any]:
+    """Return the values of a decoded dict under the keys of its plain form.
+
+    A key such as a date is a string in ``plain``, but an object in ``typed``. Both dicts have the same order.
+    """
+    return dict(zip(plain, typed.values(), strict=False))
+
+
+def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: Any) -> list[_TypedChild]:
     """Return the key, the shape and the value of some attributes of a decoded record, such as a dataclass.
 
     Args:
@@ -511,7 +565,7 @@ def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: 
     for key, part in parts:
         # ``attribute`` is set only if the name in Python differs from the stored one.
         python_name = part.attribute or stored_names[id(part)]
-        attributes.append(_Child(key, part, getattr(record, python_name, None)))
+        attributes.append(_TypedChild(key, part, getattr(record, python_name, None)))
     return attributes
 
 
@@ -520,15 +574,15 @@ def _copy_plain_data(data: Any) -> Any:
     return as_plain(encode(data))
 
 
-def _remove_hidden_attributes(shape: Shape, data: Any, outer: Outer) -> None:
+def _remove_hidden_attributes(shape: Shape, data: Any, enclosing: EnclosingRecords) -> None:
     """Remove the hidden attributes from all records in plain ``data``, in place."""
-    shape, outer = resolve(shape, data, outer)
+    shape, enclosing = resolve_shape(shape, data, enclosing)
     if shape.is_record:
-        outer = (*outer, shape)
+        enclosing = (*enclosing, shape)
         for name, part in shape.parts.items():
             if part.is_hidden:
                 # ``data`` is a dict here, because a record that is stored as an array cannot have hidden
                 # attributes.
                 data.pop(name, None)
-    for key, part in children(shape, data):
-        _remove_hidden_attributes(part, data[key], outer)
+    for key, part in children_to_visit(shape, data):
+        _remove_hidden_attributes(part, data[key], enclosing)

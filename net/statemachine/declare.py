@@ -23,13 +23,13 @@ from typing import (
 )
 
 __all__ = [
-    "CONVERTS",
     "ByPosition",
     "Field",
     "FieldOptions",
     "Method",
     "command",
     "convert",
+    "declared_conversions",
     "field",
     "is_in_call",
     "query",
@@ -44,7 +44,7 @@ Result = TypeVar("Result", covariant=True)
 #: The keyword arguments that ``Client.call`` does not pass on to the method.
 _CALL_OPTIONS = ("held", "idempotency_key", "serializable")
 #: The attribute in which ``convert`` lists the classes and versions of a function.
-CONVERTS: Final = "__tercet_converts__"
+_CONVERSIONS_ATTRIBUTE: Final = "__tercet_converts__"
 
 
 class Method(Generic[P, R]):
@@ -53,32 +53,19 @@ class Method(Generic[P, R]):
     is_query: ClassVar[bool]
 
     def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
-        kind = type(self).__name__
-        if not callable(function):
-            raise TypeError(f"write @{kind} without arguments above a method")
-        if iscoroutinefunction(function) or isasyncgenfunction(function) or isgeneratorfunction(function):
-            raise TypeError(
-                f"{function.__qualname__}: a {kind} cannot be async or yield, because it must not block "
-                "other calls: write a plain def, and wait in the client"
-            )
-        for name in signature(function).parameters:
-            if name in _CALL_OPTIONS:
-                raise TypeError(
-                    f"{function.__qualname__}: rename the parameter {name}, because db.call(..., {name}=...) "
-                    "is an option of the call and does not reach the method"
-                )
+        _check_decorated_function(function, decorator=type(self).__name__)
         self.function = function
         self.name = function.__name__
         self.machine = ""  # the name of the state machine; its class sets this
         self.__doc__ = function.__doc__
 
-        # In a unit test, a call goes through ``Standalone``, which encodes the arguments and rolls back after
-        # an exception, as a cluster does.
         @wraps(function)
-        def alone(machine: Any, /, *args: Any, **named: Any) -> Any:
+        def call_standalone(machine: Any, /, *args: Any, **named: Any) -> Any:
             return machine._standalone().call(machine, self, args, named)
 
-        self._alone = alone  # replaces ``function`` on an instance outside a cluster
+        #: Replaces ``function`` in a unit test. Like a cluster, it encodes the arguments, and rolls the state
+        #: back after an exception.
+        self._call_standalone = call_standalone
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self.name = name
@@ -94,9 +81,10 @@ class Method(Generic[P, R]):
         ``owner``.
         """
         if instance is not None:
-            # An instance with a transaction is already inside a call, so one method calls another directly.
-            is_in_cluster = instance._transaction is not None
-            return MethodType(self.function if is_in_cluster else self._alone, instance)
+            is_inside_call = instance._transaction is not None
+            if is_inside_call:
+                return MethodType(self.function, instance)  # one method calls another directly
+            return MethodType(self._call_standalone, instance)
         if owner.machine_name == self.machine:
             return self
         # ``db.call(Subclass.method)`` must reach the state machine of the subclass.
@@ -106,6 +94,23 @@ class Method(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.machine}.{self.name}>"
+
+
+def _check_decorated_function(function: Any, decorator: str) -> None:
+    """Raise ``TypeError`` unless ``function`` can be a command or a query, as ``decorator`` declares."""
+    if not callable(function):
+        raise TypeError(f"write @{decorator} without arguments above a method")
+    if iscoroutinefunction(function) or isasyncgenfunction(function) or isgeneratorfunction(function):
+        raise TypeError(
+            f"{function.__qualname__}: a {decorator} cannot be async or yield, because it must not block "
+            "other calls: write a plain def, and wait in the client"
+        )
+    for name in signature(function).parameters:
+        if name in _CALL_OPTIONS:
+            raise TypeError(
+                f"{function.__qualname__}: rename the parameter {name}, because db.call(..., {name}=...) "
+                "is an option of the call and does not reach the method"
+            )
 
 
 class ByPosition(Protocol[*Ts, Result]):
@@ -205,12 +210,21 @@ def convert(kind: type, /, *, to_version: int) -> Callable[[F], F]:
     """
 
     def declare(method: F) -> F:
-        function = getattr(method, "__func__", method)  # look inside ``staticmethod``
-        earlier = getattr(function, CONVERTS, ())  # the decorator may be applied several times
-        setattr(function, CONVERTS, (*earlier, (kind, to_version)))
+        earlier = declared_conversions(method)  # the decorator may be applied several times
+        setattr(_underlying_function(method), _CONVERSIONS_ATTRIBUTE, (*earlier, (kind, to_version)))
         return method
 
     return declare
+
+
+def declared_conversions(method: Any) -> tuple[tuple[type, int], ...]:
+    """Return the class and the target version of each ``@tercet.convert`` above a method."""
+    return getattr(_underlying_function(method), _CONVERSIONS_ATTRIBUTE, ())
+
+
+def _underlying_function(method: Any) -> Any:
+    """Return the function inside a ``staticmethod`` or a ``classmethod``. Return any other unchanged."""
+    return getattr(method, "__func__", method)
 
 
 class FieldOptions(NamedTuple):
@@ -247,26 +261,27 @@ class Field:
         self.formerly = formerly  # its previous name; "": it was not renamed
 
     def __get__(self, machine: Any, owner: type) -> Any:
-        """Decode the value on first access and cache it in the instance."""
+        """Load the value of this field on its first access, and cache it in the instance.
+
+        Later accesses find the value in the instance's ``__dict__`` and do not come here. When a call ends,
+        it stores the changed fields from there. An access through the class, as in ``Counter.value``, gives
+        the initial value.
+        """
         if machine is None:
-            # The field is accessed on the class, as in ``Counter.value``, which gives the initial value.
-            # A command or query that does so almost certainly wants the current value instead.
+            # A command or query almost certainly wants the current value instead.
             if is_in_call():
                 raise TypeError(
                     f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"
                 )
             return self.default
+
         transaction = machine._transaction
+        may_be_table = self.default is None
         if transaction is not None:
             value = transaction.load(self.name)
-        elif self.default is None:
-            # The instance is in a unit test. A ``Table`` has the default None, and needs rows to hold its
-            # items. ``Standalone`` provides those, and also loads an ordinary field whose default is None.
+        elif may_be_table:  # in a unit test, ``Standalone`` has the rows of the tables
             value = machine._standalone().load(self.name)
-        else:
-            # The instance is in a unit test, and no call has set the field yet.
+        else:  # in a unit test, no call has set the field yet
             value = deepcopy(self.default)
-        # Python prefers an entry in the instance's ``__dict__`` to a descriptor without ``__set__``, so later
-        # accesses do not come here again. When the call ends, it stores the fields that are in ``__dict__``.
         machine.__dict__[self.name] = value
         return value

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from copy import copy
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import Parameter, cleandoc, signature
 from types import FunctionType, GenericAlias
 from typing import Any, Final, get_args, get_origin, get_type_hints
@@ -37,7 +37,7 @@ from .codec import (
 )
 from .compatibility import Candidate
 from .conversion import StampedCodec, StoredForms
-from .declare import CONVERTS, Field, Method
+from .declare import Field, Method, declared_conversions
 from .errors import InvalidCall
 from .models import create_decoder, has_models, type_info
 from .schema import Schema, Stored
@@ -50,7 +50,7 @@ __all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "UnresolvedTy
 RESULT_BYTES_MAX: Final = 16 << 20
 _FIELD_NAME_BYTES_MAX: Final = 100
 #: Types that JSON cannot represent as the keys of an object.
-_NO_JSON_KEYS: Final = (
+_UNSUPPORTED_JSON_KEY_TYPES: Final = (
     types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
     types.DataclassType, types.BoolType,
 )  # fmt: skip
@@ -79,44 +79,56 @@ class Function:
             parameter.name for parameter in parameters if parameter.default is not Parameter.empty
         }
         #: Whether all arguments can be passed by position, which is faster.
-        self._by_position = all(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in parameters)
-        self._create_argument_readers(parameters)
-        self._create_result_readers(hints.get("return", Any))
+        self._can_call_by_position = all(
+            parameter.kind is not Parameter.KEYWORD_ONLY for parameter in parameters
+        )
+        self._create_argument_decoders(parameters)
+        self._prepare_result_checks(hints.get("return", Any))
         #: The signature as in source code, such as ``(n: int) -> int``.
         self.signature = _format_signature(parameters, hints)
 
-    def _create_argument_readers(self, parameters: list[Parameter]) -> None:
-        """Create the four decoders for arguments: from a JSON array or object, of a caller or of a timer."""
-        array_type = _arguments_struct(parameters, self.parameter_types, is_array=True)
-        object_type = _arguments_struct(parameters, self.parameter_types, is_array=False)
-        # The arguments of a caller must pass the validators of their models.
-        self._read_array = _reader(self.function, "arguments", array_type, validate=True)
-        self._read_object = _reader(self.function, "arguments", object_type, validate=True)
+    def _create_argument_decoders(self, parameters: list[Parameter]) -> None:
+        """Create the decoders for arguments, which arrive as a JSON array or as a JSON object.
+
+        The decoders for a caller's arguments run the validators of Pydantic models. Those for a timer's
+        arguments do not, because the validators ran when the timer was set.
+        """
+        array_type = _define_arguments_struct(parameters, self.parameter_types, is_array=True)
+        object_type = _define_arguments_struct(parameters, self.parameter_types, is_array=False)
+        create = partial(_create_json_decoder, self.function, "arguments")
+        self._decode_array = create(array_type, validate=True)
+        self._decode_object = create(object_type, validate=True)
         #: Whether a parameter has a Pydantic model.
         self.has_models = has_models(object_type)
-        # The stored arguments of a timer were validated when it was set, and are not validated again.
         if self.has_models:
-            self._read_stored_array = _reader(self.function, "arguments", array_type, validate=False)
-            self._read_stored_object = _reader(self.function, "arguments", object_type, validate=False)
+            self._decode_timer_array = create(array_type, validate=False)
+            self._decode_timer_object = create(object_type, validate=False)
         else:
-            self._read_stored_array = self._read_array
-            self._read_stored_object = self._read_object
+            self._decode_timer_array = self._decode_array
+            self._decode_timer_object = self._decode_object
 
-    def _create_result_readers(self, result_type: Any) -> None:
-        """Prepare the check that the JSON of a result decodes to the value that the method returned."""
+    def _prepare_result_checks(self, result_type: Any) -> None:
+        """Precompute what ``call`` needs to encode a result, and to check it against ``result_type``."""
         #: Decodes a result as the caller will.
-        self._read_result = _reader(self.function, "result", result_type)
-        #: Like ``_read_result``, but runs validators; None if the result has no Pydantic model.
+        self._decode_result = _create_json_decoder(self.function, "result", result_type)
+        #: Like ``_decode_result``, but runs validators; None if the result has no Pydantic model.
         self._validate_result: Callable[..., Any] | None = None
         if has_models(result_type):
-            self._validate_result = _reader(self.function, "result", result_type, validate=True)
+            self._validate_result = _create_json_decoder(self.function, "result", result_type, validate=True)
+
         #: A result of one of these types needs no check: JSON preserves it, and the annotation allows it.
-        self._unchecked_result_types = EXACT_IN_JSON  # None, bool, int and str
-        if result_type is not Any:
-            self._unchecked_result_types = EXACT_IN_JSON & {result_type}
-        #: Whether a result may contain a dataclass with defaults. Such a result needs ``fill_defaults``, or
-        #: its JSON could lack the attributes that were added after the value was stored.
-        self._has_defaults = any(_is_dataclass_with_default(part) for part in component_types(result_type))
+        self._unchecked_result_types: frozenset[type]
+        if result_type is Any:
+            self._unchecked_result_types = EXACT_IN_JSON
+        elif result_type in EXACT_IN_JSON:
+            self._unchecked_result_types = frozenset({result_type})
+        else:
+            self._unchecked_result_types = frozenset()
+
+        #: Whether a result needs ``fill_defaults`` before it is encoded.
+        self._result_has_dataclass_defaults = any(
+            map(_is_dataclass_with_default, component_types(result_type))
+        )
 
     def call(self, machine: Any, arguments: msgspec.Struct, stored_models: StoredModels) -> bytes:
         """Call the method with decoded arguments, and return its result as JSON. It may raise anything.
@@ -128,7 +140,7 @@ class Function:
                 in the result.
         """
         function = self.function
-        if self._by_position:
+        if self._can_call_by_position:
             result = function(machine, *astuple(arguments))
         else:
             result = function(machine, **asdict(arguments))
@@ -136,48 +148,44 @@ class Function:
         if type(result) in self._unchecked_result_types:
             data = to_json(result)
         else:
-            data = self._encode_result(result, stored_models)
+            data = self._encode_and_check_result(result, stored_models)
         if len(data) > RESULT_BYTES_MAX:
             size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
             raise InvalidCall(Status.RESOURCE_EXHAUSTED, text)
         return data
 
-    def _encode_result(self, result: Any, stored_models: StoredModels) -> bytes:
-        """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value."""
+    def _encode_and_check_result(self, result: Any, stored_models: StoredModels) -> bytes:
+        """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value.
+
+        The validators of the Pydantic models in the result must also accept it, except for ``stored_models``.
+        """
         if type(result) is Table:
             result = dict(result.items())
-        # The result may contain a dataclass that was stored before one of its attributes was added. Such an
-        # instance gets the default from its class and lacks it in its own ``__dict__``. msgspec encodes only
-        # that dict, so copy the defaults into it, or the JSON would lack the attribute.
-        if self._has_defaults:
-            fill_defaults(result)
+        if self._result_has_dataclass_defaults:
+            fill_defaults(result)  # or the JSON would lack the attributes added since the value was stored
         data = to_json(result)
+
         what = f"the result of {self.function.__qualname__}"
         try:
-            decoded = self._read_result(data)
+            decoded = self._decode_result(data)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
         if not data.isascii():
-            # This raises unless the JSON is valid UTF-8. A ``msgspec.Raw`` in the result can hold any bytes.
-            data.decode()
-        # If the decoded result is equal, it is accepted without comparing types. An unequal one is not always
-        # an error, because NaN differs from itself. ``check_round_trip`` allows for that, and otherwise
-        # raises an error that names the difference.
+            data.decode()  # raises for invalid UTF-8, which a ``msgspec.Raw`` in the result may hold
         if decoded != result:
-            check_round_trip(result, decoded, what)
+            check_round_trip(result, decoded, what)  # raises unless the inequality is harmless, as with NaN
         if self._validate_result is not None:
-            # The validators of the Pydantic models in the result must accept it, and leave it unchanged.
             check_models(decoded, data, self._validate_result, what, stored_models)
         return data
 
     def decode_arguments(self, arguments: str) -> msgspec.Struct:
         """Decode and validate the arguments of a caller. May raise ``InvalidCall``."""
-        return self._read(arguments, self._read_array, self._read_object)
+        return self._decode_array_or_object(arguments, self._decode_array, self._decode_object)
 
     def decode_timer_arguments(self, arguments: str) -> msgspec.Struct:
         """Decode the stored arguments of a timer, without running validators. May raise ``InvalidCall``."""
-        return self._read(arguments, self._read_stored_array, self._read_stored_object)
+        return self._decode_array_or_object(arguments, self._decode_timer_array, self._decode_timer_object)
 
     def validate_timer_arguments(self, name: str, arguments: str, stored_models: StoredModels) -> None:
         """Validate the arguments of a timer that is being set, because nothing does when it fires.
@@ -193,51 +201,53 @@ class Function:
             TypeError: A validator rejects or changes them.
         """
         # First check the types: decode the JSON as the timer will when it fires, which runs no validator.
-        unvalidated = self._read(arguments, self._read_stored_array, self._read_stored_object)
+        unvalidated = self._decode_array_or_object(
+            arguments, self._decode_timer_array, self._decode_timer_object
+        )
         if not self.has_models:
             return
         # Then decode the same JSON with validators, and compare the two results. If a validator changes a
         # value, the timer would pass the method something that no ordinary caller could.
-        read_with_validators = self._read_object if _is_object(arguments) else self._read_array
+        decode_with_validators = self._decode_object if _is_json_object(arguments) else self._decode_array
         check_models(
             value=unvalidated,
             data=arguments,
-            validate=read_with_validators,
+            validate=decode_with_validators,
             what=f"an argument of the timer {name!r}",
             stored=stored_models,
         )
 
-    def _read(
-        self, arguments: str, read_array: Callable[[str], Any], read_object: Callable[[str], Any]
+    def _decode_array_or_object(
+        self, arguments: str, decode_array: Callable[[str], Any], decode_object: Callable[[str], Any]
     ) -> msgspec.Struct:
-        """Decode a JSON array or object with the matching reader. Raises ``InvalidCall``."""
-        is_by_name = _is_object(arguments)
-        read = read_object if is_by_name else read_array
-        # An empty text means that there are no arguments.
-        arguments = arguments or "[]"
+        """Decode JSON arguments with the matching decoder. "" means no arguments. Raises ``InvalidCall``."""
+        is_by_name = _is_json_object(arguments)
+        decode = decode_object if is_by_name else decode_array
+        if not arguments:
+            arguments = "[]"
         try:
-            decoded: msgspec.Struct = read(arguments)
+            decoded: msgspec.Struct = decode(arguments)
         except (msgspec.DecodeError, RecursionError) as problem:
-            # msgspec's message names the parameter for an object, but only an index for an array.
-            reason = "" if is_by_name else self._describe_error(arguments, read_object)
-            if not reason:
-                reason = str(problem)
+            reason = str(problem)
+            if not is_by_name:
+                # For an array, msgspec's message has only an index. Prefer one that names the parameter.
+                reason = self._describe_invalid_array(arguments, decode_object) or reason
             text = f"{self.function.__qualname__}{self.signature}: {reason}"
             raise InvalidCall(Status.INVALID_ARGUMENT, text) from None
         return decoded
 
-    def _describe_error(self, arguments: str, read_object: Callable[[Any], Any]) -> str:
+    def _describe_invalid_array(self, arguments: str, decode_object: Callable[[Any], Any]) -> str:
         """Return a message that names the invalid parameter in a JSON array; "" if it cannot tell.
 
         msgspec would name only an index. So this pairs the values with the names of the parameters, and lets
-        ``read_object`` fail on the resulting JSON object.
+        ``decode_object`` fail on the resulting JSON object.
         """
         try:
             values = msgspec.json.decode(arguments, type=list[msgspec.Raw])
             if len(values) > len(self.parameters):
                 return f"got {len(values)} arguments, at most {len(self.parameters)} expected"
             by_name = dict(zip(self.parameters, values, strict=False))
-            read_object(to_json(by_name))
+            decode_object(to_json(by_name))
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):
@@ -261,7 +271,7 @@ def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
     return parameters
 
 
-def _arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_array: bool) -> Any:
+def _define_arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_array: bool) -> Any:
     """Define a ``msgspec.Struct`` with a field for each parameter, so that msgspec checks the arguments.
 
     Args:
@@ -288,11 +298,11 @@ def _format_signature(parameters: list[Parameter], hints: dict[str, Any]) -> str
     """Return a signature as in source code, such as ``(n: int = 1) -> int``."""
     formatted = []
     for parameter in parameters:
-        annotation = _TypeRepr(hints.get(parameter.name, Any))
+        annotation = _TypeAsSource(hints.get(parameter.name, Any))
         formatted.append(str(parameter.replace(annotation=annotation)))
     text = f"({', '.join(formatted)})"
     if "return" in hints:
-        text += f" -> {_TypeRepr(hints['return'])!r}"
+        text += f" -> {_TypeAsSource(hints['return'])!r}"
     return text
 
 
@@ -313,9 +323,9 @@ class Definition:
     # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
     __slots__ = (
         "_conversions_by_class",
-        "_fields",
+        "_field_names",
+        "_field_types",
         "_former_names",
-        "_hints",
         "active",
         "conversions",
         "description",
@@ -331,14 +341,15 @@ class Definition:
     )  # fmt: skip
 
     def __init__(self, machine: type[Any]) -> None:
+        """Validate a class and read its members. Raises ``TypeError``, such as ``UnresolvedType``."""
         try:
             check_class(machine)
-            self._inspect(machine)
+            self._read_class(machine)
         except NameError as problem:
             text = f"cannot resolve a type annotation ({problem}); define the type at module level"
             raise UnresolvedType(f"{machine.__name__}: {text}") from None
 
-    def _inspect(self, machine: type[Any]) -> None:
+    def _read_class(self, machine: type[Any]) -> None:
         """Set all attributes from the class. Raises ``TypeError`` or ``NameError`` if it is invalid."""
         self.machine = machine
         self.name: str = machine.machine_name
@@ -352,11 +363,10 @@ class Definition:
         self.conversions: dict[str, Callable[[Any], Any]] = {}
         #: The names of those functions, by the class that they convert and then by version.
         self._conversions_by_class: dict[Any, dict[int, str]] = {}
-        #: The stored form of the records that the running call has read, if this class lacks some of their
-        #: attributes. Those attributes are kept when a record is written back.
+        #: The records that the running call has read, with the stored attributes that this class lacks.
         self.stored_forms: StoredForms = {}
-        self._hints = get_type_hints(machine, include_extras=True)  # the type of each field
-        self._fields: list[str] = []  # the names of all fields, in the order of declaration
+        self._field_types = get_type_hints(machine, include_extras=True)  # the type of each field
+        self._field_names: list[str] = []  # the names of all fields, in the order of declaration
         self._former_names: dict[str, str] = {}  # the old name of each renamed field, by its new name
 
         for name, value in members_of(machine).items():
@@ -374,17 +384,18 @@ class Definition:
         if isinstance(value, Method):
             self.methods[name] = Function(value)
         elif isinstance(value, Field):
-            self._add_field(name, self._hints[name], value.default)
-            # ``formerly`` is "" for a field that was not renamed, and "" is never among the former names.
-            if value.formerly in self._former_names.values():
-                raise TypeError(f"{self.machine.__name__}: two fields have formerly={value.formerly!r}")
+            self._add_field(name, self._field_types[name], value.default)
             if value.formerly:
-                self._former_names[name] = value.formerly
+                self._add_former_name(name, value.formerly)
         elif isinstance(value, staticmethod | classmethod | FunctionType):
-            # ``@tercet.convert`` lists its arguments in an attribute of the underlying function.
-            function = getattr(value, "__func__", value)
-            for converted_class, version in getattr(function, CONVERTS, ()):
+            for converted_class, version in declared_conversions(value):
                 self._add_conversion(name, value, converted_class, version)
+
+    def _add_former_name(self, field: str, former_name: str) -> None:
+        """Record that a field was renamed. Raises ``TypeError`` if another field has the same former name."""
+        if former_name in self._former_names.values():
+            raise TypeError(f"{self.machine.__name__}: two fields have formerly={former_name!r}")
+        self._former_names[field] = former_name
 
     def _declared_schema(self) -> Schema:
         """Return the version and the types of the class, in the form in which members compare them."""
@@ -436,13 +447,15 @@ class Definition:
             defaults: Include the defaults of attributes. This runs user code: their factories.
         """
         shapes = {}
-        for name in self._fields:
+        for name in self._field_names:
             if name in self.tables:
-                key_type, value_type = get_args(self._hints[name])
+                key_type, value_type = get_args(self._field_types[name])
                 value_shape = shape_of(value_type, self._conversions_by_class, defaults=defaults)
                 shapes[name] = table_shape(key_type, value_shape)
             else:
-                shapes[name] = shape_of(self._hints[name], self._conversions_by_class, defaults=defaults)
+                shapes[name] = shape_of(
+                    self._field_types[name], self._conversions_by_class, defaults=defaults
+                )
         return shapes
 
     def _argument_shapes(self) -> dict[str, Shape]:
@@ -456,8 +469,8 @@ class Definition:
         return shapes
 
     def dict_type(self, field: str) -> Any:
-        """Return the type of a dict with the items of a table or a dict field."""
-        kind = self._hints[field]
+        """Return the declared type of a field, but ``dict[K, V]`` in place of ``Table[K, V]``."""
+        kind = self._field_types[field]
         return GenericAlias(dict, get_args(kind)) if field in self.tables else kind
 
     def bind(self, active: Schema) -> Definition:
@@ -465,29 +478,32 @@ class Definition:
 
         The class alone does not tell how its fields are stored there: a renamed field keeps the rows of its
         old name, and values of earlier classes may need conversions. Only one call at a time may use the
-        copy, because its ``stored_forms`` holds the records that the running call has read.
+        copy, because it remembers the records that the running call has read.
 
         Args:
-            active: The cluster's schema, which must equal ``self.schema``. ``active.stored`` has the name
-                under which each field is stored, and the conversions that its values may need.
+            active: The cluster's schema, which must equal ``self.schema``.
         """
         bound = copy(self)
         bound.active = active
         bound.stored_forms = {}
+        bound.scalars = {
+            name: bound._bind_scalar(scalar, active.stored[name]) for name, scalar in self.scalars.items()
+        }
+        bound.tables = {
+            name: bound._bind_table(table, active.stored[name]) for name, table in self.tables.items()
+        }
+        return bound
 
-        bound.scalars = {}
-        for name, field in self.scalars.items():
-            stored = active.stored[name]
-            codec = bound._codec_for_stored_values(field.codec, stored)
-            bound.scalars[name] = Scalar(stored.row.encode(), codec, field.default)
+    def _bind_scalar(self, scalar: Scalar, stored: Stored) -> Scalar:
+        """Return a copy of an ordinary field with the row and the codec that its stored value needs."""
+        codec = self._codec_for_stored_values(scalar.codec, stored)
+        return Scalar(stored.row.encode(), codec, scalar.default)
 
-        bound.tables = {}
-        for name, unbound_table in self.tables.items():
-            stored = active.stored[name]
-            table = copy(unbound_table)
-            table.group = f"{self.name}.{stored.row}"
-            table.value = bound._codec_for_stored_values(unbound_table.value, stored)
-            bound.tables[name] = table
+    def _bind_table(self, table: ItemCodec, stored: Stored) -> ItemCodec:
+        """Return a copy of a table's codec with the group and the value codec that its stored items need."""
+        bound = copy(table)
+        bound.group = f"{self.name}.{stored.row}"
+        bound.value = self._codec_for_stored_values(table.value, stored)
         return bound
 
     def _codec_for_stored_values(self, codec: Codec, stored: Stored) -> Codec:
@@ -512,7 +528,7 @@ class Definition:
                 self._add_scalar(name, kind, default, where)
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
-        self._fields.append(name)
+        self._field_names.append(name)
 
     def _add_table(self, name: str, kind: Any, default: Any, where: str) -> None:
         """Register a field of the type ``Table[key, value]``. ``where`` names it in error messages."""
@@ -533,7 +549,11 @@ class Definition:
         _reject_omitted_defaults(kind)
 
     def candidate(self, writes_max: int) -> Candidate:
-        """Describe this class on a member where one call may write ``writes_max`` bytes."""
+        """Return the description of this class that a member announces to the leader.
+
+        Args:
+            writes_max: The bytes that one call may write on that member.
+        """
         return Candidate(self.machine.__name__, self.schema, self.has_upgrade, writes_max)
 
     def __deepcopy__(self, memo: object) -> Definition:
@@ -544,16 +564,17 @@ def definition_of(machine: Any) -> Definition:
     """Validate a class and return its definition. Raises ``TypeError`` with the problem and a fix."""
     if not (isinstance(machine, type) and hasattr(machine, "machine_version")):
         raise TypeError(f"expected a subclass of tercet.StateMachine, got {machine!r}")
-    return _cached(machine)
+    return _cached_definition(machine)
 
 
-_cached: Final[Callable[[Any], Definition]] = lru_cache(Definition)  # simulations need it for every world
+# A simulation asks for the same definitions in every world.
+_cached_definition: Final[Callable[[Any], Definition]] = lru_cache(Definition)
 
 
 def _overrides_upgrade(machine: type) -> bool:
-    """Return whether a class has another ``upgrade`` than the empty one of ``StateMachine``."""
+    """Return whether a class, or one of its bases, overrides ``StateMachine.upgrade``."""
     defining_classes = [base for base in machine.__mro__ if "upgrade" in vars(base)]
-    return len(defining_classes) > 1
+    return len(defining_classes) > 1  # one of them is ``StateMachine`` itself
 
 
 def _is_record_or_enum(kind: Any) -> bool:
@@ -579,12 +600,12 @@ def _reject_omitted_defaults(kind: Any) -> None:
             raise TypeError("with omit_defaults=True, a new default would change the stored values")
 
 
-def _is_object(arguments: str) -> bool:
+def _is_json_object(arguments: str) -> bool:
     """Return whether JSON arguments are an object. The first test is a shortcut for most arrays."""
     return "{" in arguments and arguments.lstrip()[0] == "{"
 
 
-def _reader(
+def _create_json_decoder(
     function: Callable[..., Any], what: str, kind: Any, *, validate: bool = False
 ) -> Callable[..., Any]:
     """Return a JSON decoder for ``kind``, or raise a ``TypeError`` that names the method.
@@ -596,14 +617,14 @@ def _reader(
     """
     try:
         for part in component_types(kind):
-            if isinstance(part, types.DictType) and isinstance(part.key_type, _NO_JSON_KEYS):
+            if isinstance(part, types.DictType) and isinstance(part.key_type, _UNSUPPORTED_JSON_KEY_TYPES):
                 raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
         return create_decoder(msgspec.json.Decoder, kind, validate=validate)
     except (TypeError, ValueError) as problem:
         raise TypeError(f"{function.__qualname__}: its {what} cannot be sent as JSON: {problem}") from None
 
 
-class _TypeRepr:
+class _TypeAsSource:
     """Formats a type as it is written in source code."""
 
     def __init__(self, kind: Any) -> None:

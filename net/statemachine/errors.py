@@ -11,10 +11,9 @@ The text of such an exception may quote stored values. A caller that may not rea
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import lru_cache, partial
 from traceback import walk_tb
-from typing import Any, Final, TypeAlias, TypeGuard, get_type_hints
+from typing import Any, Final, NamedTuple, TypeAlias, TypeGuard, get_type_hints
 
 import msgspec
 
@@ -52,8 +51,8 @@ RESPONSE_FULL: Final = (
 MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.
 EXCEPTION_BYTES_MAX: Final = 64 << 10
-_FRAMES_MAX: Final = 30  # of a logged traceback
-_json_reader: Final = lru_cache(1024)(partial(create_decoder, msgspec.json.Decoder))
+_TRACEBACK_FRAMES_MAX: Final = 30
+_cached_json_decoder: Final = lru_cache(1024)(partial(create_decoder, msgspec.json.Decoder))
 
 
 class InvalidCall(RpcRejected):
@@ -120,6 +119,13 @@ Outcomes: TypeAlias = list[bytes | Failure]
 NOT_HELD: Final = Failure(Status.FAILED_PRECONDITION, "the lock is no longer held", rpc.CallFailure.NOT_HELD)
 
 
+class ExceptionReport(NamedTuple):
+    """What the caller and the member's log learn about an exception of a method."""
+
+    failure: Failure
+    traceback: str = ""  # for the log; "" unless the exception is a bug in the method
+
+
 def outcome_size(outcome: bytes | Failure) -> int:
     """Return about how many bytes an outcome takes in a response."""
     if isinstance(outcome, bytes):
@@ -128,7 +134,11 @@ def outcome_size(outcome: bytes | Failure) -> int:
 
 
 def unexpected_failure(message: str, summary: str = "") -> Failure:
-    """Return the failure that the caller raises as ``StateMachineError``. See ``Failure.summary``."""
+    """Return the failure that the caller raises as ``StateMachineError``.
+
+    Args:
+        summary: Replaces ``message`` for a user that may not read the state; "": all may see it.
+    """
     cause = rpc.CallFailure.UNEXPECTED
     return Failure(Status.FAILED_PRECONDITION, _sanitized(message), cause, summary=_sanitized(summary))
 
@@ -144,27 +154,25 @@ def is_deliberate_rejection(problem: BaseException) -> TypeGuard[Rejected]:
     return isinstance(problem, Rejected) and not isinstance(problem, RpcError)
 
 
-def describe_exception(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
-    """Return the failure that a caller receives for an exception of ``function``, and a text for the log.
+def describe_exception(problem: BaseException, function: Callable[..., Any]) -> ExceptionReport:
+    """Return the failure that a caller receives for an exception of ``function``, and a traceback to log.
 
-    The text is the traceback if the exception is a bug in the method, and otherwise "". This runs user code,
-    such as ``__str__``, and may raise anything. The result holds only built-in values.
+    This runs user code, such as ``__str__``, and may raise anything. The result refers to no user object.
     """
-    no_traceback = ""
-    if type(problem) is InvalidCall and not _has_passed_user_code(problem):
-        # Tercet itself has rejected the call, for example for its arguments. An ``InvalidCall`` that comes
-        # out of the user's code is instead a bug in the method, and is handled below.
-        return Failure(int(problem.code), _sanitized(problem.message)), no_traceback
+    # Tercet itself raises ``InvalidCall``, for example for invalid arguments. One that comes out of the
+    # user's code is instead a bug in the method.
+    if type(problem) is InvalidCall and not _has_user_frame(problem):
+        return ExceptionReport(Failure(int(problem.code), _sanitized(problem.message)))
 
     text = _text_of(problem)
-    if is_deliberate_rejection(problem):  # the method has raised ``Rejected`` on purpose
-        try:
-            exception = _encode_declared(problem)
-        except (TypeError, ValueError, RecursionError) as reason:
-            text += f" (its arguments and attributes must be JSON values: {reason})"
-            return _describe_bug(problem, function, text)
-        return Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception), no_traceback
-    return _describe_bug(problem, function, text)
+    if not is_deliberate_rejection(problem):
+        return _describe_bug(problem, function, text)
+    try:
+        exception = _encode_rejection(problem)
+    except (TypeError, ValueError, RecursionError) as reason:
+        text += f" (its arguments and attributes must be JSON values: {reason})"
+        return _describe_bug(problem, function, text)
+    return ExceptionReport(Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception))
 
 
 def _text_of(problem: BaseException) -> str:
@@ -175,14 +183,14 @@ def _text_of(problem: BaseException) -> str:
         return f"(its text cannot be formatted: {type(reason).__name__})"
 
 
-def _describe_bug(problem: BaseException, function: Callable[..., Any], text: str) -> tuple[Failure, str]:
+def _describe_bug(problem: BaseException, function: Callable[..., Any], text: str) -> ExceptionReport:
     """Return the failure and the traceback for an unexpected exception, whose message is ``text``."""
     class_name = type(problem).__name__
     location = _location_in_file_of(function, problem)
     cause = f"{function.__qualname__}: {class_name}"
     # The summary omits the text, which may quote stored values that the caller must not read.
     failure = unexpected_failure(f"{cause}: {text}{location}", summary=cause + location)
-    return failure, _format_traceback(problem, last_line=f"{class_name}: {text}")
+    return ExceptionReport(failure, _format_traceback(problem, last_line=f"{class_name}: {text}"))
 
 
 def _location_in_file_of(function: Callable[..., Any], problem: BaseException) -> str:
@@ -209,17 +217,15 @@ def _format_traceback(problem: BaseException, last_line: str) -> str:
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
         for frame, line in walk_tb(problem.__traceback__)
     ]
-    text = "\n".join(["Traceback (most recent call last):", *frames[-_FRAMES_MAX:], last_line])
+    text = "\n".join(["Traceback (most recent call last):", *frames[-_TRACEBACK_FRAMES_MAX:], last_line])
     return text.encode(errors="replace").decode()  # replaces surrogates
 
 
-def _has_passed_user_code(problem: BaseException) -> bool:
-    """Return whether an exception has passed through a frame outside this package.
+def _has_user_frame(problem: BaseException) -> bool:
+    """Return whether the traceback of an exception has a frame outside this package.
 
-    Tercet raises ``InvalidCall`` when a caller's arguments are invalid, and sends its message to the caller.
-    But a method can cause one too, by calling an instance of another state machine, and the message may then
-    quote a stored value. Such an exception has passed through the method's frame, and must be reported as a
-    bug in the method.
+    For example, a method may call an instance of another state machine with invalid arguments. The message of
+    the resulting ``InvalidCall`` may quote a stored value, so it must not go to the caller unchanged.
     """
     # A traceback has only the frames from the ``raise`` up to the handler, which is in this package.
     frames = walk_tb(problem.__traceback__)
@@ -227,15 +233,18 @@ def _has_passed_user_code(problem: BaseException) -> bool:
 
 
 def _sanitized(text: str) -> str:
-    """Return an exact ``str`` of bounded length without surrogates, which protobuf would reject."""
+    """Return ``text`` as a plain ``str`` that protobuf accepts: truncated, and with its surrogates replaced.
+
+    ``text`` may be an instance of a user's subclass of ``str``, so none of its own methods is called.
+    """
     return str.encode(text, errors="replace").decode()[:MESSAGE_CHARACTERS_MAX]
 
 
-def _encode_declared(problem: Rejected) -> str:
-    """Return the JSON form of a declared error; "" for ``Rejected`` itself.
+def _encode_rejection(problem: Rejected) -> str:
+    """Return the classes, arguments and attributes of a ``Rejected`` as JSON; "" if it is not of a subclass.
 
-    Raises ``TypeError``, ``ValueError`` or ``RecursionError`` if the arguments and attributes of the error
-    cannot be sent. The caller quotes the message in a sentence about them, hence "they have".
+    Raises:
+        TypeError, ValueError, RecursionError: The arguments and attributes are too large, or not JSON values.
     """
     # A plain ``Rejected`` needs no more than the message that the failure already has.
     if type(problem) is Rejected:
@@ -254,8 +263,8 @@ def typed_error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     """Return the typed error of a failed call; None if it has none, or if this program lacks its class.
 
     Args:
-        module: where the client has defined the method. A module can have another name on the member, such
-            as ``__main__``.
+        module: The module in which this program defines the method. The error's class is also looked up
+            there, because the member may know that module by another name, such as ``__main__``.
     """
     if failure.cause == rpc.CallFailure.UNEXPECTED:
         return StateMachineError(Status.FAILED_PRECONDITION, failure.message)
@@ -266,7 +275,7 @@ def typed_error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     for sent_module, name in sent.classes:  # the most specific class first
         kind = _find_error_class(name, modules=(sent_module, module))
         if kind is not None:
-            return _rebuilt(kind, sent)
+            return _rebuild_error(kind, sent)
     return None
 
 
@@ -276,7 +285,7 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
     Args:
         modules: The names of the modules in which the class is expected, the most likely one first.
     """
-    by_module = {kind.__module__: kind for kind in _subclasses(Rejected) if kind.__qualname__ == name}
+    by_module = {kind.__module__: kind for kind in _all_subclasses(Rejected) if kind.__qualname__ == name}
     for module in modules:
         if module in by_module:
             return by_module[module]
@@ -286,27 +295,38 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
     return user_classes[0] if len(user_classes) == 1 else None
 
 
-def _subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:
+def _all_subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:
     """Yield the direct and indirect subclasses of a class."""
     for subclass in kind.__subclasses__():
         yield subclass
-        yield from _subclasses(subclass)
+        yield from _all_subclasses(subclass)
 
 
-def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
+def _rebuild_error(kind: type[Rejected], sent: _Exception) -> Rejected:
     """Restore an exception without calling ``__init__``, whose parameters need not match ``args``."""
     error = kind.__new__(kind)
     error.args = tuple(sent.args)
-    # JSON has lost the types of the attributes. Recover each from the annotation of the class, or of the
-    # parameter with the same name. If an annotation cannot be resolved, they all stay plain JSON values.
-    hints: dict[str, Any] = {}
-    with suppress(NameError):
-        hints = get_type_hints(kind.__init__) | get_type_hints(kind)
+    attribute_types = _attribute_types(kind)
     for name, value in sent.attributes.items():
-        # The annotation may not fit, because a parameter can have another type than the attribute of the same
-        # name. The attribute then stays a plain JSON value.
-        with suppress(msgspec.ValidationError, TypeError):
-            decode = _json_reader(hints.get(name, Any))
-            value = decode(to_json(value))
-        vars(error)[name] = value
+        vars(error)[name] = _convert_if_possible(value, attribute_types.get(name, Any))
     return error
+
+
+def _attribute_types(kind: type[Rejected]) -> dict[str, Any]:
+    """Return the likely type of each attribute of an error class; {} if an annotation cannot be resolved.
+
+    That is the annotation in the class, or else that of the parameter of ``__init__`` with the same name.
+    """
+    try:
+        return get_type_hints(kind.__init__) | get_type_hints(kind)
+    except NameError:
+        return {}
+
+
+def _convert_if_possible(json_value: Any, kind: Any) -> Any:
+    """Return a plain JSON value as the type ``kind``, or unchanged if it does not fit that type."""
+    try:
+        decode = _cached_json_decoder(kind)
+        return decode(to_json(json_value))
+    except (msgspec.ValidationError, TypeError):
+        return json_value

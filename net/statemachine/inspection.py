@@ -38,14 +38,23 @@ LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
-_LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
+_DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # the end of the year 9999
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
 _Groups: TypeAlias = Mapping[str, Group]
-#: The elements of a listing, each with its page token. None asks the reader to yield to the event loop.
-_Elements: TypeAlias = Iterator[tuple[str, Any] | None]
 
-_EMPTY: Final = Group()
+
+class _Element(NamedTuple):
+    """A field, an item, a timer or an event in a listing."""
+
+    token: str  # a request with this page token continues after this element
+    message: Any  # its protobuf description
+
+
+#: The elements of a listing. None between them asks the reader to yield to the event loop.
+_Elements: TypeAlias = Iterator[_Element | None]
+
+_NO_ROWS: Final = Group()
 _decode_timer: Final = msgspec.msgpack.Decoder(Timer).decode
 
 
@@ -74,14 +83,14 @@ def summarize(backend_rows: Iterable[tuple[bytes, bytes]]) -> list[Summary]:
 
     summaries = []
     for name, schema in sorted(schemas.items()):
-        groups = _groups_of(name, schema)
+        groups = _group_names_of(name, schema)
         rows = sum(row_counts[group] for group in groups)
         size = sum(sizes[group] for group in groups)
         summaries.append(Summary(name, schema.version, rows, size))
     return summaries
 
 
-def _groups_of(machine: str, schema: Schema) -> list[str]:
+def _group_names_of(machine: str, schema: Schema) -> list[str]:
     """Return the names of the groups that hold the fields, timers and events of a state machine."""
     tables = [f"{machine}.{stored.row}" for stored in schema.stored.values() if stored.shape.kind == TABLE]
     return [machine, machine + TIMERS, machine + EVENTS, *tables]
@@ -98,59 +107,46 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     """
     machine = request.machine
     schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
-    timers = groups.get(machine + TIMERS, _EMPTY)
-    events = groups.get(machine + EVENTS, _EMPTY)
+    timers = groups.get(machine + TIMERS, _NO_ROWS)
+    events = groups.get(machine + EVENTS, _NO_ROWS)
     fields = sorted(name for name in schema.stored if is_field(name))
     _check_request(request, fields)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
 
-    # Choose a generator of the elements after the page token, and the list in the response for them.
-    page: Any
     if request.part == request.TIMERS:
-        page = response.timers
         # One timer beyond the limit shows that there is a next page.
-        elements = _timers(timers, shift=stored_time(groups).shift, after=request.after, count=limit + 1)
+        elements = _timer_elements(
+            timers, shift=stored_time(groups).shift, after=request.after, count=limit + 1
+        )
+        response.next = yield from _fill_page(response.timers, elements, limit)
     elif request.part == request.EVENTS:
-        page = response.events
-        elements = _events(events, request.after)
+        elements = _event_elements(events, request.after)
+        response.next = yield from _fill_page(response.events, elements, limit)
+    elif request.field:
+        response.next = yield from _add_requested_field(response, groups, schema, request, limit)
     else:
-        page, elements = _list_fields(response, groups, schema, fields, request)
-    next_page_token = yield from _fill(page, elements, limit)
-    response.next = next_page_token
+        _add_overview(response, groups, machine, schema)
+        elements = _field_elements(groups, machine, schema, fields, request.after)
+        response.next = yield from _fill_page(response.fields, elements, limit)
     return response
 
 
-def _list_fields(
-    response: rpc.InspectResponse,
-    groups: _Groups,
-    schema: Schema,
-    names: list[str],
-    request: rpc.InspectRequest,
-) -> tuple[Any, _Elements]:
-    """Prepare the response to a request for the fields of a state machine.
+def _add_requested_field(
+    response: rpc.InspectResponse, groups: _Groups, schema: Schema, request: rpc.InspectRequest, limit: int
+) -> Steps[str]:
+    """Add the field that ``request`` names to ``response``, and for a table up to ``limit`` of its items.
 
-    If the request names no field, the page lists all fields, and this adds an overview of the state machine
-    to ``response``. If it names an ordinary field, the page has only that field. If it names a table, the
-    page lists the table's items.
-
-    Args:
-        names: The names of all stored fields.
-
-    Returns:
-        The protobuf list to which the caller appends the page, which is ``response.fields`` or
-        ``response.items``, and a generator of the elements to append.
+    Return the token of the next page; "" if there is none.
     """
     machine = request.machine
-    if not request.field:
-        _add_overview(response, groups, machine, schema)
-        return response.fields, _fields(groups, machine, schema, names, request.after)
     if schema.stored[request.field].shape.kind != TABLE:
-        return response.fields, _fields(groups, machine, schema, [request.field], request.after)
-    # For a table, the response describes the field, and the page has its items.
-    response.fields.append(_field(groups, machine, schema, request.field))
+        elements = _field_elements(groups, machine, schema, [request.field], request.after)
+        return (yield from _fill_page(response.fields, elements, limit))
+    response.fields.append(_describe_field(groups, machine, schema, request.field))
     table_group, _ = locate_values(machine, schema, request.field)
-    return response.items, _items(groups.get(table_group, _EMPTY), request.after)
+    elements = _item_elements(groups.get(table_group, _NO_ROWS), request.after)
+    return (yield from _fill_page(response.items, elements, limit))
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
@@ -171,24 +167,24 @@ def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
 
 def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, schema: Schema) -> None:
     """Add the subscriptions, the size and the unfinished rewrites of a state machine to ``response``."""
-    last_event = last_event_number(groups.get(machine + EVENTS, _EMPTY))
-    subscriptions = groups.get(machine + SUBSCRIPTIONS, _EMPTY)
+    last_event = last_event_number(groups.get(machine + EVENTS, _NO_ROWS))
+    subscriptions = groups.get(machine + SUBSCRIPTIONS, _NO_ROWS)
     position_by_name = {name: position for position, name in positions(subscriptions)}
     for name, position in sorted(position_by_name.items()):
         response.subscriptions.add(name=name, position=position, lag=last_event - position)
 
-    own_groups = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
+    own_groups = [groups.get(name, _NO_ROWS) for name in _group_names_of(machine, schema)]
     response.rows = sum(len(group) for group in own_groups)
     response.size = sum(group.size for group in own_groups)
-    response.rewrites.extend(_rewrites(groups, machine, schema))
+    response.rewrites.extend(_describe_rewrites(groups, machine, schema))
 
 
-def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
+def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     """Append up to ``limit`` elements to ``page``. Return the token of the next page; "" if there is none.
 
     Args:
         page: A repeated field of the protobuf response.
-        elements: Yields pairs of a page token and a message. It yields None to let the event loop run.
+        elements: Yields None between the elements to let the event loop run.
     """
     pace = Pace()
     page_bytes = 0
@@ -200,40 +196,43 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
         if len(page) == limit or page_bytes > RESPONSE_BYTES:
             # The page is full and another element exists, so there is a next page.
             return last_token
-        last_token, message = element
-        page.append(message)
-        page_bytes += message.ByteSize()
-        # ``Pace`` decides when to yield, and its unit of work is reading one key of the key-value store.
-        # Producing one byte of a message takes about as long, so each byte counts as a key.
-        is_step_over = pace.add(keys=message.ByteSize())
+        page.append(element.message)
+        last_token = element.token
+        message_bytes = element.message.ByteSize()
+        page_bytes += message_bytes
+        # ``Pace`` counts work in keys read from the key-value store. Producing a byte takes about as long.
+        is_step_over = pace.add(keys=message_bytes)
         if is_step_over:
             yield
     return ""
 
 
-def _fields(groups: _Groups, machine: str, schema: Schema, names: list[str], after: str) -> _Elements:
+def _field_elements(groups: _Groups, machine: str, schema: Schema, names: list[str], after: str) -> _Elements:
     """Yield those of the fields ``names`` that sort after the page token, which is a field's name."""
     for name in names:
         if name > after:
-            yield name, _field(groups, machine, schema, name)
+            yield _Element(token=name, message=_describe_field(groups, machine, schema, name))
 
 
-def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
+def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
     """Describe a table by its number of items, and an ordinary field by a preview of its value."""
     group, row_key = locate_values(machine, schema, name)
-    rows = groups.get(group, _EMPTY)
+    rows = groups.get(group, _NO_ROWS)
     # A hidden field is stored, but the active class lacks it, as after a rollback.
     is_hidden = name not in schema.fields
-    if row_key is None:
-        # A table has a whole group of rows, and not a single row.
+    if row_key is None:  # a table has the whole group, and not a single row
         return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
-    # Skip the prefix that tells which conversions the value has had.
-    _stamp, data = split_stamp(rows.get(row_key, b""))
-    value, is_cut = preview(data)
+    value, is_cut = _preview_row(rows.get(row_key, b""))
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
 
 
-def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
+def _preview_row(row: bytes) -> tuple[str, bool]:
+    """Return a stored value as text, without its stamp, and whether that text was shortened."""
+    _stamp, data = split_stamp(row)
+    return preview(data)
+
+
+def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
     """Yield the progress of each unfinished rewrite of a state machine.
 
     A rewrite converts, in the background, the values that an earlier class has stored.
@@ -255,7 +254,7 @@ def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.Ins
         )
 
 
-def _items(rows: Group, after: str) -> _Elements:
+def _item_elements(rows: Group, after: str) -> _Elements:
     """Yield the items of a table that follow a page token, each with its own token.
 
     From time to time this yields None instead, which asks the caller to let the event loop run.
@@ -269,44 +268,56 @@ def _items(rows: Group, after: str) -> _Elements:
         raise _invalid_token(after) from None
     pace = Pace()
     for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
-        key_as_msgpack = encode(decode_key(row_key))  # row keys have an encoding that ``preview`` cannot read
-        key, is_key_cut = preview(key_as_msgpack)
-        # Skip the prefix that tells which conversions the value has had.
-        _stamp, data = split_stamp(row)
-        value, is_value_cut = preview(data)
-        yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
+        yield _Element(token=row_key.hex(), message=_describe_item(row_key, row))
         is_step_over = pace.add(size=len(row))
         if is_step_over:
             yield None
 
 
-def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
+def _describe_item(row_key: bytes, row: bytes) -> rpc.InspectedItem:
+    """Describe an item of a table by previews of its key and its value."""
+    key_as_msgpack = encode(decode_key(row_key))  # row keys have an encoding that ``preview`` cannot read
+    key, is_key_cut = preview(key_as_msgpack)
+    value, is_value_cut = _preview_row(row)
+    return rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
+
+
+def _timer_elements(rows: Group, shift: float, after: str, count: int) -> _Elements:
     """Yield the ``count`` earliest timers that follow a page token, each with its own token.
 
-    This scans all timers, because the index of due times omits the suspended ones. During that scan, it
-    yields None from time to time, which asks the caller to let the event loop run.
+    Before those, this yields None from time to time, which asks the caller to let the event loop run.
 
     Args:
         shift: The seconds by which stored due times are ahead of Unix time (``Time.shift``).
         after: The token of the last timer of the previous page, ``DUE/ROW_KEY``; "" for the first page.
     """
     last_listed = _parse_timer_token(after) if after else None
-    candidates: list[tuple[float, bytes]] = []  # due time and row key
+    row_keys = yield from _find_earliest_timers(rows, last_listed, count)
+    for row_key in row_keys:
+        timer = _decode_timer(rows[row_key])
+        yield _Element(token=f"{timer.due!r}/{row_key.hex()}", message=_describe_timer(timer, shift))
+
+
+def _find_earliest_timers(rows: Group, after: tuple[float, bytes] | None, count: int) -> Steps[list[bytes]]:
+    """Return the row keys of the ``count`` earliest timers, in order. Yield to let the event loop run.
+
+    This scans all timers, because the index of due times omits the suspended ones.
+
+    Args:
+        after: Skip the timers up to this due time and row key; None: skip none.
+    """
+    candidates: list[tuple[float, bytes]] = []
     pace = Pace()
     for row_key, row in rows.items():
-        sort_key = (_decode_timer(row).due, row_key)
-        if last_listed is None or sort_key > last_listed:
-            candidates.append(sort_key)
+        due_and_key = (_decode_timer(row).due, row_key)
+        if after is None or due_and_key > after:
+            candidates.append(due_and_key)
         is_step_over = pace.add(size=len(row))
         if is_step_over:
             # Keep only the earliest after each step, so that no single sort has much to do.
             candidates = sorted(candidates)[:count]
-            yield None
-
-    for _, row_key in sorted(candidates)[:count]:
-        timer = _decode_timer(rows[row_key])
-        token = f"{timer.due!r}/{row_key.hex()}"
-        yield token, _describe_timer(timer, shift)
+            yield
+    return [row_key for _due, row_key in sorted(candidates)[:count]]
 
 
 def _parse_timer_token(token: str) -> tuple[float, bytes]:
@@ -326,12 +337,11 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     """
     name = shorten(timer.name)
     arguments, are_arguments_cut = preview_json(timer.arguments)
-    # A timer may have an arbitrarily long delay. The response reports at most ``_LAST_MS``, the last date
-    # that can be displayed.
-    due_unix_ms = (timer.due - shift) * 1000
+    # A timer may be due after the last date that can be displayed.
+    due_unix_ms = min((timer.due - shift) * 1000, _DUE_UNIX_MS_MAX)
     return rpc.InspectedTimer(
         name=name,
-        due_unix_ms=round(min(due_unix_ms, _LAST_MS)),
+        due_unix_ms=round(due_unix_ms),
         method=timer.method,
         arguments=arguments,
         is_cut=are_arguments_cut or name != timer.name,
@@ -341,12 +351,13 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     )
 
 
-def _events(rows: Group, after: str) -> _Elements:
+def _event_elements(rows: Group, after: str) -> _Elements:
     """Yield the events that are older than the page token, which is an event's number, newest first."""
     stop = event_key(_parse_event_token(after)) if after else None
     for _, row in rows.scan(stop=stop, reverse=True):
         event = msgspec.msgpack.decode(row, type=Event)
-        yield str(event.number), rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
+        message = rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
+        yield _Element(token=str(event.number), message=message)
 
 
 def _parse_event_token(token: str) -> int:

@@ -89,8 +89,8 @@ NOT_EXPORTED: Final = (ATTEMPTS, DUE, NEWEST_EVENTS, TIMER_COUNTS)
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000
 EVENT_BYTES_MAX: Final = 16 << 10
-_READ_BYTES: Final = 256 << 10  # one read of events stops at this size
-_KEY_BYTES_MAX: Final = 64
+_EVENT_READ_BYTES_MAX: Final = 256 << 10  # one read of events stops at this size
+_SHORT_KEY_BYTES_MAX: Final = 64
 
 #: Groups by name. A group that does not exist reads as empty.
 Rows: TypeAlias = Mapping[str, Group]
@@ -128,21 +128,21 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 
 
 def stored_time(groups: Mapping[str, Group]) -> Time:
-    """Return the time of the last entry."""
+    """Return the replicated time of the last log entry; the time 0 if none has stored it yet."""
     rows = groups.get(TIME)
     return msgspec.msgpack.decode(rows[b""], type=Time) if rows else Time()
 
 
-def is_field(target: str) -> bool:
+def is_field(name: str) -> bool:
     """Return whether a key of ``Schema.stored`` names a field, and not ``EVENTS`` or ``TIMERS``."""
-    return target[0] != "/"
+    return name[0] != "/"  # those two are "/events" and "/timers"
 
 
 def short_key(data: bytes) -> bytes:
     """Return ``data`` or, if it is too long for the key of a row, its hash."""
-    if len(data) < _KEY_BYTES_MAX:
+    if len(data) < _SHORT_KEY_BYTES_MAX:
         return data
-    return blake2b(data, digest_size=_KEY_BYTES_MAX).digest()
+    return blake2b(data, digest_size=_SHORT_KEY_BYTES_MAX).digest()
 
 
 def event_key(number: int) -> bytes:
@@ -151,8 +151,10 @@ def event_key(number: int) -> bytes:
 
 
 def last_event_number(rows: Group) -> int:
-    """Return the number of the last event in a group; 0 if there is none."""
-    last_key = next(reversed(rows), b"")
+    """Return the number of the newest event in a group of events; 0 if there is none."""
+    last_key = next(reversed(rows), None)
+    if last_key is None:
+        return 0
     return int.from_bytes(last_key)
 
 
@@ -164,7 +166,7 @@ class EventLog:
         self.last = last_event_number(rows)
         self.first = self.last - len(rows) + 1
 
-    def after(self, number: int, size_max: int = _READ_BYTES) -> list[Event]:
+    def after(self, number: int, size_max: int = _EVENT_READ_BYTES_MAX) -> list[Event]:
         """Return consecutive events from ``number + 1`` on, until they have at least ``size_max`` bytes.
 
         The result is empty if the event ``number + 1`` has expired or does not exist yet.

@@ -36,7 +36,7 @@ _CONTAINERS: Final = (
     abc.MutableSet, abc.Mapping, abc.MutableMapping,
 )  # fmt: skip
 #: Pydantic's annotations that only constrain the values of another type.
-_CONSTRAINED: Final = {
+_BASE_OF_CONSTRAINED_TYPE: Final = {
     "EmailStr": str, "PastDate": date, "FutureDate": date, "AwareDatetime": datetime,
     "NaiveDatetime": datetime, "PastDatetime": datetime, "FutureDatetime": datetime,
 }  # fmt: skip
@@ -67,17 +67,20 @@ def model_as_given(value: Any) -> dict[str, Any]:
             continue
         if _is_single_literal(field.annotation):
             continue  # it may be the discriminator of a union, which the member needs for decoding
-        # A field that the caller has not set is omitted only if it still equals its default, because the
-        # member then fills in the same value. The factories ``list``, ``dict`` and ``set`` always give the
-        # same default. For any other, such as ``uuid4``, ``field.default`` is Pydantic's marker for
-        # "undefined", which equals no value, so the field is sent.
-        if field.default_factory in (list, dict, set):
-            default = field.default_factory()
-        else:
-            default = field.default
-        if values[name] == default:  # the caller may have changed a mutable default in place
+        if values[name] == _reproducible_default(field):  # the caller may have changed a default in place
             del values[name]
     return values
+
+
+def _reproducible_default(field: Any) -> Any:
+    """Return the default that a member would fill in for a field of a model.
+
+    If that is unpredictable, as with the factory ``uuid4``, the result is Pydantic's marker for "undefined",
+    which equals no value.
+    """
+    if field.default_factory in (list, dict, set):
+        return field.default_factory()
+    return field.default
 
 
 def _is_single_literal(kind: Any) -> bool:
@@ -123,7 +126,7 @@ def _reject_unsupported_parts(kind: Any) -> None:
         # msgspec describes a class that it does not know as a ``CustomType``. That includes ``object``, which
         # needs no decoding of its own.
         if isinstance(part, types.CustomType) and part.cls is not object:
-            raise TypeError(_unsupported(part.cls))
+            raise TypeError(_unsupported_type_message(part.cls))
         # msgspec describes an attrs class as a ``DataclassType`` too.
         if isinstance(part, types.DataclassType) and hasattr(part.cls, "__attrs_attrs__"):
             for field in part.fields:
@@ -161,7 +164,7 @@ def walk(info: types.Type) -> Iterator[types.Type]:
             stack.extend(getattr(node, name) for name in node.__struct_fields__)
 
 
-def _unsupported(cls: Any) -> str:
+def _unsupported_type_message(cls: Any) -> str:
     """Return the error message for a class that cannot be encoded."""
     name = getattr(cls, "__name__", cls)
     if is_model(cls):
@@ -175,7 +178,7 @@ def _unsupported(cls: Any) -> str:
     )
 
 
-def _aliased(kind: Any) -> Any:
+def _alias_target(kind: Any) -> Any:
     """Return what a ``NewType`` or a ``type`` statement stands for; None for any other annotation."""
     if hasattr(kind, "__supertype__"):
         return kind.__supertype__
@@ -199,11 +202,11 @@ def _annotations_in(kind: Any, seen: dict[int, Any]) -> Iterator[Any]:
     # A type may be recursive. Storing the annotation itself keeps its ``id`` from being reused.
     seen[id(kind)] = kind
     yield kind
-    aliased = _aliased(kind)
-    if aliased:
-        yield from _annotations_in(aliased, seen)
+    target = _alias_target(kind)
+    if target:
+        yield from _annotations_in(target, seen)
     if _is_record(kind) and not is_model(kind):  # a dataclass or a Struct, whose fields may hold models
-        parts = [attribute.kind for attribute in _attributes(kind)]
+        parts = [attribute.kind for attribute in _attributes_of(kind)]
     else:
         parts = list(get_args(kind))  # such as ``int`` in ``list[int]``
     for part in parts:
@@ -226,7 +229,7 @@ class _Attribute(NamedTuple):
         return msgspec.field(default_factory=self.factory, name=self.encode_name)
 
 
-def _attributes(cls: Any) -> list[_Attribute]:
+def _attributes_of(cls: Any) -> list[_Attribute]:
     """Return the fields of a model, a Struct or a dataclass."""
     if is_model(cls):
         return [_model_attribute(name, field) for name, field in _model_fields(cls).items()]
@@ -269,7 +272,7 @@ def _model_fields(cls: Any) -> dict[str, Any]:
     private = getattr(cls, "__private_attributes__", None)
     if private:
         raise TypeError(f"the private attribute {name}.{min(private)} would be lost: make it a field")
-    if _config(cls).get("extra") == "allow":
+    if _pydantic_config(cls).get("extra") == "allow":
         raise TypeError(
             f'{name} has extra="allow", but only fields are stored: put the others in a dict field'
         )
@@ -287,7 +290,7 @@ def _resolve_forward_references(model: Any) -> None:
         model.model_rebuild(_parent_namespace_depth=0)
 
 
-def _config(cls: Any) -> dict[str, Any]:
+def _pydantic_config(cls: Any) -> dict[str, Any]:
     """Return the configuration of a Pydantic model or a Pydantic dataclass."""
     model_config: dict[str, Any] | None = getattr(cls, "model_config", None)
     if model_config:
@@ -295,7 +298,7 @@ def _config(cls: Any) -> dict[str, Any]:
     return getattr(cls, "__pydantic_config__", {})
 
 
-class _Original(NamedTuple):
+class _OriginalClass(NamedTuple):
     """The class for which a Struct was generated."""
 
     cls: Any
@@ -307,8 +310,10 @@ class _WireTypes:
 
     def __init__(self, validate: bool) -> None:
         self._validate = validate  # whether ``restore`` runs the validators of models
-        self._structs: dict[tuple[Any, str | None], Any] = {}  # by original class and discriminator field
-        self.originals: dict[Any, _Original] = {}  # by generated Struct
+        self._generated_structs: dict[
+            tuple[Any, str | None], Any
+        ] = {}  # by original class and discriminator field
+        self.originals: dict[Any, _OriginalClass] = {}  # by generated Struct
 
     def wire_type(self, kind: Any, model: Any = None) -> Any:
         """Return an annotation that msgspec can decode in place of ``kind``.
@@ -323,73 +328,79 @@ class _WireTypes:
         if kind is sys.modules["pydantic"].JsonValue:
             return Any  # this is a recursive alias for any JSON data, which msgspec decodes without a type
         if origin is Literal and model is not None and isinstance(arguments[0], Enum):
-            # msgspec does not support ``Literal[Color.RED]``. Decode any ``Color``, and let the model check
-            # it.
-            enum_class = type(arguments[0])
-            return enum_class
-        if origin is None and _aliased(kind):  # a ``NewType`` or a ``type`` statement
-            return self.wire_type(_aliased(kind), model)
+            # msgspec does not support ``Literal[Color.RED]``. Decode any ``Color``; the model checks which.
+            return type(arguments[0])
+        if origin is None and _alias_target(kind):  # a ``NewType`` or a ``type`` statement
+            return self.wire_type(_alias_target(kind), model)
         if origin is Annotated:
-            return self._annotated(arguments, model)
+            return self._annotated_wire_type(arguments, model)
         if origin in (Union, UnionType):
-            return self._union(arguments, model)
+            return self._union_wire_type(arguments, model)
         if origin in _CONTAINERS and arguments:  # such as ``list[Order]``
             wire_arguments = tuple(self.wire_type(argument, model) for argument in arguments)
             return origin[wire_arguments]
         if _is_record(kind) and has_models(kind):
-            return self._struct(kind, tag_field=None)
+            return self._struct_for(kind, tag_field=None)
         if model is not None and isinstance(kind, type):  # such as Pydantic's ``EmailStr``
             return _wire_class_in_model(kind, model)
         return kind
 
-    def _annotated(self, arguments: tuple[Any, ...], model: Any) -> Any:
+    def _annotated_wire_type(self, arguments: tuple[Any, ...], model: Any) -> Any:
         """Return the wire type of ``Annotated[*arguments]``, which keeps the metadata."""
         annotated_type, *metadata = arguments
         if model is None:
             # Outside a model, nothing would enforce a constraint that only Pydantic understands.
-            _reject_constraints(metadata)
+            _reject_pydantic_constraints(metadata)
         return Annotated[(self.wire_type(annotated_type, model), *metadata)]
 
-    def _union(self, alternatives: tuple[Any, ...], model: Any) -> Any:
+    def _union_wire_type(self, alternatives: tuple[Any, ...], model: Any) -> Any:
         """Return the wire type of a union. Its models become Structs, tagged by their discriminator."""
-        tag_field = _discriminator([kind for kind in alternatives if is_model(kind)])
+        tag_field = _find_discriminator([kind for kind in alternatives if is_model(kind)])
         wire_types = []
         for kind in alternatives:
             if is_model(kind):
-                wire_types.append(self._struct(kind, tag_field))
+                wire_types.append(self._struct_for(kind, tag_field))
             else:
                 wire_types.append(self.wire_type(kind, model))
         return Union[tuple(wire_types)]  # noqa: UP007
 
-    def _struct(self, cls: Any, tag_field: str | None) -> Any:
+    def _struct_for(self, cls: Any, tag_field: str | None) -> Any:
         """Return the Struct that stands for a record class, and generate it on first use.
 
         Args:
             tag_field: The field that distinguishes this model in a union; None if it needs none.
         """
-        if (cls, tag_field) in self._structs:
-            return self._structs[cls, tag_field]
+        if (cls, tag_field) in self._generated_structs:
+            return self._generated_structs[cls, tag_field]
         # msgspec stores the discriminator as the tag of the Struct, so it must not also be a field.
-        attributes = [attribute for attribute in _attributes(cls) if attribute.name != tag_field]
-        tag = {} if tag_field is None else {tag_field: _tags(cls)[tag_field]}
-        options = _struct_options(cls, tag)
-        if self._validate and is_model(cls):
-            # For validation, Pydantic must see which fields were given, and apply its own defaults.
-            options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
-            attributes = [_without_default(attribute, cls) for attribute in attributes]
+        attributes = [attribute for attribute in _attributes_of(cls) if attribute.name != tag_field]
+        tag = {} if tag_field is None else {tag_field: _single_valued_fields(cls)[tag_field]}
+        struct = self._define_untyped_struct(cls, attributes, tag)
 
-        # A field may refer to this very class. So first create and register the Struct with untyped fields,
-        # and only then derive their types, which may come back here and find it. Assigning the types
-        # afterward works because msgspec reads the annotations only when a decoder is created.
-        untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
-        struct = msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
-        self._structs[cls, tag_field] = struct
-        self.originals[struct] = _Original(cls, tag)
+        # Register the Struct before deriving the types of its fields, which may refer to this very class.
+        self._generated_structs[cls, tag_field] = struct
+        self.originals[struct] = _OriginalClass(cls, tag)
         model = cls if is_model(cls) else None
         struct.__annotations__ = {
             attribute.name: self.wire_type(attribute.kind, model) for attribute in attributes
         }
         return struct
+
+    def _define_untyped_struct(self, cls: Any, attributes: list[_Attribute], tag: dict[str, Any]) -> Any:
+        """Define a Struct with the ``attributes`` of a record class, each of the type ``Any``.
+
+        The caller can set the types later, because msgspec reads them only when a decoder is created.
+
+        Args:
+            tag: The name and the value of the model's discriminator as the only item; empty if it needs none.
+        """
+        options = _struct_options(cls, tag)
+        if self._validate and is_model(cls):
+            # For validation, Pydantic must see which fields were given, and apply its own defaults.
+            options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
+            attributes = [_with_unset_default(attribute, cls) for attribute in attributes]
+        untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
+        return msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
 
     def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
         """Replace the generated Structs in a decoded value by instances of the declared classes.
@@ -411,15 +422,19 @@ class _WireTypes:
             if field_value is not msgspec.UNSET:  # a field that was not given is left to the model's default
                 values[name] = self.restore(field_value, exempt)
         if self._validate and is_model(cls):
-            return _validated_unless_exempt(cls, values, exempt)
-        return _constructed(cls, values)
+            return _build_validated_unless_exempt(cls, values, exempt)
+        return _build_unvalidated(cls, values)
 
 
 def _wire_class_in_model(kind: type, model: Any) -> Any:
-    """Return the wire type of a simple class in a model. Raises ``TypeError`` if it cannot be stored."""
+    """Return the class that msgspec decodes for a field of ``model`` whose type is the plain class ``kind``.
+
+    That is ``kind`` itself, except for Pydantic's constrained types: ``EmailStr`` is decoded as ``str``, and
+    the model checks the constraint. Raises ``TypeError`` if the field cannot be stored.
+    """
     # With ``use_enum_values``, Pydantic's validation replaces an enum member by its value. Stored models are
     # read without validation, so the field would hold the member instead.
-    if issubclass(kind, Enum) and _config(model).get("use_enum_values"):
+    if issubclass(kind, Enum) and _pydantic_config(model).get("use_enum_values"):
         raise TypeError(f"{model.__name__} would be read back with enum members: remove use_enum_values")
     if not kind.__module__.startswith("pydantic."):
         return kind
@@ -428,8 +443,7 @@ def _wire_class_in_model(kind: type, model: Any) -> Any:
             f"{model.__name__} has a {kind.__name__}, but the log would hold it in clear text: "
             "declare str or bytes, and store a hash or an encrypted value"
         )
-    # A class such as ``EmailStr`` is stored as the type that it constrains. The model checks the constraint.
-    return _CONSTRAINED.get(kind.__name__, kind)
+    return _BASE_OF_CONSTRAINED_TYPE.get(kind.__name__, kind)
 
 
 def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
@@ -451,20 +465,20 @@ def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
 
 
 def _forbids_unknown_fields(model: Any) -> bool:
-    """Return whether the JSON of a caller may have only the names of the fields of a model."""
+    """Return whether a caller's JSON for a model is rejected if it has a key that is not a field's name."""
     # A caller that sends an alias would otherwise get the default of the field without notice.
     has_alias = any(field.validation_alias for field in model.__pydantic_fields__.values())
-    return has_alias or _config(model).get("extra") == "forbid"
+    return has_alias or _pydantic_config(model).get("extra") == "forbid"
 
 
-def _without_default(attribute: _Attribute, model: Any) -> _Attribute:
+def _with_unset_default(attribute: _Attribute, model: Any) -> _Attribute:
     """Make an optional field default to ``UNSET``, so that Pydantic sees that it was not given."""
     if model.__pydantic_fields__[attribute.name].is_required():
         return attribute
     return _Attribute(attribute.name, attribute.kind, default=msgspec.UNSET)
 
 
-def _reject_constraints(metadata: list[Any]) -> None:
+def _reject_pydantic_constraints(metadata: list[Any]) -> None:
     """Raise ``TypeError`` if an ``Annotated`` outside a model has a constraint that only Pydantic checks."""
     for item in metadata:
         package, _, _ = type(item).__module__.partition(".")
@@ -479,20 +493,23 @@ def _reject_constraints(metadata: list[Any]) -> None:
             )
 
 
-def _tags(model: Any) -> dict[str, Any]:
+def _single_valued_fields(model: Any) -> dict[str, Any]:
     """Return the fields of a model that allow one value, with that value."""
     return {
         attribute.name: get_args(attribute.kind)[0]
-        for attribute in _attributes(model)
+        for attribute in _attributes_of(model)
         if _is_single_literal(attribute.kind)
     }
 
 
-def _discriminator(models: list[Any]) -> str | None:
-    """Return the field that distinguishes the models of a union; None if there are fewer than two."""
+def _find_discriminator(models: list[Any]) -> str | None:
+    """Return the field that distinguishes the models of a union; None if there are fewer than two.
+
+    Raises ``TypeError`` if no field does.
+    """
     if len(models) < 2:
         return None
-    tags_of_models = [_tags(model) for model in models]
+    tags_of_models = [_single_valued_fields(model) for model in models]
     # Look for a field that every model has, each with a different single allowed value.
     for name in tags_of_models[0]:
         distinct_values = {tags[name] for tags in tags_of_models if name in tags}
@@ -506,18 +523,18 @@ def _discriminator(models: list[Any]) -> str | None:
     )
 
 
-def _validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
+def _build_validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
     """Return a model with these field values. Its validators run unless an equal model is in ``exempt``."""
-    # An exempt model was read from the state, so its encoding has every field. If ``values`` lacks one, it
-    # cannot be such a model, and ``_constructed`` could not build it for the comparison.
-    if exempt is not None and len(values) == len(cls.__pydantic_fields__):
-        unvalidated = _constructed(cls, values)
+    # An exempt model was read from the state, where every field is stored.
+    has_all_fields = len(values) == len(cls.__pydantic_fields__)
+    if exempt is not None and has_all_fields:
+        unvalidated = _build_unvalidated(cls, values)
         if unvalidated in exempt:
             return unvalidated
-    return _validated(cls, values)
+    return _build_validated(cls, values)
 
 
-def _validated(cls: Any, values: dict[str, Any]) -> Any:
+def _build_validated(cls: Any, values: dict[str, Any]) -> Any:
     """Return a validated instance of a model. Raises ``msgspec.ValidationError`` with Pydantic's reasons."""
     validate = cls.__pydantic_validator__.validate_python
     # The values are keyed by the names of the fields, never by their aliases.
@@ -535,8 +552,8 @@ def _validated(cls: Any, values: dict[str, Any]) -> Any:
         raise msgspec.ValidationError("; ".join(reasons)) from None
 
 
-def _constructed(cls: Any, values: dict[str, Any]) -> Any:
-    """Return an instance without validation. Only ``__post_init__`` runs, as in msgspec."""
+def _build_unvalidated(cls: Any, values: dict[str, Any]) -> Any:
+    """Return a Struct, a dataclass or a model with these field values. Only ``__post_init__`` runs."""
     if issubclass(cls, msgspec.Struct):
         return cls(**values)
     instance = object.__new__(cls)

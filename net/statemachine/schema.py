@@ -14,7 +14,7 @@ Terms:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from tercet.core.machine_rows import Group
 
 from .layout import EVENTS, SCHEMAS, TIMERS, is_field
-from .shape import INT_KEY, TABLE, UNION, VERSION_MAX, Shape
+from .shape import INT_KEY, TABLE, UNION, Shape
 
 __all__ = ["Contents", "Merger", "Mismatch", "Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
@@ -81,9 +81,9 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     exported: Contents | None = None  # only in an export, so that an import is checked before it has rows
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Schema) and self._declared() == other._declared()
+        return isinstance(other, Schema) and self._declared_attributes() == other._declared_attributes()
 
-    def _declared(self) -> tuple[object, ...]:
+    def _declared_attributes(self) -> tuple[object, ...]:
         """Return the attributes that come from the class, and not from the history of the stored state."""
         return self.version, self.fields, self.conversions, self.formerly, self.events, self.commands
 
@@ -97,34 +97,36 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         may be nested too deeply. An imported schema comes from a file, so none of this can be taken for
         granted.
         """
-        if self._depth() > _DEPTH_MAX:
+        if self._deepest_nesting() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
         for name, stored in self.stored.items():
-            if not _is_valid_entry(name, stored):
+            if not _is_valid_stored_entry(name, stored):
                 return False
         for name, shape in self.fields.items():
             if name not in self.stored or self.stored[name].shape.kind != shape.kind:
                 return False
         return True
 
-    def _depth(self) -> int:
+    def _deepest_nesting(self) -> int:
         """Return the number of levels of the deepest shape. This does not recurse, so it suits any input."""
-        level: list[Shape] = []
-        for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
-            level.extend(shapes.values())
-        for stored in self.stored.values():
-            level.append(stored.shape)
-            level.extend(step.shape for step in stored.steps)
-
-        # Descend through all shapes together, one level at a time.
         depth = 0
-        while level:
+        shapes_at_depth = list(self._top_level_shapes())
+        while shapes_at_depth:
             depth += 1
-            level = [part for shape in level for part in shape.parts.values()]
+            shapes_at_depth = [part for shape in shapes_at_depth for part in shape.parts.values()]
         return depth
 
+    def _top_level_shapes(self) -> Iterator[Shape]:
+        """Yield the shapes of all fields, events, commands and steps, both declared and stored."""
+        for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
+            yield from shapes.values()
+        for stored in self.stored.values():
+            yield stored.shape
+            for step in stored.steps:
+                yield step.shape
 
-def _is_valid_entry(name: str, stored: Stored) -> bool:
+
+def _is_valid_stored_entry(name: str, stored: Stored) -> bool:
     """Return whether an activation could have written this entry of ``Schema.stored``."""
     if not name:
         return False
@@ -152,10 +154,11 @@ class Plan:
     """What becomes of each stored field when ``schema`` replaces ``active``."""
 
     def __init__(self, schema: Schema, active: Schema | None) -> None:
-        self._merger = Merger(is_same_version=active is None or schema.version == active.version)
+        """Plan a deployment. ``active`` is None if the state machine does not exist yet."""
+        self._is_same_version = active is None or schema.version == active.version
         #: The fields as they are stored now, by their new names.
         self.before = {} if active is None else _fields_by_new_name(schema, active)
-        #: The fields afterward.
+        #: The fields as they will be stored once ``schema`` is active.
         self.after: dict[str, Stored] = {}
         #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
         self.unreadable: dict[str, str] = {}
@@ -167,41 +170,39 @@ class Plan:
         for name, shape in schema.fields.items():
             if name not in self.after:
                 # The field is new, or unreadable. Either way it starts without stored values.
-                self.after[name] = Stored(self._unused_row(name), shape)
+                self.after[name] = Stored(self._unused_row_name(name), shape)
 
     def _plan_stored_fields(self, schema: Schema, active: Schema) -> None:
-        """Decide for each stored field whether it is kept, in ``after``, or is ``unreadable``."""
-        added = [name for name in schema.fields if name not in self.before]
+        """Add each stored field to ``after`` if the new class can keep it, or else to ``unreadable``."""
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    # The merger accepts any change of a type that has a conversion. But the class may still
-                    # declare conversions from earlier deployments, which cannot handle a change that this
-                    # deployment makes. So pass it only the conversions to versions after the active one.
+                    # The conversions of earlier deployments cannot handle a change that this one makes.
                     declared = schema.fields[name].with_conversions_after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
-                    # The new class lacks the field. It stays stored as a hidden field, unless
-                    # ``check_can_hide`` raises because the version has changed or an added field may be its
-                    # new name. If the active class already lacks it, the fields that are added now are not
-                    # new names for it.
-                    possible_new_names = added if name in active.fields else []
-                    self._merger.check_can_hide(name, possible_new_names)
-                    self.after[name] = stored
+                    self._check_omitted_field(name, schema, active)
+                    self.after[name] = stored  # it stays stored, as a hidden field
             except Mismatch as reason:
                 self.unreadable[name] = str(reason)
 
-    def _unused_row(self, field: str) -> str:
+    def _check_omitted_field(self, name: str, schema: Schema, active: Schema) -> None:
+        """Raise ``Mismatch`` unless the new class may lack a stored field, as it may in a rollback."""
+        # If the active class already lacks the field, the fields that are added now are not new names for it.
+        possible_new_names = []
+        if name in active.fields:
+            possible_new_names = [field for field in schema.fields if field not in self.before]
+        Merger(is_same_version=self._is_same_version).check_can_hide(name, possible_new_names)
+
+    def _unused_row_name(self, field: str) -> str:
         """Return the name under which to store a new field: ``field``, or else ``field~2`` and so on.
 
-        The plain name is taken if a field that once had it was renamed, because a rename keeps the rows.
+        The plain name is taken if a field that once had it was renamed, because a rename keeps the rows. If
+        ``field`` replaces an unreadable field of the same name, those rows are deleted, so their name is
+        free.
         """
-        taken = set()
-        for name, stored in (*self.before.items(), *self.after.items()):
-            # If ``field`` itself is among the stored fields, its new type cannot read its values. The
-            # activation deletes those rows, so their name is free.
-            if name != field:
-                taken.add(stored.row)
+        all_fields = (*self.before.items(), *self.after.items())
+        taken = {stored.row for name, stored in all_fields if name != field}
         row = field
         number = 1
         while row in taken:
@@ -214,35 +215,35 @@ class Plan:
 
         Raises ``Mismatch`` if the new class cannot read its values.
         """
-        if {stored.shape.kind, new.kind} == {"dict", TABLE}:
+        changes_between_dict_and_table = {stored.shape.kind, new.kind} == {"dict", TABLE}
+        if changes_between_dict_and_table:
             return self._plan_move(name, stored, new)
 
-        # ``merge`` sets this flag but never clears it, so it may still be set from the previous field.
-        self._merger.has_new_attribute = False
-        shape = self._merger.merge(name, stored.shape, new)
+        merger = Merger(is_same_version=self._is_same_version)
+        shape = merger.merge(name, stored.shape, new)
         # Old values need a step if they must be converted, or must get the default of a new attribute.
-        needs_step = self._merger.has_new_attribute or shape.conversion_versions()
+        needs_step = merger.has_new_attribute or shape.conversion_versions()
         if not needs_step:
             return replace(stored, shape=shape)
-        # A step applies to one row, which is a whole ordinary field or the value of one item of a table.
-        row_shape = shape.parts["value"] if shape.kind == TABLE else shape
-        step = Step(stamp=stored.stamp + 1, shape=row_shape)
+        step = Step(stamp=stored.stamp + 1, shape=shape.row_shape)
         return Stored(stored.row, shape, stamp=step.stamp, steps=(*stored.steps, step))
 
     def _plan_move(self, name: str, stored: Stored, new: Shape) -> Stored:
-        """Add a dict that becomes a table, or the reverse, to ``moved``. Return how it is stored afterward.
+        """Plan the change of a field from a dict to a table, or the reverse. Return how it will be stored.
 
-        Raises ``Mismatch`` if the new class cannot read its items.
+        The activation moves the items. This records in ``moved`` the steps that it must apply to each old
+        row. Raises ``Mismatch`` if the new class cannot read the items.
         """
-        # The activation decodes the items as their declared type and writes them again, which would lose
-        # hidden attributes. So the new class may not lack any.
-        dict_shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
-        # A step applies to one stored row, which is either the value of one item of a table, or the whole
-        # dict.
-        row_shape = dict_shape.parts["value"] if stored.shape.kind == TABLE else dict_shape
-        self.moved[name] = (*stored.steps, Step(stamp=stored.stamp + 1, shape=row_shape))
-        # The activation converts all items while it moves them, so no steps remain afterward.
-        return Stored(stored.row, new)
+        old_as_dict = _with_tables_as_dicts(stored.shape)
+        new_as_dict = _with_tables_as_dicts(new)
+        merger = Merger(is_same_version=self._is_same_version)
+        # The move rewrites the items as their declared type, which would lose hidden attributes.
+        merged = merger.merge(name, old_as_dict, new_as_dict, can_hide=False)
+
+        # A row of a table holds the value of one item. The row of a dict holds the whole dict.
+        old_row_shape = merged.parts["value"] if stored.shape.kind == TABLE else merged
+        self.moved[name] = (*stored.steps, Step(stamp=stored.stamp + 1, shape=old_row_shape))
+        return Stored(stored.row, new)  # the move converts all items, so no steps remain
 
 
 def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
@@ -289,41 +290,39 @@ class Merger:
             Mismatch: Such values cannot be read.
         """
         if old.kind == UNION and not new.conversions:
-            # A stored value may have any alternative of the old union. No conversion handles it, so ``new``
-            # must be able to read each of them. Each merge continues from the previous result, which collects
-            # the hidden attributes of all.
-            merged = new
-            for alternative in old.parts.values():
-                merged = self.merge(path, alternative, merged, can_hide=can_hide)
-            return merged
+            return self._merge_each_alternative(path, old, new, can_hide)
         if old.kind == TABLE and new.kind != TABLE:
             # Not even a conversion can turn the many rows of a table into one value.
             raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
         if new.kind == UNION:
-            return self._merge_alternative(path, old, new, can_hide)
+            return self._merge_into_union(path, old, new, can_hide)
         if new.conversions:  # the user's conversion is responsible for any difference
-            _check_order(path, old, new)
+            _check_conversion_order(path, old, new)
             return new
 
         is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
-        # In a recursive type, ``levels`` tells to which of the enclosing records this part refers.
-        has_same_recursion = old.levels == new.levels
-        if not is_kind_readable or not has_same_recursion:
+        refers_to_same_record = old.levels == new.levels  # both are 0 unless the type is recursive
+        if not is_kind_readable or not refers_to_same_record:
             raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
         return self._merge_parts(path, old, new, can_hide)
 
-    def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
-        """Apply ``merge`` to the attributes or elements of two shapes of one kind. Raises ``Mismatch``."""
-        if new.kind.startswith(("set", "frozenset")):
-            # When a value is written back, each record regains its hidden attributes by its key or index in
-            # the stored value. The elements of a set have neither.
-            can_hide = False
-        # Only an attribute of a record can be hidden, and not if the record is stored as an array: without
-        # that attribute, the following ones would change their positions.
-        can_hide_here = can_hide and new.is_record and not new.is_array
+    def _merge_each_alternative(self, path: str, old_union: Shape, new: Shape, can_hide: bool) -> Shape:
+        """Check that ``new`` can read every alternative of a stored union. Raises ``Mismatch``.
 
-        added = [name for name in new.parts if name not in old.parts]
+        Return ``new``, plus the hidden attributes from all alternatives.
+        """
+        merged = new
+        for alternative in old_union.parts.values():
+            merged = self.merge(path, alternative, merged, can_hide=can_hide)
+        return merged
+
+    def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
+        """Merge the attributes or elements of a stored and a declared shape of one kind. Raises ``Mismatch``.
+
+        Return ``new`` with the merged parts, and with the attributes that only ``old`` has marked as hidden.
+        """
         _check_required_parts(path, old, new)
+        added = [name for name in new.parts if name not in old.parts]
         if added and new.is_record:
             self.has_new_attribute = True
 
@@ -331,16 +330,15 @@ class Merger:
         for name, old_part in old.parts.items():
             part_path = f"{path}.{name}"
             if name in new.parts:
-                parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide)
-            elif can_hide_here and old_part.is_optional:
-                # The new class creates records without this attribute. A later class that has it again can
-                # read those only because the attribute is optional.
-                parts[name] = self._hide(part_path, old_part, added)
+                can_hide_inside = can_hide and _preserves_hidden_attributes(new)
+                parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide_inside)
+            elif can_hide and _can_be_hidden(old_part, container=new):
+                parts[name] = self._hide_attribute(part_path, old_part, added)
             else:
                 raise Mismatch(f"{part_path} is stored, but the class does not have it")
         return replace(new, parts=parts)
 
-    def _hide(self, path: str, attribute: Shape, added: list[str]) -> Shape:
+    def _hide_attribute(self, path: str, attribute: Shape, added: list[str]) -> Shape:
         """Return the shape of a stored attribute that the new class lacks, marked as hidden.
 
         A class may lack an attribute only as in a rollback. This raises ``Mismatch`` if the class has a new
@@ -353,27 +351,17 @@ class Merger:
         # deployment adds are then not new names for it.
         possible_new_names = [] if attribute.is_hidden else added
         self.check_can_hide(path, possible_new_names)
-        # The stored shape still lists the conversions of earlier deployments. The result may become the shape
-        # of a new step, which would run them a second time. So keep only the conversions after a version that
-        # cannot exist, which removes them all.
-        without_conversions = attribute.with_conversions_after(VERSION_MAX + 1)
-        return replace(without_conversions, is_hidden=True)
+        # The result may become the shape of a new step, which must not run earlier conversions a second time.
+        return replace(attribute.without_conversions(), is_hidden=True)
 
-    def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
-        """Find the first alternative of a declared union that can read the stored shape ``old``.
+    def _merge_into_union(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
+        """Merge the stored shape ``old`` with the first alternative of a declared union that can read it.
 
-        Return the union, with the result of ``merge`` in place of that alternative. Raises ``Mismatch`` if
-        none can.
+        Return the union, with the merged shape in place of that alternative. Raises ``Mismatch`` if there is
+        no such alternative.
         """
-        # Those of the same kind come first: they fit best, and give the most helpful error.
-        same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
-        # An alternative of another kind can read the value if it has a conversion, or if it is a float and
-        # the value an int. Neither applies to a stored None.
-        other_kinds = []
-        if old.kind != "none":
-            other_kinds = [name for name in union.parts if name not in same_kind]
         mismatches = []
-        for name in same_kind + other_kinds:
+        for name in _alternatives_to_try(old, union):
             try:
                 merged = self.merge(path, old, union.parts[name], can_hide=can_hide)
             except Mismatch as mismatch:
@@ -386,6 +374,36 @@ class Merger:
         raise Mismatch(f"{path} is stored as none, but the class does not allow it")
 
 
+def _alternatives_to_try(old: Shape, union: Shape) -> list[str]:
+    """Return the keys of the alternatives of ``union`` that might read the stored shape ``old``, best first.
+
+    One of the same kind fits best, and gives the most helpful error. One of another kind may have a
+    conversion, or be a float that reads an int. Neither applies to a stored None.
+    """
+    same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
+    if old.kind == "none":
+        return same_kind
+    other_kinds = [name for name in union.parts if name not in same_kind]
+    return same_kind + other_kinds
+
+
+def _preserves_hidden_attributes(container: Shape) -> bool:
+    """Return whether the records inside a container can keep their hidden attributes. Those in a set cannot.
+
+    When a value is written back, each record regains them by its key or index, which a set does not have.
+    """
+    return not container.kind.startswith(("set", "frozenset"))
+
+
+def _can_be_hidden(part: Shape, container: Shape) -> bool:
+    """Return whether a stored part of ``container`` can stay stored although the new class lacks it.
+
+    It must be an optional attribute, because the new class creates records without it. The record must not be
+    stored as an array, in which the following attributes would change their positions.
+    """
+    return part.is_optional and container.is_record and not container.is_array
+
+
 def _check_required_parts(path: str, old: Shape, new: Shape) -> None:
     """Raise ``Mismatch`` if ``new`` requires a part that values with the stored shape ``old`` may lack."""
     for name, part in new.parts.items():
@@ -394,7 +412,7 @@ def _check_required_parts(path: str, old: Shape, new: Shape) -> None:
             raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
 
 
-def _as_dict(shape: Shape) -> Shape:
+def _with_tables_as_dicts(shape: Shape) -> Shape:
     """Return a shape with each table described as a dict, so that ``merge`` can compare the two."""
     kind = shape.kind
     if kind == TABLE:
@@ -403,10 +421,12 @@ def _as_dict(shape: Shape) -> Shape:
         # ``INT_KEY`` marks an int in a key, which normally cannot become a float as other ints can. Here it
         # may, because moving the items between a table and a dict encodes each key again.
         kind = "int"
-    return replace(shape, kind=kind, parts={name: _as_dict(part) for name, part in shape.parts.items()})
+    return replace(
+        shape, kind=kind, parts={name: _with_tables_as_dicts(part) for name, part in shape.parts.items()}
+    )
 
 
-def _check_order(path: str, old: Shape, new: Shape) -> None:
+def _check_conversion_order(path: str, old: Shape, new: Shape) -> None:
     """Raise ``Mismatch`` if a deployment that skips a version would miss the values of a conversion.
 
     For example, version 2 converts a nested record, and version 3 renames the attribute that holds it.
@@ -422,5 +442,5 @@ def _check_order(path: str, old: Shape, new: Shape) -> None:
             continue  # the stored values already have it under this name
         inner_versions = attribute.conversion_versions()
         if inner_versions and inner_versions[0] < last_outer_version:
-            first = inner_versions[0]
-            raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")
+            version = inner_versions[0]
+            raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {version} first")

@@ -21,8 +21,8 @@ from .codec import encode
 from .models import type_info
 
 __all__ = [
-    "INT_KEY", "TABLE", "UNION", "VERSION_MAX", "ConversionsByClass", "Outer", "Shape", "arguments_shape",
-    "as_plain", "children", "resolve", "shape_of", "table_shape",
+    "INT_KEY", "TABLE", "UNION", "VERSION_MAX", "ConversionsByClass", "EnclosingRecords", "Shape",
+    "arguments_shape", "as_plain", "children_to_visit", "resolve_shape", "shape_of", "table_shape",
 ]  # fmt: skip
 
 #: The kind of a ``Table``, which has a row per item.
@@ -64,13 +64,13 @@ _ARRAY_32: Final = 0xDD
 _MAP_16: Final = 0xDE
 _MAP_32: Final = 0xDF
 
-_decode: Final = msgspec.msgpack.Decoder().decode
+_decode_untyped: Final = msgspec.msgpack.Decoder().decode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 #: For each class, the name of the function that converts its values to each version.
 ConversionsByClass: TypeAlias = Mapping[Any, dict[int, str]]
 #: The records that enclose a value, outermost first.
-Outer: TypeAlias = tuple["Shape", ...]
+EnclosingRecords: TypeAlias = tuple["Shape", ...]
 
 
 class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -93,6 +93,16 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_record(self) -> bool:
         """Whether this is a dataclass, a Struct or another class with attributes."""
         return self.kind.startswith("record")
+
+    @property
+    def is_recursive_reference(self) -> bool:
+        """Whether this only refers to an enclosing record. ``levels`` is 1 for the innermost, and so on."""
+        return self.levels != 0
+
+    @property
+    def row_shape(self) -> Shape:
+        """The shape of what one row of a field holds: the value of an item for a table, else the whole."""
+        return self.parts["value"] if self.kind == TABLE else self
 
     def part_name(self, key: str) -> str:
         """Return the name of the attribute for a key of ``parts``, without an array's position prefix."""
@@ -122,6 +132,10 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
             conversions={target: name for target, name in self.conversions.items() if target > version},
         )
 
+    def without_conversions(self) -> Shape:
+        """Return a copy of this shape without any conversions, also in its nested parts."""
+        return self.with_conversions_after(VERSION_MAX + 1)  # no conversion has such a version
+
 
 def shape_of(kind: Any, conversions: ConversionsByClass | None = None, *, defaults: bool = False) -> Shape:
     """Return the shape of a type annotation.
@@ -130,13 +144,13 @@ def shape_of(kind: Any, conversions: ConversionsByClass | None = None, *, defaul
         conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
     """
-    builder = _Builder(conversions or {}, defaults)
+    builder = _ShapeBuilder(conversions or {}, defaults)
     return builder.shape(type_info(kind), records=())
 
 
 def table_shape(key: Any, value: Shape) -> Shape:
     """Return the shape of a ``Table`` whose keys have the type ``key``."""
-    return Shape(TABLE, {"key": _as_key(shape_of(key)), "value": value})
+    return Shape(TABLE, {"key": _as_key_shape(shape_of(key)), "value": value})
 
 
 def arguments_shape(
@@ -156,46 +170,43 @@ def arguments_shape(
     return Shape("record", parts, is_array=True)
 
 
-def _as_key(shape: Shape) -> Shape:
+def _as_key_shape(shape: Shape) -> Shape:
     """Return the shape of a type that is used as the key of a dict or a table.
 
-    An item is found by the encoding of its key, so a later version of the class must encode each stored key
-    in the same way. The result rules out the changes that other values may undergo: it has no conversions and
-    no optional attributes, and its ints have the kind ``INT_KEY``, which cannot become a float.
+    An item is found by the encoding of its key, so a later class must encode each stored key in the same way.
+    The result therefore permits fewer changes than ``shape``: no conversions, no new attributes, and no
+    change from int to float. Only new enum values remain possible, because they change no stored key.
     """
     parts = {}
     for name, part in shape.parts.items():
-        # The allowed values of an enum are parts too, and a later version may add only optional parts. A new
-        # enum value changes no stored key, so these parts stay optional.
+        # A later class may add only optional parts.
         is_enum_value = part.kind == "value"
-        parts[name] = replace(_as_key(part), is_optional=is_enum_value, default=None)
+        parts[name] = replace(_as_key_shape(part), is_optional=is_enum_value, default=None)
     kind = INT_KEY if shape.kind == "int" else shape.kind
     return replace(shape, kind=kind, parts=parts, conversions={})
 
 
-class _Builder(msgspec.Struct):
+class _ShapeBuilder(msgspec.Struct):
     """Translates the type descriptions of ``msgspec.inspect`` into shapes.
 
     In all methods, ``info`` is such a description, and ``records`` has those of the enclosing records.
     """
 
     conversions: ConversionsByClass
-    has_defaults: bool  # whether to include the defaults of attributes
+    includes_defaults: bool  # whether to include the defaults of attributes
 
     def shape(self, info: Any, records: tuple[object, ...]) -> Shape:
-        """Return the shape of any type."""
-        # ``Metadata`` only wraps a type with documentation, which does not affect how it is stored.
-        if isinstance(info, types.Metadata):
+        """Return the shape of the type ``info``, which occurs inside ``records``, outermost first."""
+        if isinstance(info, types.Metadata):  # this only wraps a type with documentation
             return self.shape(info.type, records)
-        # The shape of a record that contains itself would be infinite. So the inner occurrence only refers to
-        # the enclosing record: ``levels`` is 1 for the innermost enclosing record, 2 for the one around that,
-        # and so on.
-        for levels, enclosing in enumerate(reversed(records), start=1):
-            if enclosing is info:
-                return Shape("recursive", levels=levels)
+        # A record that contains itself would have an infinite shape, so the inner occurrence is a reference.
+        for levels_up, record in enumerate(reversed(records), start=1):
+            if record is info:
+                return Shape("recursive", levels=levels_up)
 
-        if hasattr(info, "fields"):  # a class with attributes
-            shape = self._record(info, records=(*records, info))
+        is_record = hasattr(info, "fields")
+        if is_record:
+            shape = self._record_shape(info, records=(*records, info))
         elif isinstance(info, types.EnumType):
             shape = _enum_shape([member.value for member in info.cls])
         elif isinstance(info, types.LiteralType):
@@ -205,64 +216,67 @@ class _Builder(msgspec.Struct):
         elif isinstance(info, types.TupleType):
             shape = Shape("tuple", self._numbered_parts(info.item_types, records))
         else:
-            shape = self._scalar_or_collection(info, records)
+            shape = self._scalar_or_collection_shape(info, records)
 
         # Only a class, such as a record or an enum, can have conversions.
         cls = getattr(info, "cls", None)
         if cls is None:
             return shape
-        return replace(shape, conversions=self._conversions(cls))
+        return replace(shape, conversions=self._conversions_of(cls))
 
-    def _conversions(self, cls: Any) -> dict[int, str]:
+    def _conversions_of(self, cls: Any) -> dict[int, str]:
         """Return the name of the function that converts a class to each version.
 
-        A parameterized class such as ``Box[int]`` also has the conversions of ``Box``. But a subclass does
-        not inherit any, so it must declare its own for each version for which a base class has one.
-
-        Raises:
-            TypeError: It does not. Its inherited attributes would silently keep their old form.
+        A parameterized class such as ``Box[int]`` also has the conversions of ``Box``. Raises ``TypeError``
+        if the class lacks a conversion that one of its base classes has.
         """
         plain_class = _unparameterized(cls)
         conversions = self.conversions.get(plain_class, {}) | self.conversions.get(cls, {})
-        name = plain_class.__name__
-        for base in plain_class.__mro__[1:]:
-            for version, function in self.conversions.get(base, {}).items():
-                if version not in conversions:
-                    raise TypeError(
-                        f"{function} converts {base.__name__}, but not its subclass {name}: add "
-                        f"@tercet.convert({name}, to_version={version}) to it or to another method"
-                    )
+        self._check_base_conversions(plain_class, own_versions=conversions.keys())
         return conversions
 
-    def _record(self, info: Any, records: tuple[object, ...]) -> Shape:
+    def _check_base_conversions(self, cls: Any, own_versions: Collection[int]) -> None:
+        """Raise ``TypeError`` if a base class has a conversion to a version for which ``cls`` has none.
+
+        Conversions are not inherited, so the inherited attributes would silently keep their old form.
+        """
+        for base in cls.__mro__[1:]:
+            for version, function in self.conversions.get(base, {}).items():
+                if version not in own_versions:
+                    raise TypeError(
+                        f"{function} converts {base.__name__}, but not its subclass {cls.__name__}: add "
+                        f"@tercet.convert({cls.__name__}, to_version={version}) to it or to another method"
+                    )
+
+    def _record_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
         """Return the shape of a class with attributes, such as a dataclass or a NamedTuple."""
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
         parts = {}
         for position, field in enumerate(info.fields):
             stored_name = field.encode_name
             key = f"{position}:{stored_name}" if is_array else stored_name
-            parts[key] = self._attribute(field, records)
+            parts[key] = self._attribute_shape(field, records)
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
         # The tag is part of the kind, so that a record with another tag counts as another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
-    def _attribute(self, field: types.Field, records: tuple[object, ...]) -> Shape:
+    def _attribute_shape(self, field: types.Field, records: tuple[object, ...]) -> Shape:
         """Return the shape of one attribute of a record: that of its type, plus how it is declared."""
         is_stored_under_other_name = field.encode_name != field.name
         return replace(
             self.shape(field.type, records),
             is_optional=not field.required,
             attribute=field.name if is_stored_under_other_name else "",
-            default=_encoded_default(field) if self.has_defaults else None,
+            default=_encoded_default(field) if self.includes_defaults else None,
         )
 
     def _numbered_parts(self, infos: Iterable[Any], records: tuple[object, ...]) -> dict[str, Shape]:
         """Return the shapes of the members of a union or a tuple, with the keys "0", "1" and so on."""
         return {str(position): self.shape(info, records) for position, info in enumerate(infos)}
 
-    def _scalar_or_collection(self, info: Any, records: tuple[object, ...]) -> Shape:
+    def _scalar_or_collection_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
         """Return the shape of a type such as ``int``, ``list[str]`` or ``dict[str, int]``.
 
         It is derived from the attributes of msgspec's description. ``IntType(ge=0)`` gets the kind
@@ -277,7 +291,7 @@ class _Builder(msgspec.Struct):
             elif value is not None and name != "cls":  # ``cls`` is a Python class, and not a constraint
                 constraints.append(f"{name}={value}")
         if "key" in parts:  # a dict; later versions may change the type of its keys less than other types
-            parts["key"] = _as_key(parts["key"])
+            parts["key"] = _as_key_shape(parts["key"])
         kind = type(info).__name__.removesuffix("Type").lower()
         if constraints:
             kind += f"({', '.join(constraints)})"
@@ -299,7 +313,8 @@ def _unparameterized(cls: Any) -> Any:
 
 def _encoded_default(field: types.Field) -> bytes | None:
     """Return the default of an attribute in msgpack; None if it has none. This may call its factory."""
-    value = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+    has_factory = field.default_factory is not msgspec.NODEFAULT
+    value = field.default_factory() if has_factory else field.default
     if value is msgspec.NODEFAULT or value is msgspec.UNSET:
         return None
     return encode(value)
@@ -308,7 +323,7 @@ def _encoded_default(field: types.Field) -> bytes | None:
 # ---- plain data
 
 
-class _RecordKey(dict[Any, Any]):
+class _HashableRecord(dict[Any, Any]):
     """A record that is the key of a dict."""
 
     def __hash__(self) -> int:  # type: ignore[override]
@@ -318,20 +333,26 @@ class _RecordKey(dict[Any, Any]):
 def as_plain(data: bytes) -> Any:
     """Decode msgpack without a type, even if a record is the key of a dict in it."""
     try:
-        return _decode(data)
+        return _decode_untyped(data)
     except (TypeError, msgspec.DecodeError):
-        # msgspec fails on such a key, because a record becomes a dict, which is not hashable. So take the
-        # container apart by hand. If this is no container, the data is really invalid.
-        is_array = data[0] in _FIXARRAYS or data[0] in (_ARRAY_16, _ARRAY_32)
-        is_map = data[0] in _FIXMAPS or data[0] in (_MAP_16, _MAP_32)
-        if not is_array and not is_map:
+        if not _is_array(data) and not _is_map(data):
             raise
-    if is_array:
+    # A record that is a key makes msgspec fail, because it becomes a dict, which is not hashable. So decode
+    # the elements of the container one by one.
+    if _is_array(data):
         return [as_plain(bytes(element)) for element in _split_array(data)]
     keys_and_values = [as_plain(bytes(element)) for element in _split_array(_map_as_array(data))]
     keys = [_hashable(key) for key in keys_and_values[0::2]]
     values = keys_and_values[1::2]
     return dict(zip(keys, values, strict=True))
+
+
+def _is_array(msgpack: bytes) -> bool:
+    return msgpack[0] in _FIXARRAYS or msgpack[0] in (_ARRAY_16, _ARRAY_32)
+
+
+def _is_map(msgpack: bytes) -> bool:
+    return msgpack[0] in _FIXMAPS or msgpack[0] in (_MAP_16, _MAP_32)
 
 
 def _map_as_array(data: bytes) -> bytes:
@@ -350,78 +371,80 @@ def _map_as_array(data: bytes) -> bytes:
 def _hashable(key: Any) -> Any:
     """Return plain data in a form that can be the key of a dict, and that has the same encoding."""
     if isinstance(key, dict):
-        return _RecordKey({name: _hashable(value) for name, value in key.items()})
+        return _HashableRecord({name: _hashable(value) for name, value in key.items()})
     if isinstance(key, list):
         return tuple(_hashable(element) for element in key)
     return key
 
 
-def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
-    """Return the actual shape of ``data``, and the records that enclose that shape.
+def resolve_shape(shape: Shape, data: Any, enclosing: EnclosingRecords) -> tuple[Shape, EnclosingRecords]:
+    """Return the actual shape of plain ``data``, and the records that enclose that shape.
 
-    A recursive type resolves to the enclosing record that it refers to, and a union to the alternative that
-    ``data`` has. Any other shape resolves to itself.
+    A recursive reference resolves to the enclosing record that it refers to, and a union to the alternative
+    that ``data`` has. Any other shape resolves to itself.
 
     Args:
-        outer: The shapes of the records that enclose ``data``, outermost first.
+        enclosing: The shapes of the records that enclose ``data``, outermost first.
     """
-    # A nonzero ``levels`` marks a recursive reference, and counts from the end of ``outer``: 1 refers to the
-    # innermost enclosing record. The records before the target in ``outer`` are those that enclose it.
-    if shape.levels:
-        index = -shape.levels
-        return outer[index], outer[:index]
-    if shape.kind != UNION:
-        return shape, outer
+    if shape.is_recursive_reference:
+        target_index = -shape.levels
+        return enclosing[target_index], enclosing[:target_index]
+    if shape.kind == UNION:
+        return _resolve_union(shape, data, enclosing)
+    return shape, enclosing
 
+
+def _resolve_union(union: Shape, data: Any, enclosing: EnclosingRecords) -> tuple[Shape, EnclosingRecords]:
+    """Return the alternative of a union to which plain ``data`` belongs, and the records that enclose it."""
     with_conversions = []
-    for part in shape.parts.values():
-        alternative, alternative_outer = resolve(part, data, outer)
-        if _matches(alternative, data):
-            return alternative, alternative_outer
+    for part in union.parts.values():
+        alternative, enclosing_alternative = resolve_shape(part, data, enclosing)
+        if _matches_alternative(alternative, data):
+            return alternative, enclosing_alternative
         if alternative.conversions:
-            with_conversions.append((alternative, alternative_outer))
+            with_conversions.append((alternative, enclosing_alternative))
     # No alternative matches, so the value is in an earlier form that has yet to be converted. If only one
     # alternative has conversions, the value must belong to it.
     if len(with_conversions) == 1:
         return with_conversions[0]
     # Otherwise the alternative is unknown. This shape has no parts, so a traversal leaves the value as it is.
-    return Shape("any"), outer
+    return Shape("any"), enclosing
 
 
-def _matches(shape: Shape, data: Any) -> bool:
+def _matches_alternative(shape: Shape, data: Any) -> bool:
     """Return whether plain ``data`` belongs to the alternative ``shape`` of a union.
 
-    It mostly suffices to compare the *form*, which is "dict", "list", "number", "bool", "none", or "text" for
-    anything else. msgspec allows only one alternative per form, except for records, which then have tags.
+    Except for enums and records, it suffices to compare the *form*: "dict", "list", "number", "bool", "none",
+    or "text" for anything else. msgspec allows only one such alternative per form.
     """
     kind, _, _constraints = shape.kind.partition("(")  # as in "int(ge=0)"
     if kind == "enum":
         return repr(data) in shape.parts  # the parts of an enum are named by the ``repr`` of its values
-    form = _FORM_OF_TYPE.get(type(data), "text")
-    if kind != "record":
-        return form == _FORM_OF_KIND.get(kind, "text")
+    if kind == "record":
+        return _matches_record(shape, data)
+    return _FORM_OF_TYPE.get(type(data), "text") == _FORM_OF_KIND.get(kind, "text")
 
-    record_form = "list" if shape.is_array else "dict"
-    if form != record_form:
+
+def _matches_record(record: Shape, data: Any) -> bool:
+    """Return whether plain ``data`` is stored as ``record`` is, as a list or a dict, and has its tag."""
+    stored_type: type = list if record.is_array else dict
+    has_stored_type = type(data) is stored_type
+    if not has_stored_type:
         return False
-    if shape.tag is None:
+    if record.tag is None:
         return True
-    tag_attribute, tag_value = shape.tag
-    if shape.is_array:
+    tag_attribute, tag_value = record.tag
+    if record.is_array:
         return bool(data[:1] == [tag_value])  # the tag is the first element
     return bool(data.get(tag_attribute) == tag_value)
 
 
-def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
+def children_to_visit(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
     """Return the elements or attributes of plain ``data`` that a recursive traversal must visit.
 
-    Each is a pair of its key or index in ``data``, and its shape. Numbers, strings and the like are omitted,
-    because they contain nothing and have no conversions.
+    Each is a pair of its key or index in ``data``, and its shape.
     """
-    # A part needs a visit if it contains further parts, has conversions, or is a recursive reference. Such a
-    # reference stands for a record that encloses it, and has no ``parts`` of its own. It is recognized by a
-    # nonzero ``levels``, which is the distance to that record.
-    parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
+    parts = {key: part for key, part in shape.parts.items() if _needs_visit(part)}
     # The parts of an enum are its allowed values, not components of ``data``.
     if not parts or shape.kind == "enum":
         return []
@@ -430,6 +453,11 @@ def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
     if isinstance(data, list):
         return _children_of_list(shape, parts, data)
     return []
+
+
+def _needs_visit(shape: Shape) -> bool:
+    """Return whether a value may contain other values or have a conversion, unlike a number or a string."""
+    return bool(shape.parts or shape.conversions) or shape.is_recursive_reference
 
 
 def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any]) -> list[tuple[Any, Shape]]:
@@ -453,18 +481,19 @@ def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) ->
     Args:
         parts: The subset of ``shape.parts`` that needs a visit.
     """
-    if shape.is_array or shape.kind == "tuple":  # each position has its own shape
+    has_shape_per_position = shape.is_array or shape.kind == "tuple"
+    if has_shape_per_position:
         first_index = 1 if shape.tag else 0  # a tag precedes the attributes
-        by_index = []
-        for key, part in parts.items():
-            # The key is "POSITION:NAME" in a record, and only "POSITION" in a tuple.
-            position, _, _name = key.partition(":")
-            index = first_index + int(position)
-            # An older value may lack the last attributes.
-            if index < len(data):
-                by_index.append((index, part))
-        return by_index
+        by_index = [(first_index + _position_in(key), part) for key, part in parts.items()]
+        # An older value may lack the last attributes.
+        return [(index, part) for index, part in by_index if index < len(data)]
     # All elements of a list or a set share one shape.
     if "item" in parts:
         return [(index, parts["item"]) for index in range(len(data))]
     return []
+
+
+def _position_in(part_key: str) -> int:
+    """Return the position in a key of ``Shape.parts``: "POSITION:NAME" in a record, "POSITION" in a tuple."""
+    position, _, _name = part_key.partition(":")
+    return int(position)

@@ -3,9 +3,8 @@
 A table never changes the rows. It keeps the changes of one call, and ``ItemCodec.writes`` returns them.
 
 A *row key* is the encoding of an item's key, which sorts as the key does (``table_keys``). A table lays the
-changes of its call over the stored rows: ``_values`` has the assigned values and the mutable ones that were
-read, and ``_deleted`` the deleted rows. ``_order`` has the row keys for iteration, and ``_unordered`` the
-insertions and deletions that it still lacks.
+changes of its call over the stored rows: ``_live_values`` has the assigned values and the mutable ones that
+were read, and ``_deleted_keys`` the deleted rows.
 """
 
 from __future__ import annotations
@@ -30,12 +29,14 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _MISSING: Final[Any] = object()
+#: In ``Table._ordered_rows``, this marks an item that the call has inserted. No stored row is empty.
+_INSERTED: Final = b""
 #: A call cannot change such a value in place, so a table need not remember that it has read it.
-_IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+_IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 # These select from the pairs that a scan yields.
-_row_key: Final = itemgetter(0)
-_value: Final = itemgetter(1)
-_SHOWN_MAX: Final = 20  # items in ``repr``
+_row_key_of: Final = itemgetter(0)
+_value_of: Final = itemgetter(1)
+_REPR_ITEMS_MAX: Final = 20  # items in ``repr``
 
 
 class Table(MutableMapping[K, V]):
@@ -72,8 +73,16 @@ class Table(MutableMapping[K, V]):
     """
 
     __slots__ = (
-        "_codec", "_deleted", "_is_cleared", "_order", "_owner", "_rows", "_size", "_stored_models",
-        "_unordered", "_values",
+        "_codec",
+        "_deleted_keys",
+        "_is_cleared",
+        "_live_values",
+        "_ordered_rows",
+        "_owner",
+        "_pending_order_changes",
+        "_size",
+        "_stored_models",
+        "_stored_rows",
     )  # fmt: skip
 
     _stored_models: StoredModels | None  # of the call that has opened the table; None outside a call
@@ -85,78 +94,75 @@ class Table(MutableMapping[K, V]):
             "tercet.Table[str, Order], and empty it with clear()"
         )
 
-    def _attach(self, codec: ItemCodec, rows: Group, owner: object) -> None:
+    def _reset(self, codec: ItemCodec, rows: Group, owner: object) -> None:
         """Make this table show ``rows``, without any changes. This takes the place of ``__init__``."""
         self._codec = codec
         self._owner = owner  # see ``ItemCodec.open``
-        self._rows = rows  # the stored items, which the table never changes
+        self._stored_rows = rows  # the stored items, which the table never changes
         self._size = len(rows)  # the number of items, with the changes
         self._is_cleared = False  # ``clear`` was called, so all stored rows must be deleted
         #: By row key: the values that were assigned, and the mutable values that were read.
-        self._values: dict[bytes, V] = {}
+        self._live_values: dict[bytes, V] = {}
         #: The keys of the stored rows that were deleted, as an ordered set.
-        self._deleted: dict[bytes, None] = {}
-        #: The rows in key order, as of the last scan. An inserted item has the value b"" here.
-        self._order = rows
-        #: By row key: the insertions (True) and deletions (False) that ``_order`` lacks. Applying them copies
-        #: parts of the tree that holds the rows, so that is put off until the call next iterates over the
-        #: table.
-        self._unordered: dict[bytes, bool] = {}
+        self._deleted_keys: dict[bytes, None] = {}
+        #: The rows in key order, as of the last scan. An inserted item has the value ``_INSERTED`` here.
+        self._ordered_rows = rows
+        #: By row key: the insertions (True) and deletions (False) that ``_ordered_rows`` lacks. Applying them
+        #: copies parts of a tree, so that is put off until the next scan.
+        self._pending_order_changes: dict[bytes, bool] = {}
 
-    def _has(self, row_key: bytes) -> bool:
+    def _has_item(self, row_key: bytes) -> bool:
         """Return whether an item exists, taking the changes into account."""
-        if row_key in self._values:
+        if row_key in self._live_values:
             return True
-        return row_key not in self._deleted and self._rows.get(row_key) is not None
+        return row_key not in self._deleted_keys and self._stored_rows.get(row_key) is not None
 
-    def _read(self, row_key: bytes) -> V:
-        """Return a value, or ``_MISSING``."""
-        value = self._values.get(row_key, _MISSING)
-        if value is _MISSING and row_key not in self._deleted:
-            data = self._rows.get(row_key)
+    def _value_or_missing(self, row_key: bytes) -> V:
+        """Return the value of an item, taking the changes into account; ``_MISSING`` if there is none."""
+        value = self._live_values.get(row_key, _MISSING)
+        if value is _MISSING and row_key not in self._deleted_keys:
+            data = self._stored_rows.get(row_key)
             if data is not None:
-                value = self._decode(row_key, data)
+                value = self._decode_and_track(row_key, data)
         return value
 
-    def _decode(self, row_key: bytes, data: bytes) -> V:
+    def _decode_and_track(self, row_key: bytes, data: bytes) -> V:
         """Decode a stored value. Keep it if it is mutable, so that a change in place is written."""
-        value: V = self._codec.read(row_key, data)
-        if type(value) not in _IMMUTABLE:
-            self._values[row_key] = value
-            # Remember the Pydantic models that were read, so that they are not validated again if they are
-            # written back unchanged.
+        value: V = self._codec.decode_value(row_key, data)
+        if type(value) not in _IMMUTABLE_TYPES:
+            self._live_values[row_key] = value
+            # A Pydantic model that is written back unchanged must not be validated again.
             if self._codec.value.has_models and self._stored_models is not None:
                 # Record the bytes and their decoder, because the call may still change ``value`` itself.
                 self._stored_models.record_read(self._codec.value.decode, data)
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self._has(self._codec.key.encode_for_lookup(key))
+        return self._has_item(self._codec.key.encode_for_lookup(key))
 
     def __getitem__(self, key: K) -> V:
-        value = self._read(self._codec.key.encode_for_lookup(key))
+        value = self._value_or_missing(self._codec.key.encode_for_lookup(key))
         if value is _MISSING:
             raise KeyError(key)
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
         row_key = self._codec.key.encode_for_insert(key)
-        if not self._has(row_key):
-            self._deleted.pop(row_key, None)  # this call may have deleted the item earlier
-            self._unordered[row_key] = True  # the next scan adds the key to the order of iteration
+        if not self._has_item(row_key):
+            self._deleted_keys.pop(row_key, None)  # this call may have deleted the item earlier
+            self._pending_order_changes[row_key] = True  # the next scan adds the key
             self._size += 1
-        self._values[row_key] = value
+        self._live_values[row_key] = value
 
     def __delitem__(self, key: K) -> None:
         row_key = self._codec.key.encode_for_lookup(key)
-        if not self._has(row_key):
+        if not self._has_item(row_key):
             raise KeyError(key)
         # An item that this call has inserted has no stored row to delete.
-        if row_key in self._rows:
-            self._deleted[row_key] = None  # this dict serves as an ordered set
-        self._values.pop(row_key, None)
-        # False marks the key as deleted, so that the next iteration removes it from ``_order``.
-        self._unordered[row_key] = False
+        if row_key in self._stored_rows:
+            self._deleted_keys[row_key] = None  # this dict serves as an ordered set
+        self._live_values.pop(row_key, None)
+        self._pending_order_changes[row_key] = False  # the next scan removes the key
         self._size -= 1
 
     def __len__(self) -> int:
@@ -164,7 +170,7 @@ class Table(MutableMapping[K, V]):
 
     def clear(self) -> None:
         """Remove all items, with one small write."""
-        self._attach(self._codec, Group(), self._owner)
+        self._reset(self._codec, Group(), self._owner)
         self._is_cleared = True
 
     def popitem(self) -> tuple[K, V]:
@@ -183,51 +189,48 @@ class Table(MutableMapping[K, V]):
             start, stop: The row keys that bound the range; None is no bound. ``stop`` itself is outside.
             with_values: If false, stored values are not decoded, and ``_MISSING`` stands for them.
         """
-        # First bring the order up to date with the insertions and deletions since the last scan.
-        if self._unordered:
-            order = self._order.copy()  # an unfinished scan still reads the previous one
-            for row_key, exists in self._unordered.items():
-                if exists:
-                    # Only the key matters here. The value of an inserted item is in ``_values``.
-                    order[row_key] = b""
-                else:
-                    order.discard(row_key)
-            self._order = order
-            self._unordered = {}
-        scanned = self._order.scan(start, stop, reverse)
-        # The caller may change the table while it iterates, so ``_remaining`` looks at each item again when
-        # its turn comes. It needs the present ``_rows`` to notice if ``clear`` replaces them.
-        return self._remaining(scanned, rows_at_start=self._rows, with_values=with_values)
+        if self._pending_order_changes:
+            self._apply_order_changes()
+        scanned = self._ordered_rows.scan(start, stop, reverse)
+        return self._current_items(scanned, rows_at_start=self._stored_rows, with_values=with_values)
 
-    def _remaining(
+    def _apply_order_changes(self) -> None:
+        """Bring ``_ordered_rows`` up to date with the insertions and deletions since the last scan."""
+        ordered_rows = self._ordered_rows.copy()  # an unfinished scan still reads the previous one
+        for row_key, is_inserted in self._pending_order_changes.items():
+            if is_inserted:
+                ordered_rows[row_key] = _INSERTED
+            else:
+                ordered_rows.discard(row_key)
+        self._ordered_rows = ordered_rows
+        self._pending_order_changes = {}
+
+    def _current_items(
         self, scanned: Iterator[tuple[bytes, bytes]], rows_at_start: Group, with_values: bool
     ) -> Iterator[tuple[bytes, V]]:
         """Yield the row key and the current value of each scanned item that still exists.
 
-        The user's loop may change the table between two items, so each is looked up only when its turn comes.
+        The user's loop may change the table between two items, so each is looked up just before it is
+        yielded.
 
         Args:
-            scanned: The row keys when the scan began, each with its stored bytes. An item that this call has
-                inserted has b"" instead.
-            rows_at_start: What ``_rows`` was when the scan began.
+            scanned: The row keys when the scan began, each with its stored bytes or ``_INSERTED``.
+            rows_at_start: What ``_stored_rows`` was when the scan began.
             with_values: If false, stored values need not be decoded, and ``_MISSING`` stands for them.
         """
         for row_key, data in scanned:
-            if row_key in self._values:  # it was assigned, or has already been decoded
-                yield row_key, self._values[row_key]
-            elif self._rows is not rows_at_start:
-                # The stored rows have been replaced since the scan began, so ``data`` is stale. ``clear``
-                # does that, and so does each method call on a state machine that runs outside a cluster.
-                if self._has(row_key):
-                    yield row_key, self._read(row_key)
-            elif row_key in self._deleted:
-                continue  # a stored item that the loop has deleted
-            elif not data:
-                # A stored encoding is never empty, so this call has inserted the item. An inserted item stays
-                # in ``_values`` until it is deleted, so the user's loop has deleted this one.
-                continue
+            if row_key in self._live_values:  # it was assigned, or has already been decoded
+                yield row_key, self._live_values[row_key]
+            elif self._stored_rows is not rows_at_start:
+                # ``data`` is stale: the loop has cleared the table, or in a unit test has called a method.
+                if self._has_item(row_key):
+                    yield row_key, self._value_or_missing(row_key)
+            elif row_key in self._deleted_keys:
+                continue  # the loop has deleted this stored item
+            elif data == _INSERTED:
+                continue  # the loop has deleted this inserted item, or it would be in ``_live_values``
             elif with_values:
-                yield row_key, self._decode(row_key, data)
+                yield row_key, self._decode_and_track(row_key, data)
             else:
                 yield row_key, _MISSING
 
@@ -279,25 +282,26 @@ class Table(MutableMapping[K, V]):
         return TableItems(self, start, stop, reverse)
 
     def __repr__(self) -> str:
-        shown = [f"{key!r}: {value!r}" for key, value in islice(self.items(), _SHOWN_MAX)]
-        if self._size > _SHOWN_MAX:
-            shown.append(f"... {self._size - _SHOWN_MAX:,} more")
+        shown = [f"{key!r}: {value!r}" for key, value in islice(self.items(), _REPR_ITEMS_MAX)]
+        if self._size > _REPR_ITEMS_MAX:
+            shown.append(f"... {self._size - _REPR_ITEMS_MAX:,} more")
         return "Table({" + ", ".join(shown) + "})"
 
     def __copy__(self) -> NoReturn:
         raise TypeError(f"{self._codec.name} is a Table, which has no shallow copy: use dict(table)")
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        # ``__init__`` always raises, so bypass it. The copy has no owner, so assigning it to a field replaces
-        # all items, as any other mapping does. That deletes the stored rows anyway, so ``_is_cleared`` need
-        # not be copied.
-        other = object.__new__(type(self))
-        other._attach(self._codec, self._rows.copy(), owner=None)
+        """Return an independent table with the same items.
+
+        The copy has no owner, so assigning it to a field replaces all items, as any other mapping does.
+        """
+        other = object.__new__(type(self))  # ``__init__`` always raises
+        other._reset(self._codec, self._stored_rows.copy(), owner=None)
         other._size = self._size
-        other._values = deepcopy(self._values, memo)
-        other._deleted = self._deleted.copy()
-        other._unordered = self._unordered.copy()
-        other._order = self._order.copy()
+        other._live_values = deepcopy(self._live_values, memo)
+        other._deleted_keys = self._deleted_keys.copy()
+        other._pending_order_changes = self._pending_order_changes.copy()
+        other._ordered_rows = self._ordered_rows.copy()
         other._stored_models = self._stored_models
         return other
 
@@ -305,7 +309,7 @@ class Table(MutableMapping[K, V]):
         raise TypeError(f"{self._codec.name} is a Table, which cannot be pickled: use dict(table)")
 
 
-class _Range(MappingView):
+class _RangeView(MappingView):
     """A view of a range of a table. A subclass says what its elements are."""
 
     _mapping: Table[Any, Any]
@@ -320,7 +324,7 @@ class _Range(MappingView):
     def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:
         return self._mapping._scan(self._start, self._stop, reverse, with_values)
 
-    def _covers(self, key: object) -> bool:
+    def _is_in_range(self, key: object) -> bool:
         """Return whether a key lies between the bounds, whether or not the table has it."""
         row_key = self._mapping._codec.key.encode_for_lookup(key)
         if self._start is not None and row_key < self._start:
@@ -340,35 +344,35 @@ class _Range(MappingView):
         return f"<{type(self).__name__} of {self._mapping._codec.name}>"
 
 
-class TableKeys(_Range, KeysView[K]):
+class TableKeys(_RangeView, KeysView[K]):
     """The result of ``Table.keys``."""
 
     def __iter__(self) -> Iterator[K]:
-        row_keys = map(_row_key, self._scan(self._reverse))
+        row_keys = map(_row_key_of, self._scan(self._reverse))
         return map(self._mapping._codec.key.decode, row_keys)
 
     def __reversed__(self) -> Iterator[K]:
-        row_keys = map(_row_key, self._scan(not self._reverse))
+        row_keys = map(_row_key_of, self._scan(not self._reverse))
         return map(self._mapping._codec.key.decode, row_keys)
 
     def __contains__(self, key: object) -> bool:
-        return self._covers(key) and key in self._mapping
+        return self._is_in_range(key) and key in self._mapping
 
 
-class TableValues(_Range, ValuesView[V]):
+class TableValues(_RangeView, ValuesView[V]):
     """The result of ``Table.values``."""
 
     def __iter__(self) -> Iterator[V]:
-        return map(_value, self._scan(self._reverse, with_values=True))
+        return map(_value_of, self._scan(self._reverse, with_values=True))
 
     def __reversed__(self) -> Iterator[V]:
-        return map(_value, self._scan(not self._reverse, with_values=True))
+        return map(_value_of, self._scan(not self._reverse, with_values=True))
 
     def __contains__(self, value: object) -> bool:
         return any(element is value or element == value for element in self)
 
 
-class TableItems(_Range, ItemsView[K, V]):
+class TableItems(_RangeView, ItemsView[K, V]):
     """The result of ``Table.items``."""
 
     def _items(self, reverse: bool) -> Iterator[tuple[K, V]]:
@@ -382,7 +386,7 @@ class TableItems(_Range, ItemsView[K, V]):
         return self._items(not self._reverse)
 
     def __contains__(self, item: Any) -> bool:
-        return self._covers(item[0]) and super().__contains__(item)
+        return self._is_in_range(item[0]) and super().__contains__(item)
 
 
 class ItemCodec:
@@ -412,18 +416,18 @@ class ItemCodec:
             stored_models: Records the Pydantic models in the items that are read.
         """
         table: Any = reused
-        if reused is None or not self._is_open(reused, owner):
+        if reused is None or not self._is_own_table(reused, owner):
             # ``Table.__init__`` always raises, so that users cannot create a table.
             table = object.__new__(Table)
-        table._attach(self, rows, owner)
+        table._reset(self, rows, owner)
         table._stored_models = stored_models
         return table  # type: ignore[no-any-return]
 
-    def _is_open(self, table: object, owner: object) -> bool:
+    def _is_own_table(self, table: object, owner: object) -> bool:
         """Return whether ``table`` is the table that ``owner`` has opened for this field."""
         return type(table) is Table and table._codec is self and table._owner is owner
 
-    def read(self, row_key: bytes, data: bytes) -> Any:
+    def decode_value(self, row_key: bytes, data: bytes) -> Any:
         """Decode the value of a row. Raises ``TypeError``."""
         try:
             return self.value.decode(data)
@@ -445,27 +449,26 @@ class ItemCodec:
         Raises:
             TypeError, ValueError: An item cannot be stored.
         """
-        if not self._is_open(table, owner):
-            table = self._replacement(table, owner)
+        if not self._is_own_table(table, owner):
+            table = self._table_replacing_all(table, owner)
         group = self.group
         codec = self.value
         writes: list[Write] = []
         if table._is_cleared:
             writes.append((group, None, None))  # the key None deletes all rows of the group
-        for row_key in table._deleted:
+        for row_key in table._deleted_keys:
             writes.append((group, row_key, None))  # the value None deletes the row
-        # ``_values`` also has the mutable values that were only read, so write just the new and changed ones.
-        for row_key, value in table._values.items():
-            stored = table._rows.get(row_key)
-            # A stored record can have attributes that this version of the class lacks. The codec gets the
-            # stored row in order to keep those.
-            data = codec.encode(value, stored)
-            if stored is None or (data != stored and self._has_changed(value, data, stored)):
+        for row_key, value in table._live_values.items():
+            stored = table._stored_rows.get(row_key)
+            data = codec.encode(value, stored)  # keeps the attributes of ``stored`` that the class lacks
+            if data == stored:
+                continue  # the call has only read this item, or has assigned the same value
+            if stored is None or self._has_changed(value, data, stored):
                 codec.check(value, data, stored_models)  # raises unless it would be read back equal
                 writes.append((group, row_key, data))
         return writes
 
-    def _replacement(self, items: object, owner: object) -> Table[Any, Any]:
+    def _table_replacing_all(self, items: object, owner: object) -> Table[Any, Any]:
         """Return a table that was cleared and then filled with ``items``, which a call has assigned to it."""
         if not isinstance(items, Mapping):
             raise TypeError(f"{self.name} is a Table, so it cannot hold a {type(items).__name__}")
@@ -481,7 +484,7 @@ class ItemCodec:
         int may have been read as a float. If such items were written back, a command that only reads a large
         table could exceed the limit on its writes.
         """
-        if type(value) in _IMMUTABLE:
+        if type(value) in _IMMUTABLE_TYPES:
             return True  # a table keeps such a value only if the call has assigned it, not if it has read it
         try:
             # Decoding and encoding the stored value gives the bytes that an untouched value would have now.

@@ -44,14 +44,14 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _INT_MIN: Final = -(2**63)
 _INT_MAX: Final = 2**64 - 1
 _INT_OFFSET: Final = 2**64  # makes every int positive
-_FLOAT: Final = struct.Struct(">d")
+_FLOAT_FORMAT: Final = struct.Struct(">d")
 _SIGN_BIT: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 #: The number of bytes that follow each tag of a type with a fixed size.
-_WIDTHS: Final = {b"?": 1, b"i": 9, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
+_BYTES_AFTER_TAG: Final = {b"?": 1, b"i": 9, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
 #: A zero byte ends a str, a bytes or a tuple, so a zero inside a str or a bytes is escaped.
 _ESCAPED_ZERO: Final = b"\0\xff"
-_UNSUPPORTED: Final = (
+_UNSUPPORTED_KEY_MESSAGE: Final = (
     "the key of a Table must be an int, str, bytes, float, bool, UUID, date, datetime or enum, or a tuple "
     "of these"
 )
@@ -67,12 +67,12 @@ class KeyCodec:
     def __init__(self, kind: Any, name: str) -> None:
         self._kind = kind
         self._name = name
-        self._encode = _encoder(types.type_info(kind), outer=())
+        self._encode = _encoder_for(types.type_info(kind), enclosing=())
         #: Whether ``decode_key`` already returns the declared type, which it does not for an enum or a tuple.
-        self._is_plain = kind in (int, str, bytes, float, bool, UUID, date, datetime)
+        self._needs_no_conversion = kind in (int, str, bytes, float, bool, UUID, date, datetime)
 
     def encode_for_lookup(self, key: Any) -> bytes:
-        """Return the row key under which ``key`` would be stored; b"" if it has another type."""
+        """Return the row key of ``key``. If it is not a valid key, return b"", which no row has."""
         try:
             return self._encode(key)
         except (TypeError, ValueError, OverflowError):
@@ -108,14 +108,14 @@ class KeyCodec:
                 f"the key {repr(key)[:40]}... of {self._name} needs {len(data):,} bytes, but the limit is "
                 f"{KEY_BYTES_MAX}: use a hash of it as the key, and keep it in the value"
             )
-        if not self._is_plain:
+        if not self._needs_no_conversion:
             self.decode(data)  # raises for an incomplete tuple
         return data
 
     def decode(self, data: bytes) -> Any:
         """Return the key of a row. Raises ``TypeError`` if it does not have the declared type."""
-        key, _end = _read(data, offset=0)
-        if self._is_plain:
+        key, _end = _decode_part(data, offset=0)
+        if self._needs_no_conversion:
             return key
         # The bytes hold only the value of an enum and the parts of a named tuple, so restore their classes.
         try:
@@ -126,49 +126,48 @@ class KeyCodec:
 
 def decode_key(data: bytes) -> Any:
     """Decode a key without its type: an enum is its value, and a named tuple is a tuple."""
-    key, _end = _read(data, offset=0)
+    key, _end = _decode_part(data, offset=0)
     return key
 
 
-def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
+def _encoder_for(info: Any, enclosing: tuple[object, ...]) -> _Encoder:
     """Return the function that encodes keys of a type. Raises ``TypeError`` if the type cannot be a key.
 
     Args:
         info: The type, as ``msgspec.inspect`` describes it.
-        outer: The types that enclose it.
+        enclosing: The types that enclose it.
     """
-    is_recursive = any(info is enclosing for enclosing in outer)
+    is_recursive = any(info is enclosing for enclosing in enclosing)
     if is_recursive:
-        raise TypeError(_UNSUPPORTED)
-    outer = (*outer, info)
+        raise TypeError(_UNSUPPORTED_KEY_MESSAGE)
+    enclosing = (*enclosing, info)
     if isinstance(info, types.Metadata):  # this only wraps a type with documentation
-        return _encoder(info.type, outer)
+        return _encoder_for(info.type, enclosing)
     if isinstance(info, types.EnumType):
         return _enum_encoder(info.cls)
     if isinstance(info, types.LiteralType):
         return _encoder_of_values(info.values)
-    # This is ``tuple[X, ...]``, which has any number of parts of one type.
-    if isinstance(info, types.VarTupleType):
-        return _tuple_encoder(repeat(_encoder(info.item_type, outer)), length=None)
+    if isinstance(info, types.VarTupleType):  # ``tuple[X, ...]``
+        return _tuple_encoder(repeat(_encoder_for(info.item_type, enclosing)), length=None)
     if isinstance(info, types.TupleType):
-        encoders = [_encoder(item_type, outer) for item_type in info.item_types]
+        encoders = [_encoder_for(item_type, enclosing) for item_type in info.item_types]
         return _tuple_encoder(encoders, len(encoders))
     if isinstance(info, types.NamedTupleType):
-        encoders = [_encoder(field.type, outer) for field in info.fields]
+        encoders = [_encoder_for(field.type, enclosing) for field in info.fields]
         return _tuple_encoder(encoders, len(encoders))
     if isinstance(info, types.DateTimeType):
-        return _naive_datetime if info.tz is False else _aware_datetime
-    if type(info) not in _ENCODERS:
-        raise TypeError(_UNSUPPORTED)
-    return _ENCODERS[type(info)]
+        return _encode_naive_datetime if info.tz is False else _encode_aware_datetime
+    if type(info) not in _ENCODERS_BY_TYPE:
+        raise TypeError(_UNSUPPORTED_KEY_MESSAGE)
+    return _ENCODERS_BY_TYPE[type(info)]
 
 
 def _encoder_of_values(values: Any) -> _Encoder:
     """Return the encoder for the values of an enum or a ``Literal``."""
     if all(type(value) is int for value in values):
-        return _int
+        return _encode_int
     if all(type(value) is str for value in values):
-        return _str
+        return _encode_str
     raise TypeError("the values of an enum in the key of a Table must all be int or all be str")
 
 
@@ -182,7 +181,7 @@ def _enum_encoder(kind: Any) -> _Encoder:
             # item.
             member = kind(key)
         else:
-            member = _require(key, kind)
+            member = _require_type(key, kind)
         return encode_value(member.value)
 
     return encode
@@ -197,7 +196,7 @@ def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder
     """
 
     def encode(key: Any) -> bytes:
-        _require(key, tuple)
+        _require_type(key, tuple)
         if length is not None and len(key) > length:
             raise TypeError(f"expected {length} parts, got {len(key)}")
         # A tuple with fewer parts is allowed, because it can be the bound of a range.
@@ -207,38 +206,37 @@ def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder
     return encode
 
 
-def _require(key: Any, kind: type) -> Any:
+def _require_type(key: Any, kind: type) -> Any:
     """Return ``key``. Raises ``TypeError`` unless it is a ``kind``."""
     if not isinstance(key, kind):
         raise TypeError(f"expected {kind.__name__}, got {type(key).__name__}")
     return key
 
 
-def _bool(key: Any) -> bytes:
-    if key not in (False, True):  # 0 and 1 pass, as in a dict
-        _require(key, bool)
+def _encode_bool(key: Any) -> bytes:
+    """Encode a bool. As in a dict, 0 and 1 are the same keys as False and True."""
+    if key not in (False, True):
+        raise TypeError(f"expected bool, got {type(key).__name__}")
     return b"?\1" if key else b"?\0"
 
 
-def _int(key: Any) -> bytes:
-    """Encode an integer with an offset, so that negative numbers sort first."""
-    # In a dict, 1.0 and numpy's integer 1 both find the key 1. A table must do the same, so they are
-    # converted to an int.
+def _encode_int(key: Any) -> bytes:
+    """Encode a signed or unsigned 64-bit integer with an offset, so that negative numbers sort first.
+
+    As in a dict, 1.0 and NumPy's integer 1 are the same key as 1.
+    """
     if type(key) is int:
         number: int = key
     elif isinstance(key, float) and key.is_integer():
         number = int(key)
     else:
-        # This raises ``TypeError`` for anything that is not an integer.
-        number = index(key)
-    # The range covers both signed and unsigned 64-bit integers, from -2**63 to 2**64 - 1. With the offset of
-    # 2**64, a value needs up to 65 bits, which take 9 bytes.
+        number = index(key)  # raises ``TypeError`` for anything that is not an integer
     if not _INT_MIN <= number <= _INT_MAX:
         raise ValueError("an integer must fit in 64 bits")
-    return b"i" + (number + _INT_OFFSET).to_bytes(9)
+    return b"i" + (number + _INT_OFFSET).to_bytes(9)  # the sum has up to 65 bits
 
 
-def _float(key: Any) -> bytes:
+def _encode_float(key: Any) -> bytes:
     """Encode a float so that its bytes sort as the numbers do."""
     if isinstance(key, float):
         number = float(key)
@@ -247,7 +245,7 @@ def _float(key: Any) -> bytes:
     number += 0.0  # turns -0.0 into 0.0
     if number != key:  # NaN, or an integer that a float cannot hold
         raise ValueError("it is not equal to any float")
-    bits = int.from_bytes(_FLOAT.pack(number))
+    bits = int.from_bytes(_FLOAT_FORMAT.pack(number))
     if bits & _SIGN_BIT:
         bits ^= _ALL_BITS  # a negative number with a larger magnitude sorts lower
     else:
@@ -255,67 +253,70 @@ def _float(key: Any) -> bytes:
     return b"f" + bits.to_bytes(8)
 
 
-def _str(key: Any) -> bytes:
+def _encode_str(key: Any) -> bytes:
     """Encode a string as UTF-8 with a terminating zero."""
     if type(key) is not str:
-        _require(key, str)
+        _require_type(key, str)
     utf8 = str.encode(key)  # a subclass may override ``encode``
     return b"s%b\0" % utf8.replace(b"\0", _ESCAPED_ZERO)
 
 
-def _bytes(key: Any) -> bytes:
-    _require(key, bytes)
+def _encode_bytes(key: Any) -> bytes:
+    _require_type(key, bytes)
     return b"b%b\0" % key.replace(b"\0", _ESCAPED_ZERO)
 
 
-def _uuid(key: Any) -> bytes:
-    _require(key, UUID)
+def _encode_uuid(key: Any) -> bytes:
+    _require_type(key, UUID)
     return b"u%b" % key.bytes
 
 
-def _date(key: Any) -> bytes:
+def _encode_date(key: Any) -> bytes:
     if isinstance(key, datetime):
         raise TypeError("expected date, got datetime")
-    _require(key, date)
+    _require_type(key, date)
     return b"d%b" % key.toordinal().to_bytes(4)
 
 
-def _aware_datetime(key: Any) -> bytes:
-    _require(key, datetime)
+def _encode_aware_datetime(key: Any) -> bytes:
+    _require_type(key, datetime)
     if key.utcoffset() is None:
         raise TypeError(
             "it has no time zone: add one, or declare naive keys as "
             "Annotated[datetime, msgspec.Meta(tz=False)]"
         )
-    return b"t" + _microseconds(key.astimezone(UTC))
+    return b"t" + _encode_microseconds(key.astimezone(UTC))
 
 
-def _naive_datetime(key: Any) -> bytes:
-    _require(key, datetime)
+def _encode_naive_datetime(key: Any) -> bytes:
+    _require_type(key, datetime)
     if key.utcoffset() is not None:
         raise TypeError("it has a time zone, but the keys are declared as naive")
-    return b"n" + _microseconds(key)
+    return b"n" + _encode_microseconds(key)
 
 
-def _microseconds(key: datetime) -> bytes:
+def _encode_microseconds(key: datetime) -> bytes:
     """Return the microseconds since the year 1 in 8 bytes. The time zone is ignored."""
     elapsed = key.replace(tzinfo=None) - datetime.min
     return (elapsed // _MICROSECOND).to_bytes(8)
 
 
-_ENCODERS: Final[dict[type, _Encoder]] = {
-    types.BoolType: _bool,
-    types.IntType: _int,
-    types.FloatType: _float,
-    types.StrType: _str,
-    types.BytesType: _bytes,
-    types.UUIDType: _uuid,
-    types.DateType: _date,
+_ENCODERS_BY_TYPE: Final[dict[type, _Encoder]] = {
+    types.BoolType: _encode_bool,
+    types.IntType: _encode_int,
+    types.FloatType: _encode_float,
+    types.StrType: _encode_str,
+    types.BytesType: _encode_bytes,
+    types.UUIDType: _encode_uuid,
+    types.DateType: _encode_date,
 }
 
 
-def _read(data: bytes, offset: int) -> tuple[Any, int]:
-    """Decode the part of a key that starts at ``offset``. Return it, and the offset after it."""
+def _decode_part(data: bytes, offset: int) -> tuple[Any, int]:
+    """Decode the part of a key that starts at ``offset``. Return it, and the offset after it.
+
+    The first byte is a tag that tells the type: "s" for str, "b" for bytes, "(" for a tuple, and so on.
+    """
     tag = data[offset : offset + 1]
     start = offset + 1
     if tag in (b"s", b"b"):
@@ -330,25 +331,28 @@ def _read(data: bytes, offset: int) -> tuple[Any, int]:
     if tag == b"(":
         parts = []
         while data[start] != 0:
-            part, start = _read(data, start)
+            part, start = _decode_part(data, start)
             parts.append(part)
         return tuple(parts), start + 1
     # All other types have a fixed size.
-    end = start + _WIDTHS[tag]
+    end = start + _BYTES_AFTER_TAG[tag]
     number = int.from_bytes(data[start:end])
-    return _FROM_NUMBER[tag](number), end
+    return _DECODERS_BY_TAG[tag](number), end
 
 
 def _float_from_bits(bits: int) -> float:
-    """Reverse the encoding of ``_float``."""
-    is_positive = bits & _SIGN_BIT
-    bits ^= _SIGN_BIT if is_positive else _ALL_BITS
-    number: float = _FLOAT.unpack(bits.to_bytes(8))[0]
+    """Return the float that ``_encode_float`` has encoded as the 64-bit integer ``bits``."""
+    is_positive = bits & _SIGN_BIT  # the encoding has inverted the sign bit
+    if is_positive:
+        bits ^= _SIGN_BIT
+    else:
+        bits ^= _ALL_BITS
+    number: float = _FLOAT_FORMAT.unpack(bits.to_bytes(8))[0]
     return number
 
 
 #: For each tag of a type with a fixed size: converts the bytes after the tag, read as an integer, to the key.
-_FROM_NUMBER: Final[dict[bytes, Callable[[int], Any]]] = {
+_DECODERS_BY_TAG: Final[dict[bytes, Callable[[int], Any]]] = {
     b"?": bool,
     b"i": lambda number: number - _INT_OFFSET,
     b"f": _float_from_bits,
