@@ -169,7 +169,7 @@ class _Runner:
     def current_step(self) -> object:
         """Return a value that identifies the running handler, or None if there is none."""
         world = self._world
-        return (world, world.steps) if world and world.current and world.current.handler else None
+        return (world, world.steps) if world and world.current and world.current.running_handler else None
 
     def run(
         self, settings: Settings, choices: Choices, scenario: Scenario | None = None,
@@ -193,7 +193,7 @@ class _Runner:
                 outcome = run_world(world, finish)
         finally:
             random.setstate(random_state)
-        if name := self._shared.changed():
+        if name := self._shared.changed_variable_name():
             self._shared.restore()
             text = f"a server changed {name}, which all servers share"
             outcome = replace(outcome, valid=False, rule="shared state", text=text)
@@ -202,9 +202,9 @@ class _Runner:
     def with_line(self, failure: SearchResult) -> SearchResult:
         """Add the student's line to a failure that was noticed only after the line had run."""
         if failure.rule == "shared state":
-            finder = LineFinder(self._server_class, self._shared.changed, first=True)
+            finder = LineFinder(self._server_class, self._shared.changed_variable_name, stops_at_first=True)
         elif failure.rule == "invalid state":
-            finder = LineFinder(self._server_class, self._has_invalid_state, first=False)
+            finder = LineFinder(self._server_class, self._has_invalid_state, stops_at_first=False)
         else:
             return failure
         with finder.tracing():
@@ -213,7 +213,7 @@ class _Runner:
 
     def _has_invalid_state(self) -> bool:
         server = self._world and self._world.current
-        return bool(server and server.handler and not server.is_valid())
+        return bool(server and server.running_handler and not server.has_valid_attributes())
 
 
 @contextmanager

@@ -24,15 +24,15 @@ __all__ = [
     "Repeat",
     "Replay",
     "Split",
-    "node_mask",
     "random_call",
+    "server_bit_mask",
 ]
 
 CLIENTS = 3  # in the fault phase
 _OPERATION_WEIGHTS = (4, 5, 1)  # of get, append and put
 _P_SECOND_KEY = 0.2  # the probability that a call uses the second key
 _P_LOSE_RESPONSES = 0.2  # the probability that a call gets no response until it is retried
-_P_OLD_MESSAGES = 0.6  # the probability that a run has REPLAY actions; and separately, REPEAT actions
+_P_REDELIVERY = 0.6  # the probability that a run has REPLAY actions; and separately, REPEAT actions
 _CALL_WEIGHT = 3  # a client's call is this many times as likely as each of the lab's other actions
 
 
@@ -118,16 +118,19 @@ class Reconfigure(Action, frozen=True, kw_only=True):
     server: int
 
 
-def node_mask(servers: Iterable[int]) -> int:
+def server_bit_mask(servers: Iterable[int]) -> int:
     """Return the bit mask by which the model checker's PARTITION and FINALE actions name their servers."""
     return sum(1 << server for server in servers)
 
 
 def random_call(rng: random.Random, at: int, node: int) -> ClientCall:
-    """Return a random call. Most are appends to one key, whose value then shows the order of all of them."""
+    """Return a random client's call to ``node`` at the time ``at``.
+
+    Appends to the first key are the most frequent, because its value then shows the order of all of them.
+    """
     (operation,) = rng.choices(OPERATIONS, _OPERATION_WEIGHTS)
     key = KEYS[1] if rng.random() < _P_SECOND_KEY else KEYS[0]
-    loses_responses = rng.random() < _P_LOSE_RESPONSES  # the client then gets no response until it retries
+    loses_responses = rng.random() < _P_LOSE_RESPONSES
     client = rng.randint(1, CLIENTS)
     return ClientCall(
         at=at, node=node, client=client, operation=operation, key=key, loses_responses=loses_responses
@@ -145,13 +148,16 @@ class LabChoices(RandomChoices):
         self._plan(self._initial_actions())
 
     def _choose_lab_kinds(self, acts: Collection[int]) -> list[LabAction]:
-        """Select from the kinds of action that the part allows. Only some runs deliver old messages."""
+        """Return the kinds of lab action for this run, from those that the part allows.
+
+        Each action's kind is drawn from the result, so a kind that is listed repeatedly is more likely.
+        """
         kinds = []
+        # Only some runs deliver old messages and requests again.
         for kind in (LabAction.REPLAY, LabAction.REPEAT):
-            if kind in acts and self._rng.random() < _P_OLD_MESSAGES:
+            if kind in acts and self._rng.random() < _P_REDELIVERY:
                 kinds.append(kind)
         if LabAction.CALL in acts:
-            # The kind of each action is drawn from this list, so repeating a kind makes it more likely.
             kinds += [LabAction.CALL] * _CALL_WEIGHT
         if LabAction.RECONFIGURE in acts:
             kinds.append(LabAction.RECONFIGURE)
@@ -161,39 +167,39 @@ class LabChoices(RandomChoices):
         """Return an immediate election timeout of one member, and the lab's actions at random times."""
         rng = self._rng
         settings = self.settings
-        # ``voters`` is the size of the first configuration, or 0 if all nodes are members.
-        member_count = settings.voters or settings.nodes
+        member_count = settings.voters if settings.voters else settings.nodes  # 0 means all nodes
         first_candidate = rng.randint(1, member_count)
-        # HURRY makes the node's timer expire, whatever its ``amount``. It happens in the first microsecond,
-        # so that the run does not begin by waiting for an election timeout.
-        actions = [Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)]
+        # The run should not begin by waiting for an election timeout, so cause one in the first microsecond.
+        first_timeout = Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)
+        actions = [first_timeout]
         actions_per_kind = rng.choice((4, 12))  # a quiet run or a busy one
         for _ in range(actions_per_kind * len(self._lab_kinds)):
             at = rng.randrange(settings.duration_us)
             node = rng.randint(1, settings.nodes)
-            actions.append(self._lab_action(at, node))
+            actions.append(self._random_lab_action(at, node))
         return actions
 
-    def _lab_action(self, at: int, node: int) -> Action:
+    def _random_lab_action(self, at: int, node: int) -> Action:
         """Return a random one of the lab's actions, which sends a message or a request to ``node``."""
         rng = self._rng
         node_count = self.settings.nodes
         kind = rng.choice(self._lab_kinds)
         if kind == LabAction.REPLAY:
-            # Choose any other node as the sender: start at the ID after ``node``, and skip a random number of
-            # IDs. They start at 1 and wrap around, and the number is too small to reach ``node`` again.
-            skipped_nodes = rng.randrange(node_count - 1)
-            sender = (node + skipped_nodes) % node_count + 1
-            # This delivers the last message that the sender had sent to ``node`` by the time ``sent_by``.
+            sender = self._random_other_node(node)
             return Replay(at=at, sender=sender, receiver=node, sent_by=rng.randint(0, at))
         if kind == LabAction.CALL:
             return random_call(rng, at, node)
         if kind == LabAction.REPEAT:
-            # This delivers a delayed copy of one of the clients' recent writes. ``writes_ago`` counts back
-            # from the latest one, and ``node_count`` only serves as a small limit.
-            return Repeat(at=at, node=node, writes_ago=rng.randint(1, node_count))
-        # This requests that ``node`` adds the server, or removes it if it is a member.
+            max_writes_ago = node_count  # any small limit would do
+            return Repeat(at=at, node=node, writes_ago=rng.randint(1, max_writes_ago))
         return Reconfigure(at=at, node=node, server=rng.randint(1, node_count))
+
+    def _random_other_node(self, node: int) -> int:
+        """Return the ID of a random node other than ``node``."""
+        node_count = self.settings.nodes
+        # The IDs after ``node`` in cyclic order, such as 4, 5, 1, 2 for node 3 of 5.
+        others: list[int] = [*range(node + 1, node_count + 1), *range(1, node)]
+        return self._rng.choice(others)
 
     def _change(self, at: int, leader: int) -> Action:
         """Return a random membership change. The lab changes one server at a time, unlike the base class."""
@@ -213,7 +219,7 @@ class LabChoices(RandomChoices):
         for _ in range(self._rng.randint(0, 3)):
             delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
             at = self._unique_time(now + delay_us)  # no two actions may have the same time
-            action = self._lab_action(at, leader)
+            action = self._random_lab_action(at, leader)
             self._take(action)  # records it, so that the run can be replayed
             reactions.append(action)
         return tuple(reactions)

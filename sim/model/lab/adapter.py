@@ -41,25 +41,27 @@ from .server import (
     VoteReply,
 )
 from .student_code import HandlerTimeout, calling_line, copy_class_attributes, defining_line, format_exception
-from .validation import check_attributes, check_entry, check_returned, checked_message
+from .validation import check_attributes, check_entry, check_return_value, validate_and_copy_message
 
 __all__ = [
     "Envelope",
     "Host",
     "Incarnation",
-    "Persistent",
+    "PersistentState",
     "is_majority",
-    "label",
-    "members_in",
+    "latest_members",
     "names",
-    "to_entries",
+    "to_core_entries",
+    "trace_label",
 ]
 
-_MAX_SENT = 10_000  # messages per step
-_MAX_LOG = 10_000  # entries; a run has a few hundred commands at most
+_MAX_MESSAGES_PER_STEP = 10_000
+_MAX_LOG_ENTRIES = 10_000  # a run has a few hundred commands at most
 _LEADER = Role.LEADER
-_NO_VOTERS = raft.configuration_of(())  # ``rules`` checks quorums against the servers' disks instead
-_HANDLERS = {
+# ``RaftState`` requires this record for its quorums. The lab's rules check quorums without it.
+_UNUSED_CONFIGURATION = raft.configuration_of(())
+_NO_SERVER = 0  # how ``RaftState`` expresses "no vote" and "no leader"
+_HANDLER_NAMES = {
     AppendEntries: "on_append_entries",
     AppendReply: "on_append_reply",
     RequestVote: "on_request_vote",
@@ -71,19 +73,22 @@ _HANDLERS = {
 class Envelope(msgspec.Struct, gc=False):
     """A message in flight.
 
-    ``step`` is the number of the step that sent it. ``echo`` is the ``step`` of the newest message that its
-    sender had received from ``to``. With that, the lab can tell whether a reply confirms a leader for a read,
-    however the student's solution numbers its heartbeats.
+    The two step numbers let the lab tell whether a reply confirms a leader for a read, however the student's
+    solution numbers its heartbeats.
+
+    Attributes:
+        sent_step: The number of the step that sent this message.
+        confirmed_step: The ``sent_step`` of the newest message that ``sender`` had received from ``to``.
     """
 
     sender: int
     to: int
     message: Any
-    step: int
-    echo: int
+    sent_step: int
+    confirmed_step: int
 
 
-class Persistent(NamedTuple):
+class PersistentState(NamedTuple):
     """The persistent state of a server."""
 
     term: int
@@ -91,16 +96,20 @@ class Persistent(NamedTuple):
     snapshot: Snapshot
     log: list[Entry]
 
+    def position_of(self, index: int) -> int:
+        """Convert a log index to a position in the list ``log``, which starts after the snapshot."""
+        return index - self.snapshot.last_index - 1
+
     def holds(self, index: int, term: int) -> bool:
         """Return whether this state has the given entry, or a snapshot that covers its index."""
         if index <= self.snapshot.last_index:
             return True
-        position = index - self.snapshot.last_index - 1
+        position = self.position_of(index)
         return position < len(self.log) and self.log[position].term == term
 
     def command_at(self, index: int) -> Command:
         """Return the command of the entry at ``index``, which must be in ``log``."""
-        return self.log[index - self.snapshot.last_index - 1].command
+        return self.log[self.position_of(index)].command
 
 
 class _KnownLeader(NamedTuple):
@@ -115,10 +124,10 @@ class Host(Protocol):
 
     steps: int  # the number of handlers that have been called so far, on all servers
 
-    def sending(self, sender: Incarnation, to: int, message: Any) -> None:
+    def check_outgoing(self, sender: Incarnation, to: int, message: Any) -> None:
         """Check a message before it is sent."""
 
-    def responding(self, sender: Incarnation, request: Request, result: str) -> None:
+    def deliver_response(self, sender: Incarnation, request: Request, result: str) -> None:
         """Deliver a response to a client."""
 
 
@@ -126,74 +135,74 @@ class Incarnation:
     """One server from its start until it crashes.
 
     Attributes:
-        server: The student's object.
+        student_server: The student's object.
         me: The server's ID.
-        applied: The highest index that its state machine has applied.
-        state: The equivalent ``RaftState``, as of the last ``observe``.
-        in_memory: The persistent attributes in memory, as of the last ``observe``.
+        applied_index: The highest index that its state machine has applied.
+        state: The equivalent ``RaftState``, as of the last ``refresh_state``.
+        in_memory: The persistent attributes in memory, as of the last ``refresh_state``.
         saved: The persistent attributes on disk.
         members: The latest configuration in ``in_memory``.
-        configurations: Every value that ``members`` has had, in order.
-        received: The message of the current step, or None.
+        members_history: Every value that ``members`` has had, in order.
+        incoming: The message that the current step handles, or None.
         outbox: The messages that were sent and not yet handed to the network.
-        saves, timer_resets: The number of such calls so far.
-        confirmed_steps: By peer, the ``step`` of the newest message that the peer is known to have received.
-        missed_heartbeats: By peer, the heartbeat timeouts since the last message to it, while it is a member.
-        idle_timeouts: The election timeouts since the last message to any peer, while it is a member itself.
+        save_count: The number of saves so far that have changed ``saved``.
+        timer_reset_count: The number of resets of the election timer so far.
+        confirmed_steps: By peer, the step that sent the newest message that it is known to have received.
+        silent_heartbeats: By peer, the heartbeat timeouts since the last message to it, while it is a member.
+        silent_timeouts: The election timeouts since the last message to any peer, while this is a member.
         votes_received: By term, the peers whose votes have arrived.
-        acknowledged: By term and peer, the highest ``match_index`` that has arrived.
-        previous_next_index: The ``next_index`` for the sender of the latest AppendReply, before its handler.
-        has_saved_without_prefix: The latest handler saved a log without its first entry, and no new snapshot.
-        handler: The name of the handler that is running, or "".
+        acks_received: By term and peer, the highest ``match_index`` that has arrived.
+        next_index_before_reply: ``next_index`` for the sender of the latest AppendReply, when that arrived.
+        has_saved_shortened_log_alone: The latest handler saved a log without its first entry, but with the
+            old snapshot.
+        running_handler: The name of the handler that is running, or "".
     """
 
-    server: Server
+    student_server: Server
 
-    def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: Persistent) -> None:
+    def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: PersistentState) -> None:
         self.me = config.node_id
         self.saved = saved
         self.in_memory = saved
-        self.members = members_in(saved.log, saved.snapshot)
-        self.configurations = [self.members]
-        self.applied = 0
-        self.received: Envelope | None = None
+        self.members = latest_members(saved.log, saved.snapshot)
+        self.members_history = [self.members]
+        self.applied_index = 0
+        self.incoming: Envelope | None = None
         self.outbox: list[Envelope] = []
-        self.saves = 0
-        self.timer_resets = 0
+        self.save_count = 0
+        self.timer_reset_count = 0
         self.confirmed_steps = [0] * (len(servers) + 1)  # IDs start at 1
-        self.missed_heartbeats = [0] * (len(servers) + 1)
-        self.idle_timeouts = 0
+        self.silent_heartbeats = [0] * (len(servers) + 1)
+        self.silent_timeouts = 0
         self.votes_received: dict[int, set[int]] = {}
-        self.acknowledged: dict[tuple[int, int], int] = {}
-        self.previous_next_index = 1
-        self.has_saved_without_prefix = False
-        self.handler = ""
+        self.acks_received: dict[tuple[int, int], int] = {}
+        self.next_index_before_reply = 1
+        self.has_saved_shortened_log_alone = False
+        self.running_handler = ""
         self._host = host  # checks the server's messages and responses
-        self._servers = servers  # the IDs of all servers, including this one
-        self._newest_received = [0] * (len(servers) + 1)  # by peer, the ``step`` of its newest message
-        self._ticks = 0  # since the timer was reset or has expired
-        self._election_timeouts = 0  # so far; selects the next random timeout
+        self._server_ids = servers  # the IDs of all servers, including this one
+        self._newest_received_steps = [0] * (len(servers) + 1)  # by peer, the highest ``sent_step``
+        self._timer_ticks = 0  # since the timer was reset or has expired
+        self._election_timeout_count = 0  # so far; selects the next random timeout
         self._known_leader = _KnownLeader(term=0, server=0)  # the server itself need not track its leader
-        self._observed: tuple[object, ...] = ()  # a copy of the values that ``state`` was built from
-        self._violation: RuleViolation | None = None  # to be raised when the running handler returns
+        self._last_state_inputs: tuple[object, ...] = ()  # a copy of the values that ``state`` was built from
+        self._deferred_violation: RuleViolation | None = None  # to be raised when the running handler returns
         self.state = self._initial_state(config, saved)
 
-    def _initial_state(self, config: Config, saved: Persistent) -> RaftState:
+    def _initial_state(self, config: Config, saved: PersistentState) -> RaftState:
         """Return the ``RaftState`` of a follower that has just loaded ``saved``."""
         snapshot = saved.snapshot
-        log = self._extended(empty_log(snapshot.last_index, snapshot.last_term), saved.log)
+        log = self._append_to_core_log(empty_log(snapshot.last_index, snapshot.last_term), saved.log)
         snapshot_meta = None
         if snapshot.last_index:  # the initial snapshot at index 0 is only a placeholder
             snapshot_meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
-        # A snapshot holds only committed and applied entries, so the commit index and the applied index start
-        # at its end. ``configuration`` is the core's record of the members, for its quorums. It stays empty,
-        # because the lab's rules check quorums themselves, with the members in the student's log.
+        # A snapshot holds only committed and applied entries, so both indexes start at its end.
         return RaftState(
             config=replace(config, voters=self.members),
-            configuration=_NO_VOTERS,
+            configuration=_UNUSED_CONFIGURATION,
             log=log,
             current_term=saved.term,
-            voted_for=saved.vote or 0,  # the core uses 0 for "no vote"
+            voted_for=saved.vote or _NO_SERVER,
             commit_index=snapshot.last_index,
             applied_index=snapshot.last_index,
             snapshot=snapshot_meta,
@@ -202,156 +211,173 @@ class Incarnation:
     # --- events -------------------------------------------------------------------------------------------
 
     def start(self, server_class: ServerClass, max_log_entries: int) -> None:
-        """Create the server from its saved state. ``max_log_entries`` is 0 if there is no limit."""
-        others = tuple([peer for peer in self._servers if peer != self.me])
+        """Create the student's server, give it the saved state, and call its ``on_start``.
+
+        ``max_log_entries`` is 0 if there is no limit.
+        """
+        others = tuple([peer for peer in self._server_ids if peer != self.me])
         server_io = ServerIo(self._send, self._respond, self._save, self._reset_timer)
-        # ``_guarded`` calls the student's constructor, and reports an exception as a ``RuleViolation``.
-        server = self._guarded(server_class, self.me, others, server_io)
-        self.server = server
-        # The constructor sets up an empty server, so overwrite its persistent attributes with those on disk.
+        self.student_server = self._call_student_code(server_class, self.me, others, server_io)
+        self._load_saved_state()
+        if max_log_entries:
+            self.student_server.max_log_entries = max_log_entries
+        # Real servers share no memory, so the instance gets its own copies of mutable class attributes.
+        self._call_student_code(copy_class_attributes, self.student_server)
+        self.call_handler("on_start")
+
+    def _load_saved_state(self) -> None:
+        """Set the persistent attributes of a new server to the values on its disk."""
+        server = self.student_server
         server.current_term = self.saved.term
         server.voted_for = self.saved.vote
         server.snapshot = self.saved.snapshot
         server.log = self.saved.log.copy()
         server.commit_index = server.snapshot.last_index  # a snapshot holds only committed entries
-        # Without a limit, the server keeps its default, which is larger than the log of any run.
-        server.max_log_entries = max_log_entries or server.max_log_entries
-        # Real servers share no memory, so the instance gets its own copies of mutable class attributes.
-        self._guarded(copy_class_attributes, server)
-        self.call("on_start")
 
     def tick(self) -> bool:
         """Advance the server's clock by one heartbeat interval. Return whether its timer is due."""
         state = self.state
-        self._ticks += 1
+        self._timer_ticks += 1
         # A leader's heartbeat timer is due on every tick.
         if state.role == _LEADER:
             return True
-        if self._ticks < state.config.election_ticks:  # the shortest timeout; saves computing the random one
+        shortest_timeout = state.config.election_ticks
+        if self._timer_ticks < shortest_timeout:  # saves computing the random timeout
             return False
-        # The timeout is a hash of the term and of the number of timeouts so far, so it is the same on every
-        # tick until one of them changes.
-        return self._ticks >= election_timeout(state.config, state.current_term, self._election_timeouts)
+        # This is a hash of the arguments, so it does not change from one tick to the next.
+        random_timeout = election_timeout(state.config, state.current_term, self._election_timeout_count)
+        return self._timer_ticks >= random_timeout
 
     def expire_timer(self) -> None:
-        """Fire the heartbeat timer of a leader, or the election timer of any other server.
-
-        This also counts the timeouts since the server last sent a message. The rules use these counts to
-        report a leader that sends no heartbeats, and a member that never starts an election.
-        """
-        self._ticks = 0
+        """Fire the heartbeat timer of a leader, or the election timer of any other server."""
+        self._timer_ticks = 0
         if self.state.role == _LEADER:
-            # Count this heartbeat as missed for every member. ``_send`` resets the count of each receiver.
-            for peer in self._servers:
-                if peer != self.me and peer in self.members:
-                    self.missed_heartbeats[peer] += 1
-                else:
-                    self.missed_heartbeats[peer] = 0
-            self.call("on_heartbeat_timeout")
+            self._expire_heartbeat_timer()
         else:
-            self._election_timeouts += 1
-            # Only a member must campaign. ``_send`` resets this count too.
-            if self.me in self.members:
-                self.idle_timeouts += 1
-            self.call("on_election_timeout")
+            self._expire_election_timer()
+
+    def _expire_heartbeat_timer(self) -> None:
+        """Call ``on_heartbeat_timeout``, and count the heartbeats in which each member got no message.
+
+        The rules use the counts to report a silent leader. ``_send`` resets the count of its receiver.
+        """
+        for peer in self._server_ids:
+            if peer != self.me and peer in self.members:
+                self.silent_heartbeats[peer] += 1
+            else:
+                self.silent_heartbeats[peer] = 0
+        self.call_handler("on_heartbeat_timeout")
+
+    def _expire_election_timer(self) -> None:
+        """Call ``on_election_timeout``, and count the timeouts since this server last sent a message.
+
+        The rules use the count to report a member that never starts an election. ``_send`` resets it.
+        """
+        self._election_timeout_count += 1
+        if self.me in self.members:  # other servers need not campaign
+            self.silent_timeouts += 1
+        self.call_handler("on_election_timeout")
 
     def receive(self, envelope: Envelope) -> None:
-        """Deliver a message to the server's handler for its class."""
-        self.received = envelope
-        self._record_arrival(envelope)
-        sender = envelope.sender
-        message = envelope.message
-        handler = _HANDLERS.get(type(message))
-        if handler is None:
-            # The student's own messages may be mutable, and the network may deliver this one again.
-            self.call("on_message", sender, self._guarded(deepcopy, message))
-            return
-        self.call(handler, sender, message)
-        # The student's server need not track its leader, but the checks and the trace need to know it. Only a
-        # leader sends these two requests. ``in_memory`` still has the term from before the handler.
-        is_from_leader = handler in ("on_append_entries", "on_install_snapshot")
-        if is_from_leader and message.term >= self.in_memory.term:
-            if self._known_leader != (message.term, sender):
-                self._known_leader = _KnownLeader(message.term, sender)
-
-    def _record_arrival(self, envelope: Envelope) -> None:
-        """Record what the server can learn from a message: a confirmation, an acknowledgment or a vote."""
+        """Deliver a message to the server's handler for its class, and record it for the rules."""
+        self.incoming = envelope
+        self._record_confirmation(envelope)
         sender = envelope.sender
         message = envelope.message
         kind = type(message)
-        # The lab stamps each envelope with ``step``, the step that sent it, and with ``echo``, the ``step``
-        # of the newest message that its sender had received from its receiver. Record the value for the next
-        # ``echo`` to this peer.
-        if envelope.step > self._newest_received[sender]:
-            self._newest_received[sender] = envelope.step
-
-        # The peer's ``echo`` proves that it had received the message that this server sent in that step.
-        # Unless the peer is in a later term, it still accepted this server's term then. A leader needs such
-        # confirmations before it responds to a read. Only the lab's own classes of messages, the keys of
-        # ``_HANDLERS``, are known to have a term.
-        is_from_later_term = kind in _HANDLERS and message.term > self.in_memory.term
-        if envelope.echo > self.confirmed_steps[sender] and not is_from_later_term:
-            self.confirmed_steps[sender] = envelope.echo
-
+        if kind not in _HANDLER_NAMES:
+            # The student's own messages may be mutable, and the network may deliver this one again.
+            self.call_handler("on_message", sender, self._call_student_code(deepcopy, message))
+            return
         if kind is AppendReply:
-            # After the handler, the rules use this to see whether the leader has lowered ``next_index``.
-            self.previous_next_index = self.next_index(sender)
-            if message.match_index > self.acknowledged.get((message.term, sender), 0):
-                self.acknowledged[message.term, sender] = message.match_index
+            self._record_append_reply(sender, message)
         elif kind is VoteReply and message.vote_granted:
             self.votes_received.setdefault(message.term, set()).add(sender)
+        self.call_handler(_HANDLER_NAMES[kind], sender, message)
+        if kind is AppendEntries or kind is InstallSnapshot:
+            self._record_leader(sender, message.term)
+
+    def _record_leader(self, leader: int, term: int) -> None:
+        """Remember the sender of a leader's request as this server's leader, unless its term is outdated.
+
+        The student's server need not track its leader, but the rules and the trace need to know it.
+        """
+        if term >= self.in_memory.term and self._known_leader != (term, leader):
+            self._known_leader = _KnownLeader(term, leader)
+
+    def _record_confirmation(self, envelope: Envelope) -> None:
+        """Record the newest message that this server and the sender have each received from the other.
+
+        The rules use this to check that a majority has confirmed a leader before it responds to a read.
+        """
+        sender = envelope.sender
+        # The next message to the sender will carry this value as its ``confirmed_step``.
+        if envelope.sent_step > self._newest_received_steps[sender]:
+            self._newest_received_steps[sender] = envelope.sent_step
+
+        # A sender in a later term no longer accepts this server as its leader, so it confirms nothing.
+        message = envelope.message
+        has_term = type(message) in _HANDLER_NAMES  # the student's own messages need not have one
+        is_from_later_term = has_term and message.term > self.in_memory.term
+        if not is_from_later_term and envelope.confirmed_step > self.confirmed_steps[sender]:
+            self.confirmed_steps[sender] = envelope.confirmed_step
+
+    def _record_append_reply(self, sender: int, reply: AppendReply) -> None:
+        """Before a reply is handled, record the index that it acknowledges and the current ``next_index``."""
+        self.next_index_before_reply = self.next_index(sender)
+        if reply.match_index > self.acks_received.get((reply.term, sender), 0):
+            self.acks_received[reply.term, sender] = reply.match_index
 
     def apply_next(self) -> None:
-        """Apply the entry after ``applied``, which must be committed."""
-        self.applied += 1
-        self.server.last_applied = self.applied
-        self.call("on_apply", self.applied, self.in_memory.command_at(self.applied))
+        """Apply the entry after ``applied_index``, which must be committed."""
+        self.applied_index += 1
+        self.student_server.last_applied = self.applied_index
+        self.call_handler("on_apply", self.applied_index, self.in_memory.command_at(self.applied_index))
 
-    def restore(self) -> None:
-        """Load the snapshot, which must be beyond ``applied``, into the state machine."""
-        self.applied = self.in_memory.snapshot.last_index
-        self.server.last_applied = self.applied
-        self.call("on_restore", self.in_memory.snapshot.data)
+    def restore_snapshot(self) -> None:
+        """Load the snapshot, which must be beyond ``applied_index``, into the state machine."""
+        self.applied_index = self.in_memory.snapshot.last_index
+        self.student_server.last_applied = self.applied_index
+        self.call_handler("on_restore", self.in_memory.snapshot.data)
 
-    def call(self, name: str, *arguments: object) -> None:
-        """Call a handler.
+    def call_handler(self, name: str, *arguments: object) -> None:
+        """Call the method ``name`` of the student's server.
 
         Raises:
             RuleViolation: It raised an exception, did not return, or broke a rule in a call to the lab.
         """
-        self.handler = name
-        self.has_saved_without_prefix = False
+        self.running_handler = name
+        self.has_saved_shortened_log_alone = False
         try:
-            returned = getattr(self.server, name)(*arguments)
+            returned = getattr(self.student_server, name)(*arguments)
             if returned is not None:
-                check_returned(name, returned)
+                check_return_value(name, returned)
         except KeyboardInterrupt:
             # Ctrl-C is not the student's mistake, unlike other exceptions such as ``SystemExit``.
             raise
         except BaseException as error:
-            if self._violation is not None:  # the handler broke a rule before it raised the exception
-                raise self._violation from error
-            raise self._failure(error) from error
-        self.handler = ""
-        # ``send``, ``respond`` and ``save`` store a violation instead of raising it, because the handler
-        # might catch the exception.
-        if self._violation is not None:
-            raise self._violation
+            # A rule that the handler has broken before its exception takes precedence.
+            if self._deferred_violation is not None:
+                raise self._deferred_violation from error
+            raise self._abort_handler(error) from error
+        self.running_handler = ""
+        if self._deferred_violation is not None:
+            raise self._deferred_violation
 
-    def _guarded(self, function: Callable[..., Any], *arguments: object) -> Any:
+    def _call_student_code(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Call a function that may run the student's code, and turn an exception into a ``RuleViolation``."""
         try:
             return function(*arguments)
         except Exception as error:
-            raise self._failure(error) from error
+            raise self._abort_handler(error) from error
 
-    def _failure(self, error: BaseException) -> RuleViolation:
-        """End the running handler, and return the violation that reports its exception."""
-        handler = self.handler
-        self.handler = ""
+    def _abort_handler(self, error: BaseException) -> RuleViolation:
+        """Mark the running handler as ended by ``error``, and return the violation that reports this."""
+        handler = self.running_handler
+        self.running_handler = ""
         location = format_exception(error)
         if not location and handler:  # the traceback has no line of the student's code
-            location = defining_line(getattr(self.server, handler, None))
+            location = defining_line(getattr(self.student_server, handler, None))
         if isinstance(error, HandlerTimeout):
             return RuleViolation("endless loop", f"{handler} of n{self.me} does not return{location}")
         summary = traceback.format_exception_only(error)[-1].strip()
@@ -361,152 +387,178 @@ class Incarnation:
 
     def _send(self, to: int, message: object) -> None:
         """Implement ``Server.send``: check the message and put it into the outbox."""
-        if type(to) is not int or to == self.me or to not in self._servers:
-            raise ValueError(f"cannot send to the ID {to!r}; self.others is {self.server.others}")
-        message = checked_message(message, self._servers)
-        # The student may define more classes of messages, which all go to ``on_message``.
-        is_own_message = type(message) not in _HANDLERS
-        if is_own_message and type(self.server).on_message is Server.on_message:
-            raise TypeError(f"define on_message(self, sender, message) to receive {type(message).__name__}")
-        if len(self.outbox) >= _MAX_SENT:  # the handler sends in an endless loop
+        message = self._validate_send_arguments(to, message)
+        if len(self.outbox) >= _MAX_MESSAGES_PER_STEP:  # the handler sends in an endless loop
             raise HandlerTimeout
         try:
-            self._host.sending(self, to, message)
+            self._host.check_outgoing(self, to, message)
         except RuleViolation as violation:
-            # Raise it after the handler has returned, so that the student's code cannot catch it.
-            self._defer(violation)
-        # The server has shown that it is active, so the counts of timeouts without a message start again.
-        self.missed_heartbeats[to] = 0
-        self.idle_timeouts = 0
-        # The envelope records the current step, and the step of the newest message from the receiver. The
-        # latter proves that this server has received that message, which the check of a leader's reads needs.
-        self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._newest_received[to]))
+            self._raise_after_handler(violation)
+        self.silent_heartbeats[to] = 0
+        self.silent_timeouts = 0
+        envelope = Envelope(
+            self.me, to, message, sent_step=self._host.steps, confirmed_step=self._newest_received_steps[to]
+        )
+        self.outbox.append(envelope)
+
+    def _validate_send_arguments(self, to: int, message: object) -> Any:
+        """Check that ``to`` is another server that can handle ``message``. Return the receiver's copy."""
+        server = self.student_server
+        if type(to) is not int or to == self.me or to not in self._server_ids:
+            raise ValueError(f"cannot send to the ID {to!r}; self.others is {server.others}")
+        message = validate_and_copy_message(message, self._server_ids)
+        # The student may define more classes of messages, which all go to ``on_message``.
+        is_own_message = type(message) not in _HANDLER_NAMES
+        if is_own_message and type(server).on_message is Server.on_message:
+            raise TypeError(f"define on_message(self, sender, message) to receive {type(message).__name__}")
+        return message
 
     def _respond(self, request: Request, result: str) -> None:
         """Implement ``Server.respond``: pass the result to the client."""
         if type(request) is not Request or type(result) is not str:
             raise TypeError(f"respond takes the client's Request and a str, got {request!r} and {result!r}")
         try:
-            self._host.responding(self, request, result)
+            self._host.deliver_response(self, request, result)
         except RuleViolation as violation:
-            # Raise it after the handler has returned, so that the student's code cannot catch it.
-            self._defer(violation)
+            self._raise_after_handler(violation)
 
     def _save(self) -> None:
         """Implement ``Server.save``: check the persistent attributes and copy them to ``saved``."""
-        server = self.server
+        server = self.student_server
         saved = self.saved
         # A call that changes nothing does not count as a write, so the lab injects no crash after it.
         if (server.current_term, server.voted_for, server.snapshot, server.log) == saved:
             return
-        # For speed, the snapshot and the whole log are checked only if the snapshot is new. Otherwise, the
-        # loop below checks only the entries that have changed.
-        check_attributes(server, self._servers, deep=server.snapshot is not saved.snapshot)
-        self._check_atomic_compaction()  # a new snapshot and the shortened log must be saved together
-        unchanged_count = _common_length(saved.log, server.log)
+        # For speed, the snapshot and the unchanged entries are checked only if the snapshot is new.
+        has_new_snapshot = server.snapshot is not saved.snapshot
+        check_attributes(server, self._server_ids, with_snapshot_and_entries=has_new_snapshot)
+        self._check_new_snapshot_shortens_log()
+        self._record_shortened_log_without_snapshot()
+        unchanged_count = _common_prefix_length(saved.log, server.log)
         for entry in server.log[unchanged_count:]:
-            check_entry(entry, self._servers)
-        self.saved = Persistent(server.current_term, server.voted_for, server.snapshot, server.log.copy())
-        self.saves += 1
+            check_entry(entry, self._server_ids)
+        self.saved = PersistentState(
+            server.current_term, server.voted_for, server.snapshot, server.log.copy()
+        )
+        self.save_count += 1
 
-    def _check_atomic_compaction(self) -> None:
-        """During a ``save``, check that a new snapshot and the shortened log are saved together.
+    def _check_new_snapshot_shortens_log(self) -> None:
+        """Report a ``save`` of a new snapshot together with the old log, which still has the covered entries.
 
-        A crash between two separate saves would leave a snapshot and a log that do not fit each other.
+        After a crash at this point, the snapshot and the log would not fit each other.
         """
-        server = self.server
+        server = self.student_server
         before_handler = self.in_memory  # it is updated only when the running handler has returned
         has_newer_snapshot = server.snapshot.last_index > before_handler.snapshot.last_index
-        # ``log`` must hold only the entries after the snapshot, so a newer snapshot has to change it.
         if has_newer_snapshot and server.log and server.log == before_handler.log:
             text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
-            self._defer(RuleViolation("compaction", text))
-        # The opposite mistake is to save the shortened log first, with the old snapshot. But a follower also
-        # loses its first entry if that conflicts with the leader's log, which is correct. So only record the
-        # loss here. The rules report it if the same handler goes on to set a new snapshot.
+            self._raise_after_handler(RuleViolation("compaction", text))
+
+    def _record_shortened_log_without_snapshot(self) -> None:
+        """Record if a ``save`` writes a log that has lost its first entry, together with the old snapshot.
+
+        This is not yet a mistake: a follower also loses that entry if it conflicts with the leader's log.
+        The rules report it if the same handler goes on to set a new snapshot.
+        """
+        server = self.student_server
+        before_handler = self.in_memory  # it is updated only when the running handler has returned
         if server.snapshot is before_handler.snapshot and before_handler.log:
             has_lost_first_entry = server.log[:1] != before_handler.log[:1]
             if has_lost_first_entry:
-                self.has_saved_without_prefix = True
+                self.has_saved_shortened_log_alone = True
 
     def _reset_timer(self) -> None:
         """Implement ``Server.restart_election_clock``."""
-        self._ticks = 0
-        self.timer_resets += 1
+        self._timer_ticks = 0
+        self.timer_reset_count += 1
 
-    def _defer(self, violation: RuleViolation) -> None:
-        """Report a violation after the handler, whose ``except`` clauses must not see it."""
-        if self._violation is None:
-            self._violation = RuleViolation(violation.rule, violation.text + calling_line())
+    def _raise_after_handler(self, violation: RuleViolation) -> None:
+        """Store a violation until the running handler returns, so that the student's code cannot catch it.
+
+        Only the first one is kept. Its text is extended by the student's line that has caused it.
+        """
+        if self._deferred_violation is None:
+            self._deferred_violation = RuleViolation(violation.rule, violation.text + calling_line())
 
     # --- state --------------------------------------------------------------------------------------------
 
-    def sent(self, kind: type) -> list[Any]:
+    def sent_in_step(self, kind: type) -> list[Any]:
         """Return the messages of one class that the server has sent in the current step."""
         return [envelope.message for envelope in self.outbox if type(envelope.message) is kind]
 
     def next_index(self, peer: int) -> int:
-        """Return the server's ``next_index`` for a peer, or 1 if it keeps that number elsewhere."""
-        indexes = getattr(self.server, "next_index", None)
+        """Return the server's ``next_index`` for a peer, or 1 if it has no int there.
+
+        A solution need not use the attribute ``next_index``, so it may hold anything.
+        """
+        indexes = getattr(self.student_server, "next_index", None)
         index = indexes.get(peer) if isinstance(indexes, dict) else None
         return index if type(index) is int else 1
 
-    def is_valid(self) -> bool:
+    def has_valid_attributes(self) -> bool:
         """Return whether all attributes that the lab reads have the right types."""
         try:
-            check_attributes(self.server, self._servers, deep=True)
+            check_attributes(self.student_server, self._server_ids, with_snapshot_and_entries=True)
         except (TypeError, AttributeError):
             return False
         return True
 
-    def observe(self) -> tuple[raft.Entry, ...] | None:
+    def refresh_state(self) -> tuple[raft.Entry, ...] | None:
         """After a handler, read the student's attributes into ``state``, ``in_memory`` and ``members``.
 
         Returns:
-            The entries that were appended or replaced, or None if nothing has changed.
+            None if no attribute has changed. Otherwise, the entries that were appended or replaced, if any.
 
         Raises:
             RuleViolation: An attribute has the wrong type, or the log cannot be represented.
         """
-        server = self.server
-        previous = self.in_memory
-        # These three keep their values unless the handler has changed the log or the snapshot.
-        log_copy = previous.log
-        core_log = self.state.log
-        new_entries: tuple[raft.Entry, ...] = ()
+        server = self.student_server
         try:
             # Most handlers change nothing, so compare with the previous values before doing any other work.
-            if self._state_inputs(server.log, server.match_index) == self._observed:
+            if self._state_inputs(server.log, server.match_index) == self._last_state_inputs:
                 return None
-            snapshot = server.snapshot
-            has_new_snapshot = snapshot is not previous.snapshot
             # For speed, the types of the snapshot and of all entries are checked only with a new snapshot.
-            check_attributes(server, self._servers, deep=has_new_snapshot)
-            if has_new_snapshot or server.log != previous.log:
-                core_log, new_entries = self._changed_log(snapshot, server.log)
+            has_new_snapshot = server.snapshot is not self.in_memory.snapshot
+            check_attributes(server, self._server_ids, with_snapshot_and_entries=has_new_snapshot)
+            if has_new_snapshot or server.log != self.in_memory.log:
+                core_log, new_entries = self._updated_core_log(server.snapshot, server.log)
                 self._update_members()
                 log_copy = server.log.copy()
+            else:
+                core_log = self.state.log
+                new_entries = ()
+                log_copy = self.in_memory.log
         except (TypeError, ValueError, AttributeError) as error:
             # The student's attributes may hold anything, or may have been deleted.
             raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
-        if snapshot.last_index > previous.snapshot.last_index:
-            # A snapshot holds only committed entries, so the commit index is at least its last index. The lab
-            # updates it here, so that the student's code need not.
-            server.commit_index = max(server.commit_index, snapshot.last_index)
-        # Keep copies of the mutable values, because the next handler may change them in place.
-        match_index_copy = dict(server.match_index)
-        self.in_memory = Persistent(server.current_term, server.voted_for, snapshot, log_copy)
-        self._observed = self._state_inputs(log_copy, match_index_copy)
-        self.state = self._raft_state(core_log, match_index_copy)
+        self._commit_up_to_new_snapshot()
+        self._set_state_and_in_memory(core_log, log_copy)
         return new_entries
 
+    def _commit_up_to_new_snapshot(self) -> None:
+        """If the server has a new snapshot, raise its commit index to the end of that snapshot.
+
+        A snapshot holds only committed entries. The lab does this so that the student's code need not.
+        """
+        server = self.student_server
+        if server.snapshot.last_index > self.in_memory.snapshot.last_index:
+            server.commit_index = max(server.commit_index, server.snapshot.last_index)
+
+    def _set_state_and_in_memory(self, core_log: Log, log_copy: list[Entry]) -> None:
+        """Set ``in_memory`` and ``state`` from the server's attributes, given its log in both formats."""
+        server = self.student_server
+        match_index_copy = dict(server.match_index)  # the next handler may change the original in place
+        self.in_memory = PersistentState(server.current_term, server.voted_for, server.snapshot, log_copy)
+        self._last_state_inputs = self._state_inputs(log_copy, match_index_copy)
+        self.state = self._raft_state(core_log, match_index_copy)
+
     def _state_inputs(self, log: list[Entry], match_index: dict[int, int]) -> tuple[object, ...]:
-        """Return all values that ``state`` depends on, so that ``observe`` can detect a change.
+        """Return all values that ``state`` depends on, so that ``refresh_state`` can detect a change.
 
         The server changes its ``log`` and ``match_index`` in place, so they are arguments: the caller passes
         the server's own objects for a comparison, and copies for a result that it keeps.
         """
-        server = self.server
+        server = self.student_server
         return (
             server.current_term,
             server.voted_for,
@@ -520,68 +572,76 @@ class Incarnation:
 
     def _update_members(self) -> None:
         """Take the latest configuration from the server's log and snapshot."""
-        self.members = members_in(self.server.log, self.server.snapshot)
-        if self.members != self.configurations[-1]:
-            self.configurations.append(self.members)
+        self.members = latest_members(self.student_server.log, self.student_server.snapshot)
+        if self.members != self.members_history[-1]:
+            self.members_history.append(self.members)
 
     def _raft_state(self, log: Log, match_index: dict[int, int]) -> RaftState:
         """Return the ``RaftState`` that is equivalent to the server's attributes."""
-        server = self.server
-        leader_id = 0
+        server = self.student_server
+        leader_id = _NO_SERVER
         leadership = None
         if server.role == _LEADER:
             leader_id = self.me
             leadership = self._leadership(match_index)
         elif self._known_leader.term == server.current_term:
-            # A leader of an earlier term does not count. The core uses 0 for "no leader" and for "no vote".
+            # A leader of an earlier term does not count.
             leader_id = self._known_leader.server
-        # ``_NO_VOTERS`` is an empty configuration. The core's quorums are not needed, because the lab's rules
-        # check quorums themselves, with the members in the student's log.
         return RaftState(
             self.state.config,
-            _NO_VOTERS,
+            _UNUSED_CONFIGURATION,
             log,
             current_term=server.current_term,
-            voted_for=server.voted_for or 0,
+            voted_for=server.voted_for or _NO_SERVER,
             role=int(server.role),
             leader_id=leader_id,
             commit_index=server.commit_index,
             leadership=leadership,
         )
 
-    def _changed_log(self, snapshot: Snapshot, entries: list[Entry]) -> tuple[Log, tuple[raft.Entry, ...]]:
-        """Bring the core's log up to date with the server's ``snapshot`` and the ``entries`` after it.
+    def _updated_core_log(
+        self, snapshot: Snapshot, entries: list[Entry]
+    ) -> tuple[Log, tuple[raft.Entry, ...]]:
+        """Convert the server's log to the core's format. Only the entries that have changed are converted.
+
+        Args:
+            entries: The server's log, which starts after ``snapshot``.
 
         Returns:
             The new log, and its entries from the first one that differs from the old log.
         """
-        log = self.state.log  # the old log, in the core's format
-        old_entries = self.in_memory.log  # the same entries, in the student's format
-        base_index = snapshot.last_index  # the log starts after this index
-        if base_index < log.base_index:
-            text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {base_index}"
-            raise RuleViolation("old snapshot", text)
-        if log.term_at(base_index) != snapshot.last_term:  # ``term_at`` is -1 beyond the end of the log
-            # The old log lacks the snapshot's last entry, so the snapshot replaces all of it.
-            log = empty_log(base_index, snapshot.last_term)
-            old_entries = []
-        elif base_index > log.base_index:
-            # The snapshot is new, and replaces a prefix of the old log.
-            old_entries = old_entries[base_index - log.base_index :]
-            log = log.compacted(base_index)
-        # No correct server appends this many entries. The lab calls such runaway activity a storm.
-        if len(entries) > _MAX_LOG:
+        old_core_log, old_entries = self._old_log_after(snapshot)
+        if len(entries) > _MAX_LOG_ENTRIES:  # no correct server appends this many
             raise RuleViolation("storm", f"the log of n{self.me} has grown to {len(entries)} entries")
-        # Keep the common prefix of the old and the new entries, and convert only the rest.
-        unchanged_count = _common_length(old_entries, entries)
+        unchanged_count = _common_prefix_length(old_entries, entries)
         new_entries = entries[unchanged_count:]
         for entry in new_entries:
-            check_entry(entry, self._servers)
-        last_unchanged = base_index + unchanged_count
-        log = self._extended(log.truncated(last_unchanged), new_entries)
-        return log, log.entries(last_unchanged + 1, log.last_index)
+            check_entry(entry, self._server_ids)
+        last_unchanged = snapshot.last_index + unchanged_count
+        core_log = self._append_to_core_log(old_core_log.truncated(last_unchanged), new_entries)
+        return core_log, core_log.entries(last_unchanged + 1, core_log.last_index)
 
-    def _extended(self, log: Log, entries: Sequence[Entry]) -> Log:
+    def _old_log_after(self, snapshot: Snapshot) -> tuple[Log, list[Entry]]:
+        """Return the part of the previous log that follows ``snapshot``, in the core's and the lab's format.
+
+        Raises:
+            RuleViolation: The snapshot is older than the server's previous one.
+        """
+        log = self.state.log
+        entries = self.in_memory.log
+        old_index = log.base_index  # of the previous snapshot
+        new_index = snapshot.last_index
+        if new_index < old_index:
+            text = f"n{self.me} replaces its snapshot at index {old_index} with one at {new_index}"
+            raise RuleViolation("old snapshot", text)
+        if log.term_at(new_index) != snapshot.last_term:  # ``term_at`` is -1 beyond the end of the log
+            # The log lacks the snapshot's last entry, so the snapshot replaces all of it.
+            return empty_log(new_index, snapshot.last_term), []
+        if new_index > old_index:
+            return log.compacted(new_index), entries[new_index - old_index :]
+        return log, entries
+
+    def _append_to_core_log(self, log: Log, entries: Sequence[Entry]) -> Log:
         """Return ``log`` with ``entries`` appended. Raise ``RuleViolation`` if their terms decrease."""
         term = log.last_term
         for entry in entries:
@@ -591,20 +651,19 @@ class Incarnation:
             term = entry.term
         if not entries:
             return log
-        # The core treats all the lab's commands as opaque bytes, even the lab's membership changes.
-        # ``plain=True`` declares that none of the entries is a membership change of its own.
-        return log.append(to_entries(entries, log.last_index + 1), plain=True)
+        # ``plain`` tells the core not to look for membership changes. To it, all commands are opaque bytes.
+        return log.append(to_core_entries(entries, log.last_index + 1), plain=True)
 
     def _leadership(self, match_index: dict[int, int]) -> raft.Leadership:
         """Express a leader's ``match_index`` as the core's progress. A missing or negative index is 0."""
         progress = []
-        for peer in self._servers:
+        for peer in self._server_ids:
             if peer != self.me:
                 progress.append(raft.Progress(peer, max(0, match_index.get(peer, 0))))
         return raft.Leadership(tuple(progress))
 
 
-def _common_length(old: list[Entry], new: list[Entry]) -> int:
+def _common_prefix_length(old: list[Entry], new: list[Entry]) -> int:
     """Return the length of the common prefix of two logs."""
     length = min(len(old), len(new))
     if old[:length] == new[:length]:  # the usual case, and faster than a loop
@@ -612,7 +671,7 @@ def _common_length(old: list[Entry], new: list[Entry]) -> int:
     return next(position for position in range(length) if old[position] != new[position])
 
 
-def members_in(log: Sequence[Entry], snapshot: Snapshot) -> tuple[int, ...]:
+def latest_members(log: Sequence[Entry], snapshot: Snapshot) -> tuple[int, ...]:
     """Return the latest configuration in a log that follows ``snapshot``."""
     for _, command in reversed(log):
         if type(command) is Configuration:
@@ -631,7 +690,7 @@ def names(servers: Iterable[int]) -> str:
     return "{" + ", ".join([f"n{server}" for server in sorted(servers)]) + "}"
 
 
-def label(command: Command) -> bytes:
+def trace_label(command: Command) -> bytes:
     """Return the data of a command's entry in a trace, such as ``c2#1 x+=7;`` or ``{n1,n3}``."""
     if isinstance(command, Request):
         text = f"c{command.client}#{command.sequence} {_operation_label(command)}"
@@ -650,7 +709,7 @@ def _operation_label(request: Request) -> str:
     return f"{request.key}+={request.value}"
 
 
-def to_entries(entries: Iterable[Entry], first: int) -> tuple[raft.Entry, ...]:
-    """Convert lab entries to core entries that start at index ``first``."""
-    numbered = enumerate(entries, first)
-    return tuple([raft.Entry(term, index, label(command)) for index, (term, command) in numbered])
+def to_core_entries(entries: Iterable[Entry], first_index: int) -> tuple[raft.Entry, ...]:
+    """Convert lab entries to core entries that start at ``first_index``."""
+    numbered = enumerate(entries, first_index)
+    return tuple([raft.Entry(term, index, trace_label(command)) for index, (term, command) in numbered])

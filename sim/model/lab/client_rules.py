@@ -22,137 +22,140 @@ from .server import Request
 __all__ = ["ClientRules"]
 
 
-class _Read(NamedTuple):
+class _GetArrival(NamedTuple):
     """The moment when a server first received a get."""
 
     step: int
     term: int
-    committed: int  # the highest index that was committed on any server
-    configuration: int  # the position of the server's configuration in its ``configurations``
+    highest_committed: int  # the highest index that was committed on any server
+    members_position: int  # of the server's members at that time, in its ``members_history``
 
 
 class ClientRules:
     """Checks the responses of one run. The checks raise ``RuleViolation`` at the first broken rule."""
 
-    def __init__(self, invariants: Invariants, *, read_index: bool) -> None:
+    def __init__(self, invariants: Invariants, *, requires_read_index: bool) -> None:
         self._invariants = invariants  # knows the committed log
-        self._read_index = read_index  # gets must use ReadIndex instead of the log
+        self._requires_read_index = requires_read_index  # gets must bypass the log
         self._store: dict[str, str] = {}  # the result of executing the committed log
-        self._results: dict[Request, str] = {}  # of the first execution of each committed request
+        self._first_results: dict[Request, str] = {}  # by committed request
         self._appended: set[tuple[Incarnation, int, Request]] = set()  # (leader, index, request)
-        self._reads: dict[tuple[Incarnation, Request], _Read] = {}  # by server and get
+        self._get_arrivals: dict[tuple[Incarnation, Request], _GetArrival] = {}  # by server and get
 
-    def appended(self, node: Incarnation, index: int, request: Request) -> None:
+    def check_appended(self, node: Incarnation, index: int, request: Request) -> None:
         """Check and record a request that a leader has appended."""
-        if self._read_index and request.operation == "get":
+        if self._requires_read_index and request.operation == "get":
             raise RuleViolation("read in log", f"leader n{node.me} appends a get at index {index}")
         self._appended.add((node, index, request))
 
-    def committed(self, request: Request) -> None:
+    def execute_committed(self, request: Request) -> None:
         """Execute the next request in the committed log, unless it is a duplicate.
 
         The result of every operation, including a write, is the key's value afterward.
         """
         # A retry can be committed again, but only the first execution counts.
-        if request in self._results:
+        if request in self._first_results:
             return
         if request.operation == "put":
             value = request.value
         else:  # an append, or a get, whose value is ""
             value = self._store.get(request.key, "") + request.value
         self._store[request.key] = value
-        self._results[request] = value
+        self._first_results[request] = value
 
-    def reading(self, node: Incarnation, request: Request, step: int) -> None:
-        """Record the moment at which a get arrives at a leader, just before its ``on_read`` handles it.
+    def record_get(self, node: Incarnation, request: Request, handling_step: int) -> None:
+        """Record the moment at which a get arrives at a leader, so that its response can be checked later.
 
-        ``_check_read`` later compares the response with this record. ``step`` is the step that will handle
-        the get.
+        ``handling_step`` is the number of the step that is about to handle the get.
         """
-        read = _Read(
-            step=step,
+        arrival = _GetArrival(
+            step=handling_step,
             term=node.state.current_term,
-            committed=len(self._invariants.committed),  # the highest index that any server has committed
-            configuration=len(node.configurations) - 1,  # the position of its current members in that list
+            highest_committed=len(self._invariants.committed),
+            members_position=len(node.members_history) - 1,
         )
-        self._reads.setdefault((node, request), read)  # a retry keeps the moment of the first attempt
+        self._get_arrivals.setdefault((node, request), arrival)  # a retry keeps the first arrival
 
-    def responding(self, node: Incarnation, request: Request, result: str) -> None:
+    def check_not_matched_by_index(self, node: Incarnation, request: Request, result: str) -> None:
         """Detect a server that responds to a request with the result of another entry at the same index.
 
-        This happens if a leader remembers its pending requests only by their indexes, and another leader
-        overwrites them. Runs that are not strict check it too, because the damage would be misleading: it
-        looks like a stale read or a lost write.
+        Example: a leader appends request A at index 5, and remembers only that index. Another leader
+        overwrites the entry with request B. The first server applies B, and sends its result to A's client.
+        Even runs that are not strict report this, because it would look like a stale read or a lost write.
         """
-        index = node.applied
-        # The mistake is possible only in ``on_apply``, the handler that applies the entry at ``index``, and
-        # only if this server had appended the request at that index while it was the leader.
-        if node.handler != "on_apply" or (node, index, request) not in self._appended:
+        index = node.applied_index  # during ``on_apply``, the entry that is being applied
+        is_applying = node.running_handler == "on_apply"
+        had_appended_request_at_index = (node, index, request) in self._appended
+        if not (is_applying and had_appended_request_at_index):
             return
         was_replaced = node.in_memory.command_at(index) != request
         # The response is still right if a retry of the request was committed with this result.
-        if was_replaced and self._results.get(request) != result:
-            text = f"{_responds(node, request)} when it applies entry {index}. It had appended the request"
-            raise RuleViolation("response by index", f"{text} there, but another leader has replaced it")
+        if was_replaced and self._first_results.get(request) != result:
+            text = f"{_describe_response(node, request)} when it applies entry {index}."
+            text += " It had appended the request there, but another leader has replaced it"
+            raise RuleViolation("response by index", text)
 
-    def responded(self, node: Incarnation, request: Request, result: str) -> None:
-        """Check a response to a pending call, at the end of its step."""
+    def check_response(self, node: Incarnation, request: Request, result: str) -> None:
+        """Check that a response is not too early and, for a write, has the result of the committed log.
+
+        Call this at the end of the step in which the server has responded.
+        """
         is_get = request.operation == "get"
         # A get with ReadIndex never enters the log, so it has its own conditions.
-        if is_get and self._read_index:
-            read = self._reads.get((node, request))
+        if is_get and self._requires_read_index:
+            arrival = self._get_arrivals.get((node, request))
             # Only the leader that received the get has a record of its arrival. If it lets another server
             # respond in its place, the conditions cannot be checked.
-            if read is not None:
-                _check_read(node, request, read)
-        elif request not in self._results:
-            raise RuleViolation("early response", f"{_responds(node, request)}, which is not committed")
-        elif not is_get and result != self._results[request]:
+            if arrival is not None:
+                _check_read_index(node, request, arrival)
+        elif request not in self._first_results:
+            raise RuleViolation(
+                "early response", f"{_describe_response(node, request)}, which is not committed"
+            )
+        elif not is_get and result != self._first_results[request]:
             # The value of a get is left to the linearizability checker.
-            text = f'{_responds(node, request)} with "{result}", but its first execution in the committed log'
-            raise RuleViolation("wrong result", f'{text} returns "{self._results[request]}"')
+            text = f'{_describe_response(node, request)} with "{result}", but its first execution'
+            text += f' in the committed log returns "{self._first_results[request]}"'
+            raise RuleViolation("wrong result", text)
 
 
-def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
+def _check_read_index(node: Incarnation, request: Request, arrival: _GetArrival) -> None:
     """Check the three conditions of ReadIndex for a server that has responded to a get.
 
     A majority has confirmed its leadership since the get arrived, it has committed an entry of its term, and
     it has applied every entry that was committed when the get arrived.
-
-    Args:
-        read: The server's term, and the highest index committed on any server, when the get arrived.
     """
-    _check_leadership_confirmed(node, request, read)
-    response = _responds(node, request)
-    if node.state.log.term_at(node.state.commit_index) < read.term:
-        raise RuleViolation("read index", f"{response} before it has committed an entry of term {read.term}")
-    if node.applied < read.committed:
+    _check_leadership_confirmed(node, request, arrival)
+    response = _describe_response(node, request)
+    if node.state.log.term_at(node.state.commit_index) < arrival.term:
+        raise RuleViolation(
+            "read index", f"{response} before it has committed an entry of term {arrival.term}"
+        )
+    if node.applied_index < arrival.highest_committed:
         raise RuleViolation(
             "read index",
-            f"{response} with last_applied {node.applied}, but entry {read.committed} was committed "
-            "when the get arrived",
+            f"{response} with last_applied {node.applied_index}, but entry {arrival.highest_committed} was "
+            "committed when the get arrived",
         )
 
 
-def _check_leadership_confirmed(node: Incarnation, request: Request, read: _Read) -> None:
+def _check_leadership_confirmed(node: Incarnation, request: Request, arrival: _GetArrival) -> None:
     """Check that a majority has replied to messages that the server sent after a get had arrived."""
     confirmed_by = [node.me]
-    # ``confirmed_step`` is the step in which the server sent the newest message that the peer is known to
-    # have received. ``read.step`` is the step in which the get arrived. The list is indexed by server ID.
+    # By peer, ``confirmed_steps`` has the step that sent the newest message that the peer has received.
     for peer, confirmed_step in enumerate(node.confirmed_steps):
-        if confirmed_step >= read.step:
+        if confirmed_step >= arrival.step:
             confirmed_by.append(peer)
-    # ``configurations`` lists every set of members that the server has had, and ``read.configuration`` is the
-    # position of the one at the get's arrival. A majority of that set or of any later one suffices.
-    configurations = node.configurations[read.configuration :]
+    # The members may have changed since the get arrived. A majority of any of these configurations suffices.
+    configurations = node.members_history[arrival.members_position :]
     if not any(is_majority(confirmed_by, members) for members in configurations):
         raise RuleViolation(
             "unconfirmed read",
-            f"{_responds(node, request)}, but since the get arrived, its leadership was confirmed only by "
-            f"{names(confirmed_by)}; the members are {names(node.members)}",
+            f"{_describe_response(node, request)}, but since the get arrived, its leadership was confirmed "
+            f"only by {names(confirmed_by)}; the members are {names(node.members)}",
         )
 
 
-def _responds(node: Incarnation, request: Request) -> str:
+def _describe_response(node: Incarnation, request: Request) -> str:
     """Return the beginning of a violation's text about a response."""
     return f"n{node.me} responds to client {request.client}'s {describe_request(request)}"

@@ -42,35 +42,34 @@ class Clients:
         pending: By client, the call that has no response yet.
     """
 
-    def __init__(self, check: HistoryCheck) -> None:
+    def __init__(self, check_linearizable: HistoryCheck) -> None:
         self.calls: list[Call] = []
         self.pending: dict[int, Call] = {}
-        self._check = check  # the linearizability checker
-        self._sequences: dict[int, int] = {}  # by client, the sequence number of its latest request
-        self._requests: set[Request] = set()  # every request so far
-        self._clock = 0  # logical time: counts invocations and returns
+        self._check_linearizable = check_linearizable
+        self._latest_sequences: dict[int, int] = {}  # by client
+        self._sent_requests: set[Request] = set()
+        self._logical_time = 0  # counts invocations and returns
 
     def begin(self, client: int, operation: str, key: str) -> Call:
         """Start the next call of a client that has none pending."""
-        sequence = self._sequences.get(client, 0) + 1
-        self._sequences[client] = sequence
+        sequence = self._latest_sequences.get(client, 0) + 1
+        self._latest_sequences[client] = sequence
         value = "" if operation == "get" else f"{len(self.calls) + 1};"  # unique within the run
         request = Request(client, sequence, operation, key, value)
-        # The logical clock orders this invocation among all invocations and returns, for the history.
-        self._clock += 1
-        call = Call(request, invoked=self._clock)
+        self._logical_time += 1
+        call = Call(request, invoked=self._logical_time)
         self.pending[client] = call
         self.calls.append(call)
-        self._requests.add(request)
+        self._sent_requests.add(request)
         return call
 
-    def waiting_for(self, request: Request) -> Call | None:
-        """Return the pending call of a request, or None if its client has moved on.
+    def pending_call(self, request: Request) -> Call | None:
+        """Return the pending call of a request, or None if its client already has a response.
 
         Raises:
             ValueError: No client has sent this request.
         """
-        if request not in self._requests:
+        if request not in self._sent_requests:
             raise ValueError(f"respond takes a Request as the client sent it, got {request!r}")
         call = self.pending.get(request.client)
         return call if call is not None and call.request == request else None
@@ -78,15 +77,15 @@ class Clients:
     def finish(self, call: Call, result: str) -> None:
         """Record a response. Raise ``RuleViolation`` if the history is no longer linearizable."""
         request = call.request
-        self._clock += 1
-        call.returned = self._clock
+        self._logical_time += 1
+        call.returned = self._logical_time
         call.result = result
         del self.pending[request.client]
         # Keys are independent, so only this key's history can have become invalid.
         calls_on_key = [other for other in self.calls if other.request.key == request.key]
         # The general check would also find a repeated write, but this one can name the mistake.
         _check_no_repeated_write(request, result, calls_on_key)
-        self._check(calls_on_key, call)
+        self._check_linearizable(calls_on_key, call)
 
 
 def _check_no_repeated_write(request: Request, result: str, calls_on_key: Sequence[Call]) -> None:

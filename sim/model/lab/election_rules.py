@@ -7,7 +7,7 @@ A server that may have a live leader can ignore RequestVote.
 
 A ``node`` is a student's server, and a step is one call of one of its handlers. ``before`` is its state
 before the step. During the step, ``node.state`` still equals that; afterward, it is the new state.
-``node.received`` is the message of the step, or None. In a state, 0 means "no vote" or "no known leader".
+``node.incoming`` is the message of the step, or None. In a state, 0 means "no vote" or "no known leader".
 
 Source: Ongaro and Ousterhout 2014, sections 5.1, 5.2 and 5.4.1; sections 4.2.3 and 9.6 of Ongaro's thesis.
 """
@@ -19,9 +19,9 @@ from typing import Any
 from tercet.core.raft import RaftState
 from tercet.sim.checkers.invariants import RuleViolation
 
-from .adapter import Incarnation, Persistent, is_majority, members_in, names
+from .adapter import Envelope, Incarnation, PersistentState, is_majority, latest_members, names
 from .server import AppendEntries, AppendReply, InstallSnapshot, RequestVote, Role, VoteReply
-from .validation import MESSAGES
+from .validation import LAB_MESSAGES
 
 __all__ = ["MAX_IDLE_TIMEOUTS", "ElectionRules"]
 
@@ -35,47 +35,47 @@ _LEADER = Role.LEADER
 class ElectionRules:
     """Checks the elections of one run. Every method raises ``RuleViolation`` at the first broken rule.
 
-    A run that is not strict calls only ``requesting`` and ``granting``.
+    A run that is not strict calls only ``check_sent_vote_request`` and ``check_sent_vote``.
     """
 
-    def __init__(self, *, strict: bool, crashes: bool) -> None:
+    def __init__(self, *, strict: bool, has_crashes: bool) -> None:
         self._strict = strict  # report a broken rule before it causes damage
-        self._crashes = crashes  # the run can crash servers, so they must save their votes
+        self._has_crashes = has_crashes  # the run can crash servers, so they must save their votes
         self._votes: dict[tuple[int, int], int] = {}  # by voter and term, the candidate
         # By candidate, the term of the election in which it is collecting votes. The entry is removed if its
         # election timeout expires without starting a new term.
-        self._election_terms: dict[Incarnation, int] = {}
+        self._campaign_terms: dict[Incarnation, int] = {}
         # By server, the latest term that it has adopted from RequestVote.
         self._terms_from_vote_request: dict[Incarnation, int] = {}
         # A student's solution may handle the election timer in two ways. It can reset the timer when it hears
         # from its leader or grants a vote, or it can leave the timer running and ignore the next timeout.
         # This becomes True when a server resets its timer for a request from its leader.
-        self._resets_timer = False
-        self._must_skip: set[Incarnation] = set()  # the servers that must ignore their next timeout
+        self._solution_resets_timer = False
+        self._must_ignore_timeout: set[Incarnation] = set()  # applies to each one's next timeout
 
     # --- sending --------------------------------------------------------------------------------------------
 
-    def requesting(self, node: Incarnation, request: RequestVote) -> None:
-        """Check RequestVote at the moment when a server sends it. It must describe the server's log."""
+    def check_sent_vote_request(self, node: Incarnation, request: RequestVote) -> None:
+        """Check RequestVote as it is sent: the vote that it implies, and its description of the log."""
         # Requesting votes implies that the server has voted for itself.
-        self._check_vote(node, node.me, request.term)
+        self._check_and_record_vote(node, node.me, request.term)
         # ``node.state`` is updated only after the handler, which is still running. So read the student's own
         # attributes. Its ``log`` holds only the entries after the snapshot.
-        log = node.server.log
-        snapshot = node.server.snapshot
+        log = node.student_server.log
+        snapshot = node.student_server.snapshot
         last_index = snapshot.last_index + len(log)
         last_term = log[-1].term if log else snapshot.last_term
         if self._strict and (request.last_log_index, request.last_log_term) != (last_index, last_term):
             text = f"n{node.me} sends {request}, but its last entry has index {last_index}"
             raise RuleViolation("election restriction", f"{text} and term {last_term}")
 
-    def granting(self, node: Incarnation, candidate: int, term: int) -> None:
-        """Check a vote at the moment when a server sends it."""
-        request = node.received.message if node.received else None
+    def check_sent_vote(self, node: Incarnation, candidate: int, term: int) -> None:
+        """Check and record a vote for ``candidate``, at the moment when a server sends it."""
+        request = node.incoming.message if node.incoming else None
         # If a solution sends its vote in a later step, the request is unknown and cannot be checked.
         if self._strict and isinstance(request, RequestVote):
             self._check_request_deserves_vote(node, candidate, request)
-        self._check_vote(node, candidate, term)
+        self._check_and_record_vote(node, candidate, term)
 
     def _check_request_deserves_vote(self, node: Incarnation, candidate: int, request: RequestVote) -> None:
         """Check that a request that a server grants is not from an earlier term, and has a recent log."""
@@ -90,7 +90,7 @@ class ElectionRules:
             text = f"n{node.me}, whose log ends at {end}, grants {request}"
             raise RuleViolation("election restriction", text)
 
-    def _check_vote(self, node: Incarnation, candidate: int, term: int) -> None:
+    def _check_and_record_vote(self, node: Incarnation, candidate: int, term: int) -> None:
         """Record a vote. Check that it is the server's only one in the term, and that it has been saved."""
         first_candidate = self._votes.setdefault((node.me, term), candidate)
         if self._strict and first_candidate != candidate:
@@ -99,49 +99,60 @@ class ElectionRules:
         saved = node.saved
         # A saved later term also prevents a second vote in this term after a restart.
         is_durable = saved.term > term or (saved.term == term and saved.vote == candidate)
-        if self._crashes and not is_durable:
+        if self._has_crashes and not is_durable:
             text = f"n{node.me} votes for n{candidate} in term {term}, but has saved term {saved.term} and "
             vote = f"a vote for n{saved.vote}" if saved.vote else "no vote"
             raise RuleViolation("promise before disk", text + vote)
 
     # --- receiving ------------------------------------------------------------------------------------------
 
-    def received(self, node: Incarnation, before: RaftState, message: Any, timer_reset: bool) -> None:
-        """Check the reaction to one of the lab's messages, at the end of its step.
+    def check_handled_message(
+        self, node: Incarnation, before: RaftState, message: Any, has_reset_timer: bool
+    ) -> None:
+        """Check how one of the lab's messages has affected a server's term, vote, role and election timer.
 
-        Args:
-            before: The server's state before the step.
-            timer_reset: The handler has reset the election timer.
+        ``before`` is the server's state before it handled the message.
         """
-        kind = type(message)
-        # Only a leader waits for AppendReply, and only a candidate for VoteReply. Any other server may ignore
-        # the reply, even if it has a later term, because the network could just as well have lost it.
-        if kind is AppendReply:
-            if before.role != _LEADER:
-                return
-        elif kind is VoteReply:
-            if before.role != _CANDIDATE:
-                return
+        if type(message) in (AppendReply, VoteReply):
+            self._check_handled_reply(node, before, message)
+        else:
+            self._check_handled_request(node, before, message, has_reset_timer)
+
+    def _check_handled_reply(
+        self, node: Incarnation, before: RaftState, reply: AppendReply | VoteReply
+    ) -> None:
+        """Check that a server that was waiting for a reply has counted its vote or adopted its later term."""
+        # Any other server may ignore the reply, because the network could just as well have lost it.
+        waiting_role = _CANDIDATE if type(reply) is VoteReply else _LEADER
+        if before.role != waiting_role:
+            return
+        if type(reply) is VoteReply:
             self._check_majority_wins(node)
-        elif message.term < before.current_term:
-            # It is no reply, so it is a request: RequestVote, AppendEntries or InstallSnapshot.
-            _check_stale_request(node, before, message, timer_reset)
-        elif kind is RequestVote:
-            self._check_voter(node, before, message, timer_reset)
-            if node.state.current_term == before.current_term and _may_have_leader(before):
+        if reply.term > before.current_term:
+            _check_term_adopted(node, reply)
+
+    def _check_handled_request(
+        self, node: Incarnation, before: RaftState, request: Any, has_reset_timer: bool
+    ) -> None:
+        """Check how a server has handled RequestVote, AppendEntries or InstallSnapshot."""
+        if request.term < before.current_term:
+            _check_stale_request(node, before, request, has_reset_timer)
+            return
+        if type(request) is RequestVote:
+            self._check_handled_vote_request(node, before, request, has_reset_timer)
+            has_kept_term = node.state.current_term == before.current_term
+            if has_kept_term and _may_trust_a_leader(before):
                 return  # a server that trusts its leader may ignore the candidate's term
         else:
-            # It is AppendEntries or InstallSnapshot, and its term is not stale, so its sender is the leader.
-            self._check_follower(node, message, timer_reset)
-        if message.term > before.current_term:
-            _check_term_adopted(node, message)
+            self._check_handled_leader_request(node, request, has_reset_timer)
+        if request.term > before.current_term:
+            _check_term_adopted(node, request)
 
     def _check_majority_wins(self, node: Incarnation) -> None:
         """Check that a member does not remain a candidate once a majority has voted for it."""
         term = node.state.current_term
-        # With PreVote, a candidate whose election times out keeps its term, but may discard its votes.
-        # ``timed_out`` then removes it from ``_election_terms``, and it need not win that election anymore.
-        is_campaigning = node.state.role == _CANDIDATE and self._election_terms.get(node) == term
+        # A candidate whose election has timed out need not win it: with PreVote, it may discard its votes.
+        is_campaigning = node.state.role == _CANDIDATE and self._campaign_terms.get(node) == term
         if not is_campaigning or node.me not in node.members:
             return
         # ``node.votes_received`` has the votes that the lab has delivered, however the server counts them.
@@ -150,8 +161,8 @@ class ElectionRules:
             text = f"n{node.me} has the votes of {names(voters)} in term {term}, but remains a candidate"
             raise RuleViolation("election won", f"{text}; the members are {names(node.members)}")
 
-    def _check_voter(
-        self, node: Incarnation, before: RaftState, request: RequestVote, timer_reset: bool
+    def _check_handled_vote_request(
+        self, node: Incarnation, before: RaftState, request: RequestVote, has_reset_timer: bool
     ) -> None:
         """Check how a server has handled a RequestVote from its own term or a later one.
 
@@ -165,78 +176,79 @@ class ElectionRules:
         had_not_voted = has_adopted_term or not before.voted_for
         knew_no_leader = has_adopted_term or not before.leader_id
 
-        has_granted = any(reply.vote_granted for reply in node.sent(VoteReply))
+        has_granted = any(reply.vote_granted for reply in node.sent_in_step(VoteReply))
         if has_granted:
-            if not after.voted_for:
-                raise RuleViolation("one vote", f"n{node.me} grants its vote, but voted_for is None")
-            # Only the first vote in a term must reset the timer, not its repetition for a duplicate request.
-            if had_not_voted and not timer_reset:
-                self._missed_reset(node, "when it grants its vote")
+            self._check_granted_vote(node, is_first_vote=had_not_voted, has_reset_timer=has_reset_timer)
             return
 
-        # The server has denied its vote, which is no reason to reset its timer. But a solution may reset the
-        # timer whenever it adopts a later term, so this checks only requests from the server's own term.
-        if timer_reset and request.term == before.current_term:
+        # A denial is no reason to reset the timer. Adopting a later term may be one, depending on the style.
+        if has_reset_timer and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
         # An earlier vote or a known leader in this term justifies the denial. Otherwise, check the logs.
         if had_not_voted and knew_no_leader:
             self._check_denial(node, before, request)
 
+    def _check_granted_vote(self, node: Incarnation, *, is_first_vote: bool, has_reset_timer: bool) -> None:
+        """Check that a server that has granted its vote remembers it, and has reset its election timer."""
+        if not node.state.voted_for:
+            raise RuleViolation("one vote", f"n{node.me} grants its vote, but voted_for is None")
+        # The repetition of a vote for a duplicate request need not reset the timer.
+        if is_first_vote and not has_reset_timer:
+            self._handle_missing_timer_reset(node, "when it grants its vote")
+
     def _check_denial(self, node: Incarnation, before: RaftState, request: RequestVote) -> None:
         """Check that a server that was free to vote has denied its vote only to a less up-to-date log."""
-        # A server may ignore candidates while it believes that a leader is alive, and the lab cannot see that
-        # belief. But a server that has adopted this term from a RequestVote has not ignored that candidate,
-        # so it must decide the requests of this term by their logs.
+        # A server that trusts a leader may ignore all candidates. It has certainly stopped trusting one if it
+        # has adopted this term from a RequestVote.
         takes_part_in_election = self._terms_from_vote_request.get(node) == request.term
         if takes_part_in_election and _is_up_to_date(request, before):
             text = f"n{node.me} does not vote for {request}, although its own log is not more up-to-date"
             raise RuleViolation("vote denied", text)
 
-    def _check_follower(
-        self, node: Incarnation, request: AppendEntries | InstallSnapshot, timer_reset: bool
+    def _check_handled_leader_request(
+        self, node: Incarnation, request: AppendEntries | InstallSnapshot, has_reset_timer: bool
     ) -> None:
         """Check that a request from the current leader ends a candidacy and resets the election timer."""
         if node.state.role == _CANDIDATE:
             text = f"n{node.me} remains a candidate after a request from the leader of term {request.term}"
             raise RuleViolation("higher term", text)
-        if timer_reset:
+        if has_reset_timer:
             # This solution does reset its timer, so from now on a missing reset is a mistake.
-            self._resets_timer = True
+            self._solution_resets_timer = True
         else:
-            # This raises if the solution resets its timer elsewhere. Otherwise, it requires the server to
-            # ignore its next timeout.
-            self._missed_reset(node, f"for {type(request).__name__} from its leader")
+            self._handle_missing_timer_reset(node, f"for {type(request).__name__} from its leader")
 
-    def _missed_reset(self, node: Incarnation, occasion: str) -> None:
+    def _handle_missing_timer_reset(self, node: Incarnation, occasion: str) -> None:
         """Handle a server that did not reset its election timer on an occasion that calls for it.
 
-        That is a mistake in a solution that resets the timer elsewhere. Any other solution must ignore the
-        server's next timeout instead.
+        If the solution has reset the timer on other occasions, this is a mistake. Otherwise, it may be a
+        solution that lets the timer run, and the server must then ignore its next timeout.
         """
-        if self._resets_timer:
+        if self._solution_resets_timer:
             raise RuleViolation("election timer", f"n{node.me} does not reset its timer {occasion}")
-        self._must_skip.add(node)
+        self._must_ignore_timeout.add(node)
 
     # --- timeouts and state ---------------------------------------------------------------------------------
 
-    def timed_out(self, node: Incarnation, before: RaftState) -> None:
-        """Check the reaction to an election timeout, at the end of its step."""
+    def check_handled_timeout(self, node: Incarnation, before: RaftState) -> None:
+        """Check that a server acts on an election timeout only if it may, and does not skip too many."""
         if node.state.current_term == before.current_term:
             # The timeout has started no new term. A candidate may have returned to PreVote and discarded its
             # votes, so ``_check_majority_wins`` must no longer expect it to win.
-            self._election_terms.pop(node, None)
-        if node in self._must_skip and node.outbox:
-            # Earlier, the server did not reset its timer when it should have. That is correct only if it
-            # ignores this timeout, but it has sent messages.
+            self._campaign_terms.pop(node, None)
+        has_acted = bool(node.outbox)
+        if has_acted and node in self._must_ignore_timeout:
             text = f"n{node.me} acts on a timer that it did not reset for its vote or its leader's request"
             raise RuleViolation("election timer", text)
-        self._must_skip.discard(node)
+        self._must_ignore_timeout.discard(node)
         # A server may skip some timeouts, but a member must eventually campaign.
-        if node.idle_timeouts > MAX_IDLE_TIMEOUTS:
-            text = f"n{node.me} has sent nothing during {node.idle_timeouts} election timeouts"
+        if node.silent_timeouts > MAX_IDLE_TIMEOUTS:
+            text = f"n{node.me} has sent nothing during {node.silent_timeouts} election timeouts"
             raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
 
-    def changed(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
+    def check_state_change(
+        self, node: Incarnation, before: RaftState, persistent_before: PersistentState
+    ) -> None:
         """Check the term, the vote and the role of a server after a step that changed its state.
 
         Args:
@@ -259,21 +271,24 @@ class ElectionRules:
     def _check_new_term(self, node: Incarnation, before: RaftState) -> None:
         """Check a server that has entered a new term: it has either started an election or adopted a term."""
         vote_request_receivers = {sent.to for sent in node.outbox if type(sent.message) is RequestVote}
-        received = node.received
-        if received is not None:
-            # Normally, a message raises the term because the server adopts the sender's term. The exception
-            # is the reply that completes a PreVote. The student defines the classes of PreVote's messages, so
-            # the lab recognizes that case by a message of an unknown class that makes the server send
-            # RequestVote.
-            is_own_message = type(received.message) not in MESSAGES
-            has_won_pre_vote = is_own_message and bool(vote_request_receivers)
-            if not has_won_pre_vote:
-                # The server has adopted the sender's term, so it must have dropped its vote of the old term.
-                _check_vote_cleared(node, received.sender)
-                return
-        # A timeout or a successful PreVote has raised the term, so the server has started an election.
-        self._election_terms[node] = node.state.current_term
-        _check_election_start(node, before, vote_request_receivers)
+        incoming = node.incoming
+        if incoming is None or _has_won_pre_vote(incoming, vote_request_receivers):
+            # A timeout or a successful PreVote has raised the term, so the server has started an election.
+            self._campaign_terms[node] = node.state.current_term
+            _check_election_start(node, before, vote_request_receivers)
+        else:
+            # The server has adopted the term of the message.
+            _check_vote_cleared(node, incoming.sender)
+
+
+def _has_won_pre_vote(incoming: Envelope, vote_request_receivers: set[int]) -> bool:
+    """Return whether a message has completed a PreVote, given the RequestVotes that its handler has sent.
+
+    The student defines the messages of PreVote. So the lab assumes this of any message of the student's own
+    class that makes the server send RequestVote.
+    """
+    is_own_message = type(incoming.message) not in LAB_MESSAGES
+    return is_own_message and bool(vote_request_receivers)
 
 
 def _check_vote_cleared(node: Incarnation, sender: int) -> None:
@@ -289,9 +304,9 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
     """Check that a new candidate increments its term, votes for itself and requests the members' votes."""
     after = node.state
     text = f"n{node.me} starts an election in term {after.current_term}"
-    # A timeout must raise the term by exactly one. The increment is not checked if a message has started the
-    # election: that is a PreVote reply of the student's own class, whose content the lab does not know.
-    if node.received is None and after.current_term != before.current_term + 1:
+    # After a PreVote, the term may come from the student's own message, so only a timeout can be checked.
+    is_from_timeout = node.incoming is None
+    if is_from_timeout and after.current_term != before.current_term + 1:
         raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
     if after.role == _FOLLOWER:
         raise RuleViolation("election start", f"{text}, but remains a follower")
@@ -305,7 +320,7 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
         raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
 
 
-def _check_elected(node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
+def _check_elected(node: Incarnation, before: RaftState, persistent_before: PersistentState) -> None:
     """Check that a new leader was a candidate, and has the votes of a majority of its configuration."""
     term = node.state.current_term
     if before.role == _FOLLOWER:
@@ -313,7 +328,7 @@ def _check_elected(node: Incarnation, before: RaftState, persistent_before: Pers
         raise RuleViolation("not candidate", text)
     # The new leader may already have appended a membership change in this step. It was elected by the members
     # from before that, so read them from its earlier log and snapshot.
-    members = members_in(persistent_before.log, persistent_before.snapshot)
+    members = latest_members(persistent_before.log, persistent_before.snapshot)
     voters = set(node.votes_received.get(term, ()))
     if node.state.voted_for == node.me:
         voters.add(node.me)
@@ -327,32 +342,24 @@ def _check_term_adopted(node: Incarnation, message: Any) -> None:
     after = node.state
     if after.current_term != message.term or after.role != _FOLLOWER:
         text = f"n{node.me} receives {type(message).__name__} from term {message.term}, and is then a "
-        raise RuleViolation("higher term", f"{text}{_role(after)} in term {after.current_term}")
+        raise RuleViolation("higher term", f"{text}{_role_name(after)} in term {after.current_term}")
 
 
-def _check_stale_request(node: Incarnation, before: RaftState, request: Any, timer_reset: bool) -> None:
+def _check_stale_request(node: Incarnation, before: RaftState, request: Any, has_reset_timer: bool) -> None:
     """Check that a server rejects a request from an earlier term with its own term, and does nothing else."""
-    after = node.state
     term = before.current_term
     if type(request) is RequestVote:
-        replies = node.sent(VoteReply)
+        replies = node.sent_in_step(VoteReply)
         has_accepted = any(reply.vote_granted for reply in replies)
-        may_ignore = _may_have_leader(before)  # a server that trusts a leader need not reply to candidates
+        may_ignore = _may_trust_a_leader(before)  # a server that trusts a leader need not reply to candidates
     else:
-        replies = node.sent(AppendReply)
+        replies = node.sent_in_step(AppendReply)
         has_accepted = any(reply.success for reply in replies)
         may_ignore = False
-    # Logs are immutable, so a changed log is another object.
-    has_changed = (
-        after.log is not before.log
-        or after.role != before.role
-        or after.voted_for != before.voted_for
-        or after.commit_index != before.commit_index
-    )
     # Name the most serious mistake. The words complete the text below.
-    if has_changed or has_accepted:
+    if has_accepted or _has_state_changed(before, node.state):
         mistake = "acts on"
-    elif timer_reset:
+    elif has_reset_timer:
         mistake = "resets its election timer for"
     elif any(reply.term != term for reply in replies):
         mistake = f"replies with term {replies[0].term} to"
@@ -364,7 +371,17 @@ def _check_stale_request(node: Incarnation, before: RaftState, request: Any, tim
     raise RuleViolation("stale request", text)
 
 
-def _may_have_leader(state: RaftState) -> bool:
+def _has_state_changed(before: RaftState, after: RaftState) -> bool:
+    """Return whether a step has changed a server's log, role, vote or commit index."""
+    return (
+        after.log is not before.log  # logs are immutable, so a changed log is another object
+        or after.role != before.role
+        or after.voted_for != before.voted_for
+        or after.commit_index != before.commit_index
+    )
+
+
+def _may_trust_a_leader(state: RaftState) -> bool:
     """Return whether a server may still trust a leader, and may therefore ignore RequestVote.
 
     Solutions differ in how long they trust a leader. Only a candidate has certainly stopped.
@@ -377,5 +394,5 @@ def _is_up_to_date(request: RequestVote, voter: RaftState) -> bool:
     return (request.last_log_term, request.last_log_index) >= (voter.log.last_term, voter.log.last_index)
 
 
-def _role(state: RaftState) -> str:
+def _role_name(state: RaftState) -> str:
     return Role(state.role).name.lower()

@@ -23,7 +23,7 @@ from tercet.sim.checkers.invariants import RuleViolation
 from .adapter import Incarnation
 from .server import AppendEntries, AppendReply, InstallSnapshot
 
-__all__ = ["FollowerRules", "check_removal"]
+__all__ = ["FollowerRules", "check_justified_truncation"]
 
 
 class _EntryId(NamedTuple):
@@ -33,38 +33,38 @@ class _EntryId(NamedTuple):
     term: int
 
 
-class _LeaderRequests:
+class _FollowerKnowledge:
     """What one follower has learned from the requests of one leader. It may rely on no more than this."""
 
     def __init__(self) -> None:
-        self.matched = 0  # the highest index up to which the logs are known to match
+        self.match_index = 0  # the highest index up to which the logs are known to match
         self.leader_commit = 0  # the highest index that is known to be committed
-        # The last entry of each request that has failed the consistency check.
-        self.rejected_ends: set[_EntryId] = set()
+        # One for each request that has failed the consistency check.
+        self.last_entries_of_rejected: set[_EntryId] = set()
 
     def add_accepted(self, request: AppendEntries, *, old_log: Log, new_log: Log) -> None:
         """Record a request that has passed the consistency check, given the log before and after it."""
         self.leader_commit = max(self.leader_commit, request.leader_commit)
-        self.matched = max(self.matched, request.prev_log_index + len(request.entries))
+        self.match_index = max(self.match_index, request.prev_log_index + len(request.entries))
         if new_log is old_log:  # logs are immutable, so this one has not changed
             return
         # A request that overtakes an earlier one fails the consistency check. A follower may keep it, and
         # append its entries once the earlier one has arrived. If the log now has the last entry of such a
         # request, it matches the leader's log up to there, by the Log Matching property.
-        for end in self.rejected_ends:
-            if _holds(new_log, end.log_index, end.term):
-                self.matched = max(self.matched, end.log_index)
+        for end in self.last_entries_of_rejected:
+            if _has_entry(new_log, end.log_index, end.term):
+                self.match_index = max(self.match_index, end.log_index)
 
     def add_rejected(self, request: AppendEntries) -> None:
         """Record a request that has failed the consistency check. The follower may keep it for later."""
         self.leader_commit = max(self.leader_commit, request.leader_commit)
         last_index = request.prev_log_index + len(request.entries)
         last_term = request.entries[-1].term if request.entries else request.prev_log_term
-        self.rejected_ends.add(_EntryId(last_index, last_term))
+        self.last_entries_of_rejected.add(_EntryId(last_index, last_term))
 
     def add_snapshot(self, last_index: int) -> None:
         """Record a snapshot, which proves that the entries up to its index are committed, and so match."""
-        self.matched = max(self.matched, last_index)
+        self.match_index = max(self.match_index, last_index)
         self.leader_commit = max(self.leader_commit, last_index)
 
 
@@ -73,9 +73,9 @@ class FollowerRules:
 
     def __init__(self) -> None:
         # By follower and term.
-        self._requests: defaultdict[tuple[int, int], _LeaderRequests] = defaultdict(_LeaderRequests)
+        self._knowledge: defaultdict[tuple[int, int], _FollowerKnowledge] = defaultdict(_FollowerKnowledge)
 
-    def appended(self, node: Incarnation, before: RaftState, request: AppendEntries) -> None:
+    def check_handled_append(self, node: Incarnation, before: RaftState, request: AppendEntries) -> None:
         """Check the reaction to AppendEntries, at the end of its step.
 
         This checks each reply, and that the log grows only after a successful consistency check. It then
@@ -83,8 +83,8 @@ class FollowerRules:
         no more than that.
         """
         log = node.state.log
-        replies = node.sent(AppendReply)
-        is_consistent = _holds(before.log, request.prev_log_index, request.prev_log_term)
+        replies = node.sent_in_step(AppendReply)
+        is_consistent = _has_entry(before.log, request.prev_log_index, request.prev_log_term)
         for reply in replies:
             if reply.success:
                 _check_acceptance(node, request, reply, is_consistent)
@@ -94,33 +94,33 @@ class FollowerRules:
             text = f"n{node.me} appends entries, but had no entry {request.prev_log_index} of term "
             raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
 
-        known = self._requests[node.me, request.term]
+        known = self._knowledge[node.me, request.term]
         if is_consistent:
             known.add_accepted(request, old_log=before.log, new_log=log)
         else:
             known.add_rejected(request)
-        _check_limits(node, before, replies, known)
+        _check_commit_and_acknowledgments(node, before, replies, known)
 
-    def installed(self, node: Incarnation, before: RaftState, request: InstallSnapshot) -> None:
-        """Check the reaction to InstallSnapshot, at the end of its step."""
+    def check_handled_snapshot(self, node: Incarnation, before: RaftState, request: InstallSnapshot) -> None:
+        """Check a follower's replies, its log and its commit index after it has handled InstallSnapshot."""
         index = request.snapshot.last_index
         term = request.snapshot.last_term
         log = node.state.log
-        replies = node.sent(AppendReply)
-        if any(reply.success and reply.match_index >= index for reply in replies):
-            _check_stored(node, index, term)  # it has acknowledged the snapshot, so it must have that entry
-        elif index <= before.commit_index and log.base_index == before.log.base_index:
+        replies = node.sent_in_step(AppendReply)
+        has_acknowledged = any(reply.success and reply.match_index >= index for reply in replies)
+        has_kept_old_snapshot = log.base_index == before.log.base_index
+        if has_acknowledged:
+            _check_has_acknowledged_entry(node, index, term)
+        elif index <= before.commit_index and has_kept_old_snapshot:
             # The follower has ignored a snapshot that it does not need. It must still acknowledge it, or the
             # leader would keep sending it.
             text = f"n{node.me} has all entries up to index {index}, but does not acknowledge the snapshot"
             raise RuleViolation("snapshot reply", text)
         _check_log_after_snapshot(node, before.log, index, term)
 
-        # Record what the snapshot proves about this leader's log. Then check that the follower commits and
-        # acknowledges no more than the leader's requests have proved.
-        known = self._requests[node.me, request.term]
+        known = self._knowledge[node.me, request.term]
         known.add_snapshot(index)
-        _check_limits(node, before, replies, known)
+        _check_commit_and_acknowledgments(node, before, replies, known)
 
 
 def _check_log_after_snapshot(node: Incarnation, old_log: Log, index: int, term: int) -> None:
@@ -132,7 +132,7 @@ def _check_log_after_snapshot(node: Incarnation, old_log: Log, index: int, term:
     # A log's ``base_index`` is the last index of its snapshot. A follower may ignore the new snapshot and
     # keep its old log, so only one that has installed it must discard its entries.
     has_installed = log.base_index == index
-    if _holds(old_log, index, term):
+    if _has_entry(old_log, index, term):
         if log.last_index != old_log.last_index:
             text = f"n{node.me} had the snapshot's last entry {index}, but its log now ends at "
             raise RuleViolation("installation", f"{text}{log.last_index}, not {old_log.last_index}")
@@ -149,10 +149,9 @@ def _check_acceptance(
         text = f"n{node.me} accepts AppendEntries, but had no entry {request.prev_log_index} of term "
         raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
     acknowledged_count = reply.match_index - request.prev_log_index
-    # ``_check_stored`` needs the term of the leader's entry at ``match_index``, which is known only if the
-    # request contains that entry. For any other index, ``_check_limits`` checks the acknowledgment.
+    # The term of the leader's entry at ``match_index`` is known only if the request contains that entry.
     if 0 < acknowledged_count <= len(request.entries):
-        _check_stored(node, reply.match_index, request.entries[acknowledged_count - 1].term)
+        _check_has_acknowledged_entry(node, reply.match_index, request.entries[acknowledged_count - 1].term)
 
 
 def _check_rejection(
@@ -170,62 +169,57 @@ def _check_rejection(
         raise RuleViolation("covered entries", f"{text}{before.log.base_index} covers")
 
 
-def _check_limits(
-    node: Incarnation, before: RaftState, replies: list[AppendReply], known: _LeaderRequests
+def _check_commit_and_acknowledgments(
+    node: Incarnation, before: RaftState, replies: list[AppendReply], known: _FollowerKnowledge
 ) -> None:
     """Check that the follower acknowledges and commits only entries that it knows to match the leader's.
 
     Args:
         before: The follower's state before the request.
-        known: The follower's knowledge from the leader's requests, including this one. ``known.matched``
-            is the highest index up to which they prove that the two logs are equal.
+        known: What the leader's requests have proved to the follower, including this one. Its
+            ``match_index`` is raised to the follower's old commit index.
     """
-    # The leader has every committed entry, so the logs also match up to the follower's old commit index.
-    known.matched = max(known.matched, before.commit_index)
+    # The leader has every committed entry, so the logs match at least that far.
+    known.match_index = max(known.match_index, before.commit_index)
     commit_index = node.state.commit_index
     # A new commit index is limited by the leader's, and by the prefix that is known to match.
     if commit_index > before.commit_index:
         text = f"n{node.me} commits entry {commit_index}, but "
         if commit_index > known.leader_commit:
             raise RuleViolation("follower commit", f"{text}leader_commit is {known.leader_commit}")
-        if commit_index > known.matched:
-            text += f"its log is known to match the leader's only up to index {known.matched}"
+        if commit_index > known.match_index:
+            text += f"its log is known to match the leader's only up to index {known.match_index}"
             raise RuleViolation("follower commit", text)
     for reply in replies:
-        if reply.success and reply.match_index > known.matched:
+        if reply.success and reply.match_index > known.match_index:
             text = f"n{node.me} acknowledges index {reply.match_index}, but its log is known to match"
-            raise RuleViolation("match index", f"{text} the leader's only up to index {known.matched}")
+            raise RuleViolation("match index", f"{text} the leader's only up to index {known.match_index}")
 
 
-def check_removal(node: Incarnation, before: RaftState, first: int) -> None:
+def check_justified_truncation(node: Incarnation, before: RaftState, first_removed: int) -> None:
     """Raise ``RuleViolation`` unless a conflict with the leader justifies a follower's removal of entries.
 
     Args:
-        first: The index of the first entry that the follower has removed or replaced in this step.
+        first_removed: The index of the first entry that the follower has removed or replaced in this step.
     """
-    request = node.received.message if node.received else None
+    request = node.incoming.message if node.incoming else None
     if isinstance(request, InstallSnapshot):
-        return  # ``FollowerRules.installed`` checks the log after a snapshot
+        return  # ``check_handled_snapshot`` checks the log after a snapshot
     if isinstance(request, AppendEntries):
-        is_replaced = first <= node.state.log.last_index
-        if is_replaced:
-            # The follower has put another entry at that index, instead of only shortening its log. The check
-            # of the Log Matching property covers that entry and all that follow it.
+        # If the follower has put another entry at that index, the check of Log Matching covers it.
+        is_replaced = first_removed <= node.state.log.last_index
+        if is_replaced or _proves_conflict(before.log, first_removed, request):
             return
-        # The follower has only shortened its log. That is justified if the request fails the consistency
-        # check in a way which proves that the leader does not have the removed entry.
-        if _is_refuted_by_rejection(before.log, first, request):
-            return
-    raise RuleViolation("truncation", f"n{node.me} removes entry {first}, which no request conflicts with")
+    text = f"n{node.me} removes entry {first_removed}, which no request conflicts with"
+    raise RuleViolation("truncation", text)
 
 
-def _is_refuted_by_rejection(log: Log, index: int, request: AppendEntries) -> bool:
-    """Return whether a request fails the consistency check, and so shows that an entry is not the leader's.
+def _proves_conflict(log: Log, index: int, request: AppendEntries) -> bool:
+    """Return whether a leader's request proves that the follower's entry at ``index`` is not the leader's.
 
-    Args:
-        index: The position of that entry in ``log``, the follower's log.
+    Only a request that fails the consistency check against ``log``, the follower's log, is considered.
     """
-    if _holds(log, request.prev_log_index, request.prev_log_term):
+    if _has_entry(log, request.prev_log_index, request.prev_log_term):
         return False
     # The follower's entry at ``prev_log_index`` is not the leader's. By the Log Matching property, none of
     # the entries after it can be the leader's either.
@@ -236,13 +230,13 @@ def _is_refuted_by_rejection(log: Log, index: int, request: AppendEntries) -> bo
     return log.term_at(index) > request.prev_log_term
 
 
-def _check_stored(node: Incarnation, index: int, term: int) -> None:
+def _check_has_acknowledged_entry(node: Incarnation, index: int, term: int) -> None:
     """Check that a follower has the entry that it acknowledges."""
     if not node.in_memory.holds(index, term):
         text = f"n{node.me} acknowledges index {index}, but does not have the leader's entry of term {term}"
         raise RuleViolation("match index", text)
 
 
-def _holds(log: Log, index: int, term: int) -> bool:
+def _has_entry(log: Log, index: int, term: int) -> bool:
     """Return whether a log has the given entry, or a snapshot that covers its index."""
     return index <= log.base_index or (index <= log.last_index and log.term_at(index) == term)

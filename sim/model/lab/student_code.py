@@ -39,12 +39,12 @@ __all__ = [
     "step_timeout",
 ]
 
-_STEP_SECONDS = 1.0  # CPU time limit for one step, which normally takes microseconds
-_POLLS_PER_LIMIT = 4  # how often the watchdog looks at a step within ``_STEP_SECONDS``
+_STEP_CPU_LIMIT_SECONDS = 1.0  # a step normally takes microseconds
+_POLLS_PER_LIMIT = 4  # how often the watchdog looks at a step within ``_STEP_CPU_LIMIT_SECONDS``
 _MAX_POLLS = 120  # a step that sleeps uses no CPU time; it is interrupted after this many polls
-_MAX_OUTPUT = 2000  # characters of printed output that are kept per step
+_MAX_OUTPUT_LENGTH = 2000  # printed characters that are kept per step
 _MAX_FRAMES = 8  # innermost frames shown of a traceback
-_LAB = str(Path(__file__).parent)
+_LAB_DIRECTORY = str(Path(__file__).parent)
 _CONTAINERS = (list, dict, set, deque, bytearray)
 
 
@@ -54,7 +54,7 @@ class HandlerTimeout(BaseException):
 
 @contextmanager
 def step_timeout(current_step: Callable[[], object]) -> Iterator[None]:
-    """Raise ``HandlerTimeout`` in the body whenever one step has used ``_STEP_SECONDS`` of CPU time.
+    """Raise ``HandlerTimeout`` in the body whenever one step exceeds ``_STEP_CPU_LIMIT_SECONDS``.
 
     Args:
         current_step: Returns a value that identifies the running handler, or None between handlers.
@@ -78,7 +78,7 @@ def _interrupt_long_steps(thread_id: int, current_step: Callable[[], object], do
     watched_step = None
     first_seen_at = 0.0  # the CPU time of the first poll that saw ``watched_step``
     polls = 0  # since then
-    while not done.wait(_STEP_SECONDS / _POLLS_PER_LIMIT):
+    while not done.wait(_STEP_CPU_LIMIT_SECONDS / _POLLS_PER_LIMIT):
         polls += 1
         step = current_step()
         if step is None or step != watched_step:
@@ -86,7 +86,7 @@ def _interrupt_long_steps(thread_id: int, current_step: Callable[[], object], do
             watched_step = step
             first_seen_at = time.process_time()
             polls = 0
-        elif time.process_time() - first_seen_at >= _STEP_SECONDS or polls >= _MAX_POLLS:
+        elif time.process_time() - first_seen_at >= _STEP_CPU_LIMIT_SECONDS or polls >= _MAX_POLLS:
             # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
             watched_step = None  # a handler that catches the exception gets another full period
             raise_in_thread(thread_id, HandlerTimeout)
@@ -97,7 +97,7 @@ class Output(io.StringIO):
 
     def write(self, text: str) -> int:
         """Store as much of ``text`` as fits, and report that all of it was written."""
-        room = max(0, _MAX_OUTPUT - self.tell())
+        room = max(0, _MAX_OUTPUT_LENGTH - self.tell())
         super().write(text[:room])
         return len(text)
 
@@ -112,7 +112,7 @@ class Output(io.StringIO):
 def format_exception(error: BaseException) -> str:
     """Format the traceback of an exception without the lab's own frames. The result starts with a newline."""
     frames = traceback.extract_tb(error.__traceback__)
-    student_frames = [frame for frame in frames if not _is_lab(frame.filename)]
+    student_frames = [frame for frame in frames if not _is_lab_file(frame.filename)]
     lines = traceback.format_list(student_frames[-_MAX_FRAMES:])
     return ("\n" + "".join(lines)).rstrip()
 
@@ -120,7 +120,7 @@ def format_exception(error: BaseException) -> str:
 def calling_line() -> str:
     """Format the student's line that called the lab. The result starts with a newline."""
     frame: FrameType | None = inspect.currentframe()
-    while frame is not None and _is_lab(frame.f_code.co_filename):
+    while frame is not None and _is_lab_file(frame.f_code.co_filename):
         frame = frame.f_back
     return "" if frame is None else _format_line(frame.f_code, frame.f_lineno)
 
@@ -128,7 +128,7 @@ def calling_line() -> str:
 def defining_line(function: Any) -> str:
     """Format the first line of a student's function. The result starts with a newline, or is empty."""
     code = getattr(function, "__code__", None)
-    if code is None or _is_lab(code.co_filename):
+    if code is None or _is_lab_file(code.co_filename):
         return ""
     return _format_line(code, code.co_firstlineno)
 
@@ -139,13 +139,13 @@ def _format_line(code: Any, number: int) -> str:
     return f'\n  File "{code.co_filename}", line {number}, in {code.co_name}\n    {source}'
 
 
-def _is_lab(filename: str) -> bool:
-    return filename.startswith(_LAB)
+def _is_lab_file(filename: str) -> bool:
+    return filename.startswith(_LAB_DIRECTORY)
 
 
 def _student_classes(server_class: ServerClass) -> list[type]:
     """Return the student's server class and those of its bases that the lab does not define."""
-    return [kind for kind in server_class.__mro__ if kind not in Server.__mro__]
+    return [base for base in server_class.__mro__ if base not in Server.__mro__]
 
 
 def _student_namespaces(server_class: ServerClass) -> list[dict[str, Any]]:
@@ -164,9 +164,10 @@ def _student_namespaces(server_class: ServerClass) -> list[dict[str, Any]]:
 
 
 def _imported_siblings(namespaces: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Given the globals of some modules, yield those of the modules that they import, or import from.
+    """Yield the globals of the student's modules that the given modules import, or import a function from.
 
-    Only modules in the same directories count, because any other one is a library and not the student's.
+    ``namespaces`` are the globals of the given modules. An imported module counts as the student's if it is
+    in the same directory as one of them. Any other one is a library.
     """
     directories = {Path(namespace["__file__"]).parent for namespace in namespaces if "__file__" in namespace}
     for namespace in namespaces:
@@ -186,8 +187,8 @@ def _globals_of(value: object) -> dict[str, Any]:
 
 def copy_class_attributes(server: Server) -> None:
     """Copy mutable class attributes to the instance, because real servers share no memory."""
-    for kind in _student_classes(type(server)):
-        for name, value in vars(kind).items():
+    for base in _student_classes(type(server)):
+        for name, value in vars(base).items():
             # Names with these prefixes belong to Python and to ``abc``, not to the student.
             if isinstance(value, _CONTAINERS) and not name.startswith(("_abc", "__")):
                 # Keep an existing attribute: it is the instance's own, or the copy from a subclass.
@@ -210,12 +211,8 @@ class SharedState:
 
     def __init__(self, server_class: ServerClass) -> None:
         self._namespaces = _student_namespaces(server_class)  # the globals of the student's modules
-        self._modules = {namespace.get("__name__") for namespace in self._namespaces}  # the modules' names
-        # Besides the server's own classes, any other class that these modules define can hold shared state.
-        classes = _student_classes(server_class)
-        for namespace in self._namespaces:
-            classes += [value for value in namespace.values() if self._is_own_class(value)]
-        self._classes = list(dict.fromkeys(classes))  # the student's classes, without duplicates
+        self._module_names = {namespace.get("__name__") for namespace in self._namespaces}
+        self._classes = self._find_classes(server_class)
         self._original_values = dict(self._variables())  # the object that each variable was bound to
         # A deep copy of what each of those objects contained; None if it is immutable or cannot be copied.
         self._original_contents = {
@@ -223,7 +220,14 @@ class SharedState:
         }
         self._fingerprints = self._current_fingerprints()  # of the unchanged variables
 
-    def changed(self) -> str:
+    def _find_classes(self, server_class: ServerClass) -> list[type]:
+        """Return the server's classes and all other classes that the student's modules define, each once."""
+        classes = _student_classes(server_class)
+        for namespace in self._namespaces:
+            classes += [value for value in namespace.values() if self._is_student_class(value)]
+        return list(dict.fromkeys(classes))
+
+    def changed_variable_name(self) -> str:
         """Return the name of a variable that has changed, or "" if there is none."""
         variables = self._changed_variables()
         return variables[0].name if variables else ""
@@ -280,15 +284,17 @@ class SharedState:
         for student_class in self._classes:
             yield from _variables_in(id(student_class), dict(vars(student_class)))
 
-    def _is_own_class(self, value: object) -> bool:
+    def _is_student_class(self, value: object) -> bool:
         """Return whether a value is a class that the student has defined, other than an enum."""
-        return isinstance(value, type) and value.__module__ in self._modules and not issubclass(value, Enum)
+        if not isinstance(value, type) or issubclass(value, Enum):
+            return False
+        return value.__module__ in self._module_names
 
     def _mutable_part(self, value: Any) -> Any:
         """Return a container itself, the attributes of an instance of a student's class, or else None."""
         if isinstance(value, _CONTAINERS):
             return value
-        if self._is_own_class(type(value)):
+        if self._is_student_class(type(value)):
             return getattr(value, "__dict__", None)
         return None
 
@@ -334,7 +340,7 @@ def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_
 
 
 def _default_arguments(name: str, function: FunctionType) -> Iterator[tuple[_Variable, Any]]:
-    """Yield each default argument of a function, with its value. All calls share one such as ``log=[]``."""
+    """Yield each default argument of a function, with its value."""
     label = f"a default argument of {name}"
     positional = function.__defaults__ or ()
     keyword_only = function.__kwdefaults__ or {}
@@ -343,7 +349,7 @@ def _default_arguments(name: str, function: FunctionType) -> Iterator[tuple[_Var
 
 
 def _is_student_data(name: str, value: object) -> bool:
-    """Return whether an attribute holds data, as opposed to code or to Python's own, such as ``__doc__``."""
+    """Return whether an attribute is data: not code, not a module, and not special like ``__doc__``."""
     if name.startswith("__"):
         return False
     return not callable(value) and not inspect.ismodule(value)
@@ -354,15 +360,16 @@ class LineFinder:
 
     Args:
         is_broken: Returns a true value while the state of the servers shows the mistake.
-        first: Stop at the first such line.
+        stops_at_first: Find the first such line instead of the last.
     """
 
-    def __init__(self, server_class: ServerClass, is_broken: Callable[[], object], *, first: bool) -> None:
+    def __init__(
+        self, server_class: ServerClass, is_broken: Callable[[], object], *, stops_at_first: bool
+    ) -> None:
         self.line = ""  # formatted, with a leading newline; "" if none was found
-        # The ``id`` of the globals of each of the student's modules.
-        self._namespaces = {id(namespace) for namespace in _student_namespaces(server_class)}
+        self._student_globals_ids = {id(namespace) for namespace in _student_namespaces(server_class)}
         self._is_broken = is_broken
-        self._stops_at_first = first
+        self._stops_at_first = stops_at_first
         # The result of ``is_broken`` at the previous call of the trace function.
         self._was_broken = False
         # The code object and the number of the student's line that has run since that call.
@@ -379,18 +386,23 @@ class LineFinder:
             sys.settrace(previous)
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
-        """The trace function for ``sys.settrace``: blame the previous line if it has broken the condition."""
-        # Returning None turns off tracing for this frame. Only the student's code is of interest.
-        if id(frame.f_globals) not in self._namespaces:
+        """Blame the student's previous line if ``is_broken`` has become true since it began to run.
+
+        This is the trace function for ``sys.settrace``. It returns itself to keep tracing the frame, or None.
+        """
+        if id(frame.f_globals) not in self._student_globals_ids:
             return None
         if self._stops_at_first and self.line:
             return None
-        # Python calls this before a line runs, so a change is the work of the line that ran before.
         is_broken = bool(self._is_broken())
         if is_broken and not self._was_broken and self._previous_line is not None:
             self.line = _format_line(*self._previous_line)
         self._was_broken = is_broken
-        running = frame.f_back if event == "return" else frame  # the caller's line continues after a return
-        if running is not None and id(running.f_globals) in self._namespaces:
-            self._previous_line = (running.f_code, running.f_lineno)
+        # After a return, the caller's line continues to run.
+        self._remember_running_line(frame.f_back if event == "return" else frame)
         return self._trace
+
+    def _remember_running_line(self, frame: FrameType | None) -> None:
+        """If the frame is the student's, make its current line the one to blame for the next change."""
+        if frame is not None and id(frame.f_globals) in self._student_globals_ids:
+            self._previous_line = (frame.f_code, frame.f_lineno)

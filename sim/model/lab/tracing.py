@@ -18,14 +18,14 @@ from ..random.schedule import Action, ActionKind, Settings
 from ..random.tracing import ScheduleRecorder
 from . import LAB_WORLD, OWN_MESSAGE
 from .actions import Probe, Replay, Split
-from .adapter import Envelope, Incarnation, Persistent, members_in, to_entries
+from .adapter import Envelope, Incarnation, PersistentState, latest_members, to_core_entries
 from .clients import describe_request
 from .server import AppendEntries, AppendReply, InstallSnapshot, Request, RequestVote, Snapshot, VoteReply
 from .student_code import Output
 
 __all__ = ["LabRecorder"]
 
-_MAX_TEXT = 200  # characters of a student's message or of a result
+_MAX_TEXT_LENGTH = 200  # characters of a student's message or of a result
 
 
 class LabRecorder(ScheduleRecorder):
@@ -38,17 +38,17 @@ class LabRecorder(ScheduleRecorder):
     def __init__(self, settings: Settings, *, program: str, comment: str, applies: bool) -> None:
         super().__init__(settings, program=program, world=LAB_WORLD, comment=comment)
         self.output = Output()  # what the current step has printed
-        self._applies = applies  # the servers have a state machine
+        self._has_state_machine = applies
         self._ids = range(1, settings.nodes + 1)  # of all servers
-        self._responses: list[str] = []  # descriptions of the current step's responses to clients
+        self._queued_responses: list[str] = []  # describes the current step's responses to clients
 
-    def handled(
+    def record_step(
         self,
         now_us: int,
         event: Event | None,
         server: Incarnation,
         before: RaftState,
-        persistent_before: Persistent,
+        persistent_before: PersistentState,
         entries: tuple[raft.Entry, ...],
     ) -> None:
         """Record a step of a server, followed by what it has printed and by its responses to clients.
@@ -64,58 +64,56 @@ class LabRecorder(ScheduleRecorder):
         has_new_snapshot = snapshot.last_index > persistent_before.snapshot.last_index
         # A snapshot that a server takes itself covers only entries that it has applied. So a new snapshot
         # that goes beyond those must have come from the leader.
-        has_installed = has_new_snapshot and snapshot.last_index > server.applied
+        has_installed = has_new_snapshot and snapshot.last_index > server.applied_index
 
         effects = self._effects(event, server, before, persistent_before, entries)
         if has_installed:
             # In a trace, installing a snapshot discards the log, so record the remaining entries again.
             whole_log = after.log.entries(after.log.base_index + 1, after.log.last_index)
-            effects = replace(effects, install=_meta(snapshot), entries=whole_log)
+            effects = replace(effects, install=_snapshot_meta(snapshot), entries=whole_log)
+        self._record_core_step(now_us, event, effects, after)
+        if has_new_snapshot and not has_installed:
+            # The server has taken a snapshot within its handler. For the core, that is a step of its own.
+            compaction = raft.SnapshotReady(_snapshot_meta(snapshot), snapshot.last_index)
+            self.step(now_us, compaction, raft.NO_EFFECTS, after)
+        self._record_output(now_us, server.me)
+
+    def _record_core_step(self, now_us: int, event: Event | None, effects: Effects, after: RaftState) -> None:
+        """Record a step with an event that a trace can store. ``event`` is None for ``on_start``."""
         if isinstance(event, raft.Receive):
-            # The event holds the lab's message, which a trace cannot store.
-            event = raft.Receive(self._message(cast(Envelope, event.message)))
-        if event is not None:
+            core_message = self._to_core_message(cast(Envelope, event.message))
+            self.step(now_us, raft.Receive(core_message), effects, after)
+        elif event is not None:
             self.step(now_us, event, effects, after)
         elif effects != raft.NO_EFFECTS:
             # The student's ``on_start`` has done something. The core has no such event, so it becomes a tick.
             self.step(now_us, raft.Tick(), effects, after)
-        if has_new_snapshot and not has_installed:
-            # The server has taken a snapshot within its handler. For the core, that is a step of its own.
-            compaction = raft.SnapshotReady(_meta(snapshot), snapshot.last_index)
-            self.step(now_us, compaction, raft.NO_EFFECTS, after)
-        self._record_output(now_us, server.me)
 
     def _record_output(self, now_us: int, server_id: int) -> None:
         """Record what a server has printed in its step, and its responses to clients."""
         printed = self.output.take().rstrip()
         if printed:
             self.annotate(now_us, f"prints: {_printable(printed)}", server_id)
-        for text in self._responses:
-            self.client(now_us, text, server_id)
-        self._responses.clear()
+        for text in self._queued_responses:
+            self.record_client_event(now_us, text, server_id)
+        self._queued_responses.clear()
 
     def _effects(
         self,
         event: Event | None,
         server: Incarnation,
         before: RaftState,
-        persistent_before: Persistent,
+        persistent_before: PersistentState,
         entries: tuple[raft.Entry, ...],
     ) -> Effects:
         """Return what a step has done, except for snapshots, in the form of the core's ``Effects``.
 
-        The arguments are those of ``handled``.
+        The arguments are those of ``record_step``.
         """
         after = server.state
         applied: tuple[raft.Entry, ...] = ()
-        if self._applies and isinstance(event, raft.Applied):
+        if self._has_state_machine and isinstance(event, raft.Applied):
             applied = before.log.entries(event.index, event.index)
-        # The core reports a new set of members in the form of a snapshot's metadata.
-        configuration = None
-        old_members = members_in(persistent_before.log, persistent_before.snapshot)
-        if set(server.members) != set(old_members):
-            members = tuple(sorted(server.members))
-            configuration = raft.SnapshotMeta(after.log.last_index, after.log.last_term, members)
         # ``Effects`` has these only if they have changed. The hard state is the term, the vote and the commit
         # index. The soft state is the role, the leader and the term.
         hard_state = _hard_state(after)
@@ -123,23 +121,25 @@ class LabRecorder(ScheduleRecorder):
         return Effects(
             hard_state=hard_state if hard_state != _hard_state(before) else None,
             entries=entries,
-            send=tuple([self._message(envelope) for envelope in server.outbox]),
+            send=tuple([self._to_core_message(envelope) for envelope in server.outbox]),
             committed=applied,
             soft_state=soft_state if soft_state != _soft_state(before) else None,
-            configuration=configuration,
+            configuration=_new_configuration(server, persistent_before),
         )
 
-    def client(self, now_us: int, text: str, server: int) -> None:
+    def record_client_event(self, now_us: int, text: str, server: int) -> None:
         """Record a client's call or result."""
         self._note(now_us, "client", _printable(text), server)
 
-    def response(self, request: Request, result: str | None) -> None:
-        """Record a response after the current step. ``result`` is None if the response is lost."""
+    def queue_response(self, request: Request, result: str | None) -> None:
+        """Keep a response until the current step is recorded. ``result`` is None if the response is lost."""
         call = describe_request(request)
         if result is None:
-            self._responses.append(f"the response to client {request.client}'s {call} is lost")
+            self._queued_responses.append(f"the response to client {request.client}'s {call} is lost")
         else:
-            self._responses.append(f'client {request.client} gets "{result[:_MAX_TEXT]}" from {call}')
+            self._queued_responses.append(
+                f'client {request.client} gets "{result[:_MAX_TEXT_LENGTH]}" from {call}'
+            )
 
     def note(self, now_us: int, action: Action) -> None:
         """Record that an action takes effect, in the lab's terms."""
@@ -153,14 +153,14 @@ class LabRecorder(ScheduleRecorder):
             text = f"the lab sends n{action.follower} a valid request on behalf of leader n{action.leader}"
             self._note(now_us, "fault", text)
         elif action.act == ActionKind.HURRY:
-            # HURRY can affect a second server, whose ID is in ``extra``.
+            second_node = action.extra  # 0 if only one timer expires
             servers = f"n{node}"
-            if action.extra not in (0, node):
-                servers += f" and n{action.extra}"
+            if second_node not in (0, node):
+                servers += f" and n{second_node}"
             self._note(now_us, "fault", f"the timer of {servers} expires early")
         elif action.act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
-            # ``amount`` is the downtime in microseconds.
-            text = f"n{node} crashes for {action.amount / 1000:g} ms"
+            downtime_ms = action.amount / 1000
+            text = f"n{node} crashes for {downtime_ms:g} ms"
             if action.act == ActionKind.CRASH_WRITE:
                 text += " after save(), before its messages leave"
             self._note(now_us, "crash", text, node)
@@ -181,11 +181,11 @@ class LabRecorder(ScheduleRecorder):
         # The text is a template that can be translated, so the servers' names are passed separately.
         self._note(now_us, "fault", "partition: {0}", arguments=(" | ".join(side_texts),))
 
-    def stopped(self, now_us: int, node: int, reason: str) -> None:
+    def record_stop(self, now_us: int, node: int, reason: str) -> None:
         """Record that the liveness phase stops a server."""
         self._note(now_us, "crash", "{0} stops: {1}", node, (f"n{node}", reason))
 
-    def _message(self, envelope: Envelope) -> raft.Message:
+    def _to_core_message(self, envelope: Envelope) -> raft.Message:
         """Translate a message to the core's equivalent. A student's own message becomes its ``repr``."""
         message = envelope.message
         link: dict[str, Any] = {"sender": envelope.sender, "to": envelope.to}
@@ -202,7 +202,7 @@ class LabRecorder(ScheduleRecorder):
                     prev_log_index=prev_log_index,
                     prev_log_term=prev_log_term,
                     leader_commit=leader_commit,
-                    entries=to_entries(entries, prev_log_index + 1),
+                    entries=to_core_entries(entries, prev_log_index + 1),
                     session=read_round,
                 )
             case AppendReply(term, success, match_index, read_round):
@@ -210,16 +210,25 @@ class LabRecorder(ScheduleRecorder):
                     **link, term=term, success=success, match_index=match_index, session=read_round
                 )
             case InstallSnapshot(term, snapshot):
-                return raft.SnapshotRequest(**link, term=term, meta=_meta(snapshot))
+                return raft.SnapshotRequest(**link, term=term, meta=_snapshot_meta(snapshot))
         # The core has no such message, so its text travels in a ``ProposeRequest``, marked by a prefix.
         data = OWN_MESSAGE + _describe_own_message(message).encode(errors="replace")
         return raft.ProposeRequest(**link, term=0, entries=(data,))
 
 
+def _new_configuration(server: Incarnation, persistent_before: PersistentState) -> raft.SnapshotMeta | None:
+    """Return a server's members if its step has changed them, in the form in which the core reports that."""
+    old_members = latest_members(persistent_before.log, persistent_before.snapshot)
+    if set(server.members) == set(old_members):
+        return None
+    log = server.state.log
+    return raft.SnapshotMeta(log.last_index, log.last_term, tuple(sorted(server.members)))
+
+
 def _describe_own_message(message: object) -> str:
     """Return the beginning of the ``repr`` of a student's message, or its class name if that raises."""
     try:
-        return repr(message)[:_MAX_TEXT]
+        return repr(message)[:_MAX_TEXT_LENGTH]
     except Exception:
         return type(message).__name__
 
@@ -232,7 +241,7 @@ def _soft_state(state: RaftState) -> raft.SoftState:
     return raft.SoftState(raft.Role(state.role), state.leader_id, state.current_term)
 
 
-def _meta(snapshot: Snapshot) -> raft.SnapshotMeta:
+def _snapshot_meta(snapshot: Snapshot) -> raft.SnapshotMeta:
     return raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
 
 

@@ -28,16 +28,22 @@ from .server import (
     VoteReply,
 )
 
-__all__ = ["MESSAGES", "check_attributes", "check_entry", "check_returned", "checked_message"]
+__all__ = [
+    "LAB_MESSAGES",
+    "check_attributes",
+    "check_entry",
+    "check_return_value",
+    "validate_and_copy_message",
+]
 
 #: The messages that the lab defines.
-MESSAGES = (AppendEntries, AppendReply, RequestVote, VoteReply, InstallSnapshot)
+LAB_MESSAGES = (AppendEntries, AppendReply, RequestVote, VoteReply, InstallSnapshot)
 
-_LIMIT = 1 << 62  # a trace stores 64-bit integers
-_REQUEST_TYPES = (int, int, str, str, str)
+_INT_LIMIT = 1 << 62  # a trace stores 64-bit integers
+_REQUEST_FIELD_TYPES = (int, int, str, str, str)
 
 
-def checked_message(message: Any, servers: tuple[int, ...]) -> Any:
+def validate_and_copy_message(message: Any, servers: tuple[int, ...]) -> Any:
     """Check a message that a server sends, and return what the receiver gets.
 
     The result shares no mutable object with the sender. A valid message of one of the lab's classes is
@@ -56,8 +62,8 @@ def checked_message(message: Any, servers: tuple[int, ...]) -> Any:
     if kind is AppendReply and _is_valid_reply(message):
         return message
 
-    if kind not in MESSAGES:
-        return _own_message(message)
+    if kind not in LAB_MESSAGES:
+        return _validate_and_copy_own_message(message)
     for name, value in zip(message._fields, message, strict=True):
         _check_field(f"{kind.__name__}.{name}", value, servers)
     if kind is AppendEntries:  # its entries may be in a list
@@ -69,7 +75,7 @@ def _has_valid_header(request: AppendEntries) -> bool:
     """Return whether all numbers in AppendEntries are valid, and its entries are in a tuple."""
     term, prev_log_index, prev_log_term, entries, leader_commit, read_round = request
     for number in (term, prev_log_index, prev_log_term, leader_commit, read_round):
-        if type(number) is not int or not 0 <= number < _LIMIT:
+        if type(number) is not int or not 0 <= number < _INT_LIMIT:
             return False
     return type(entries) is tuple
 
@@ -78,20 +84,17 @@ def _is_valid_reply(reply: AppendReply) -> bool:
     """Return whether all fields of an AppendReply are valid. Its conflict hints may be negative."""
     term, success, match_index, read_round, conflict_index, conflict_term = reply
     for number in (term, match_index, read_round):
-        if type(number) is not int or not 0 <= number < _LIMIT:
+        if type(number) is not int or not 0 <= number < _INT_LIMIT:
             return False
     return type(success) is bool and type(conflict_index) is int and type(conflict_term) is int
 
 
-def _own_message(message: Any) -> Any:
+def _validate_and_copy_own_message(message: Any) -> Any:
     """Check a message of a class that the student has defined, and return a deep copy."""
-    if isinstance(message, MESSAGES):
+    if isinstance(message, LAB_MESSAGES):
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
-    # A NamedTuple has ``_fields``.
-    is_record = hasattr(message, "_fields") or dataclasses.is_dataclass(message)
-    # The test above also accepts such a class itself instead of an instance, and the lab's ``Entry`` and
-    # ``Snapshot``. None of these is a message.
-    if not is_record or isinstance(message, type | Entry | Snapshot):
+    is_class = isinstance(message, type)  # the student has forgotten to create an instance
+    if not _is_named_tuple_or_dataclass(message) or is_class or isinstance(message, Entry | Snapshot):
         raise TypeError(
             "a message must be one of the lab's messages, or your own NamedTuple or dataclass, "
             f"got {short_repr(message)}"
@@ -117,18 +120,19 @@ def _check_field(name: str, value: Any, servers: tuple[int, ...]) -> None:
         # The last branch would reject this too, but this message names the likely cause.
         raise TypeError(f"{name} must be an int >= 0, got -1, which term_at returns outside the log")
     else:
-        _require(_is_natural(value), name, "an int >= 0", value)
+        _require_non_negative_int(name, value)
 
 
 def check_entry(entry: Any, servers: tuple[int, ...]) -> None:
-    """Check a log entry."""
-    _require(type(entry) is Entry and _is_natural(entry.term), "a log entry", "Entry(term, command)", entry)
+    """Check that a value is an ``Entry`` with a valid term and one of the three types of command."""
+    is_entry = type(entry) is Entry and _is_non_negative_int(entry.term)
+    _require(is_entry, "a log entry", "Entry(term, command)", entry)
     command = entry.command
     if type(command) is Configuration:
         _check_members("Configuration.members", command.members, servers)
     elif type(command) is Request:
         field_types = tuple(map(type, command))
-        _require(field_types == _REQUEST_TYPES, "a Request", "as the client sent it", command)
+        _require(field_types == _REQUEST_FIELD_TYPES, "a Request", "as the client sent it", command)
     else:
         expected = 'a str ("" for a no-op), a Request or a Configuration'
         _require(type(command) is str, "Entry.command", expected, command)
@@ -136,8 +140,8 @@ def check_entry(entry: Any, servers: tuple[int, ...]) -> None:
 
 def _check_snapshot(name: str, snapshot: Any, servers: tuple[int, ...]) -> None:
     _require(type(snapshot) is Snapshot, name, "a Snapshot", snapshot)
-    _require(_is_natural(snapshot.last_index), "Snapshot.last_index", "an int >= 0", snapshot.last_index)
-    _require(_is_natural(snapshot.last_term), "Snapshot.last_term", "an int >= 0", snapshot.last_term)
+    _require_non_negative_int("Snapshot.last_index", snapshot.last_index)
+    _require_non_negative_int("Snapshot.last_term", snapshot.last_term)
     _check_members("Snapshot.members", snapshot.members, servers)
     expected = "bytes or a str, for example from pickle.dumps"
     _require(type(snapshot.data) in (bytes, str), "Snapshot.data", expected, snapshot.data)
@@ -155,45 +159,54 @@ def _check_members(name: str, members: Any, servers: tuple[int, ...]) -> None:
         )
 
 
-def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) -> None:
-    """Check the attributes that the lab reads. ``deep`` includes the snapshot and every log entry."""
-    _require(_is_natural(server.current_term), "self.current_term", "an int >= 0", server.current_term)
+def check_attributes(server: Server, servers: tuple[int, ...], *, with_snapshot_and_entries: bool) -> None:
+    """Check the attributes that the lab reads. The snapshot and the entries are optional, for speed."""
+    _require_non_negative_int("self.current_term", server.current_term)
     vote = server.voted_for
     is_vote = vote is None or (type(vote) is int and vote in servers)
     _require(is_vote, "self.voted_for", "None or a server ID", vote)
     roles = "Role.FOLLOWER, Role.CANDIDATE or Role.LEADER"
     _require(type(server.role) is Role, "self.role", roles, server.role)
-    _require(_is_natural(server.commit_index), "self.commit_index", "an int >= 0", server.commit_index)
+    _require_non_negative_int("self.commit_index", server.commit_index)
     _require(type(server.log) is list, "self.log", "a list of entries", server.log)
     match_index = server.match_index
     # This tests that every value is an int, and is faster than a generator.
     is_dict_of_ints = isinstance(match_index, dict) and {int}.issuperset(map(type, match_index.values()))
     _require(is_dict_of_ints, "self.match_index", "a dict from server ID to int", match_index)
-    if deep:
+    if with_snapshot_and_entries:
         _check_snapshot("self.snapshot", server.snapshot, servers)
         for entry in server.log:
             check_entry(entry, servers)
 
 
-def check_returned(name: str, value: object) -> None:
+def check_return_value(name: str, value: object) -> None:
     """Check that the handler ``name`` does not expect the lab to use its return value."""
     if inspect.iscoroutine(value) or inspect.isgenerator(value):
         # Close it, so that Python does not add a warning about a coroutine that was never awaited.
         value.close()
         raise TypeError(f"{name} must be a plain method, without async or yield")
     # A NamedTuple or a dataclass is probably a reply that the student meant to send.
-    if hasattr(value, "_fields") or dataclasses.is_dataclass(value):
+    if _is_named_tuple_or_dataclass(value):
         raise TypeError(f"{name} returned {value!r}, but the lab ignores return values; use self.send")
     # A str from these handlers is probably a result that was meant for the client.
     if isinstance(value, str) and name in ("on_read", "on_client_request", "on_apply"):
         raise TypeError(f"{name} returned {value!r}, but the lab ignores return values; use self.respond")
 
 
-def _is_natural(value: object) -> bool:
-    return type(value) is int and 0 <= value < _LIMIT
+def _is_named_tuple_or_dataclass(value: object) -> bool:
+    return hasattr(value, "_fields") or dataclasses.is_dataclass(value)
 
 
-def _require(holds: bool, name: str, expected: str, value: object) -> None:
-    """Raise ``TypeError`` unless the condition holds. The message says what ``name`` must be, and is."""
-    if not holds:
+def _is_non_negative_int(value: object) -> bool:
+    return type(value) is int and 0 <= value < _INT_LIMIT
+
+
+def _require_non_negative_int(name: str, value: object) -> None:
+    if not _is_non_negative_int(value):
+        raise TypeError(f"{name} must be an int >= 0, got {short_repr(value)}")
+
+
+def _require(is_valid: bool, name: str, expected: str, value: object) -> None:
+    """Unless ``is_valid``, raise ``TypeError`` with the text "<name> must be <expected>, got <value>"."""
+    if not is_valid:
         raise TypeError(f"{name} must be {expected}, got {short_repr(value)}")

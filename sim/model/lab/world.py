@@ -24,19 +24,22 @@ from ..random.choices import Choices
 from ..random.schedule import Action, ActionKind, Settings
 from ..random.world import Node, World
 from .actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split
-from .adapter import Envelope, Incarnation, Persistent, label
+from .adapter import Envelope, Incarnation, PersistentState, trace_label
 from .clients import Clients, HistoryCheck, describe_request
 from .rules import Rules
-from .server import AppendEntries, InstallSnapshot, Request, Role, ServerClass, Snapshot
+from .server import AppendEntries, Entry, InstallSnapshot, Request, Role, ServerClass, Snapshot
 from .tracing import LabRecorder
 
 __all__ = ["MIN_MEMBERS", "LabWorld", "SentMessage"]
 
 MIN_MEMBERS = 3
+_MIN_HALVED_LOG_LIMIT = 2  # entries; see ``LabWorld._max_log_entries``
 # Limits on the messages of a run, and on those in a row that change nothing. Only a storm reaches them.
 _MAX_MESSAGES = 150_000
-_MAX_IDLE_MESSAGES = 15_000
-_FOREVER = 1 << 60
+_MAX_MESSAGES_WITHOUT_CHANGE = 15_000
+# Values for ``Links.cut_until``, the time until which a link is cut.
+_CUT_FOREVER = 1 << 60
+_NOT_CUT = 0
 _LEADER = Role.LEADER
 _TICK = Tick()
 
@@ -50,7 +53,7 @@ class SentMessage(msgspec.Struct, gc=False):
 
 def _link_number(sender: int, receiver: int) -> int:
     """Return the position of a link in the tables of ``random.world.Links``."""
-    return sender * 16 + receiver
+    return sender * 16 + receiver  # IDs are less than 16
 
 
 class LabWorld(World):
@@ -66,7 +69,7 @@ class LabWorld(World):
         ids: The IDs of all servers, whether or not they are members.
         clients: The clients of the key-value store.
         rules: The lab's checks.
-        history: By sender and receiver, the messages of the fault phase, if the part replays messages.
+        sent_messages: By sender and receiver, the messages of the fault phase, if the part replays them.
         servers: By ID, the latest incarnation of each server.
         current: The server of the latest step.
     """
@@ -88,24 +91,24 @@ class LabWorld(World):
         self.servers: dict[int, Incarnation] = {}
         self.current: Incarnation | None = None
         self.clients = Clients(check_history)
-        self.history: dict[tuple[int, int], list[SentMessage]] = {}
+        self.sent_messages: dict[tuple[int, int], list[SentMessage]] = {}
         first_members = self.ids[: settings.voters] if settings.voters else self.ids
         # The snapshot on the disk of a new server.
-        self._first_snapshot = Snapshot(last_index=0, last_term=0, members=first_members, data="")
+        self._initial_snapshot = Snapshot(last_index=0, last_term=0, members=first_members, data="")
         self._server_class = server_class  # the student's solution
-        self._trace = recorder  # None unless the run is recorded
-        self._crashes = ActionKind.CRASH in acts  # servers must save their state
-        self._delivered = 0  # the number of messages delivered so far
-        self._delivered_at_change = 0  # ``_delivered`` when a server's state last changed
-        self._responses: list[tuple[Request, str]] = []  # of the current step, in a strict run
+        self._lab_recorder = recorder  # None unless the run is recorded
+        self._has_crashes = ActionKind.CRASH in acts  # servers must save their state
+        self._delivered_count = 0  # of messages
+        self._delivered_at_last_change = 0  # the count when a server's state last changed
+        self._unchecked_responses: list[tuple[Request, str]] = []  # of the current step, in a strict run
         self.rules = Rules(
             self.invariants,
             first_members,
-            self._disk,
+            state_on_disk=self._state_on_disk,
             strict=settings.strict,
-            replicates=ActionKind.PROPOSE in acts,
-            crashes=self._crashes,
-            read_index=LabAction.READ in acts,
+            has_replication=ActionKind.PROPOSE in acts,
+            has_crashes=self._has_crashes,
+            requires_read_index=LabAction.READ in acts,
         )
 
     def leaders(self) -> list[int]:
@@ -114,24 +117,25 @@ class LabWorld(World):
         states.sort(key=lambda state: state.current_term, reverse=True)
         return [state.config.node_id for state in states]
 
-    def _log_limit(self, server: int) -> int:
+    def _max_log_entries(self, server: int) -> int:
         """Return a server's ``max_log_entries``, or 0 if there is no limit.
 
         Servers with even IDs get about half of the run's limit, so that snapshots are at different indexes.
         """
         limit = self.settings.snapshot_every
-        if server % 2 == 1:
+        if server % 2 == 1 or limit <= _MIN_HALVED_LOG_LIMIT:
             return limit
-        # The result is at least 2, unless the run's limit is lower. In particular, 0 (no limit) stays 0.
-        about_half = max(2, limit // 2 - 1)
-        return min(limit, about_half)
+        return max(_MIN_HALVED_LOG_LIMIT, limit // 2 - 1)
 
-    def _disk(self, server: int) -> Persistent:
-        """Return what a server would restart with. In a part without crashes, nothing needs saving."""
+    def _state_on_disk(self, server: int) -> PersistentState:
+        """Return what a server would restart with.
+
+        In a part without crashes, servers need not save, so the state in memory counts as being on disk.
+        """
         incarnation = self.servers.get(server)
         if incarnation is None:
-            return Persistent(term=0, vote=None, snapshot=self._first_snapshot, log=[])
-        return incarnation.saved if self._crashes else incarnation.in_memory
+            return PersistentState(term=0, vote=None, snapshot=self._initial_snapshot, log=[])
+        return incarnation.saved if self._has_crashes else incarnation.in_memory
 
     # --- steps ----------------------------------------------------------------------------------------------
 
@@ -141,43 +145,46 @@ class LabWorld(World):
         me = node.node_id
         # ``Incarnation`` fills in the voters from the saved log and snapshot.
         config = Config(node_id=me, voters=(), seed=settings.seed, election_ticks=settings.election_ticks)
-        server = Incarnation(self, config, self.ids, self._disk(me))
+        server = Incarnation(self, config, self.ids, self._state_on_disk(me))
         self.servers[me] = server
         self.current = server
         node.state = server.state
-        # A server applies new entries only after ``apply_end``, the time at which it finishes the earlier
-        # ones. A crash ends that work, so reset the time.
-        node.apply_end = self.now
+        node.apply_end = self.now  # the crash has ended any delay in applying entries
         self.invariants.restarted(me, server.state)
         # Record the state that was loaded from disk, before the student's ``on_start`` can change it.
-        if self._trace is not None:
-            self._trace.step(self.now, None, raft.NO_EFFECTS, server.state)
-        self._run(node, None, Incarnation.start, self._server_class, self._log_limit(me))
+        if self._lab_recorder is not None:
+            self._lab_recorder.step(self.now, None, raft.NO_EFFECTS, server.state)
+        no_event = None  # the core has no event for a start
+        self._run_step(node, no_event, Incarnation.start, self._server_class, self._max_log_entries(me))
 
     def shut_down(self, node: Node, reason: str) -> None:
         """Stop a server until it is started explicitly."""
-        if self._trace is not None and node.state is not None:
-            self._trace.stopped(self.now, node.node_id, reason)
+        if self._lab_recorder is not None and node.state is not None:
+            self._lab_recorder.record_stop(self.now, node.node_id, reason)
         # ``extra`` selects what survives of a write in flight. The lab's saves are atomic, so there is none.
         self.stop(node, extra=0)
 
     def step(self, node: Node, event: Event) -> None:
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
-            self._delivered += 1
-            # Servers that reply to each other's messages forever (a "storm") would never let the run end. So
-            # limit both the total and the idle messages: those since any server's state last changed.
-            idle_messages = self._delivered - self._delivered_at_change
-            if self._delivered > _MAX_MESSAGES or idle_messages > _MAX_IDLE_MESSAGES:
-                text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
-                raise RuleViolation("storm", text)
-            self._run(node, event, Incarnation.receive, event.message)
+            self._delivered_count += 1
+            self._check_no_message_storm(receiver=node.node_id)
+            self._run_step(node, event, Incarnation.receive, event.message)
         elif type(event) is Tick:
             is_timer_due = self.servers[node.node_id].tick()
             if is_timer_due:
-                self._run(node, event, Incarnation.expire_timer)
+                self._run_step(node, event, Incarnation.expire_timer)
 
-    def _run(self, node: Node, event: Event | None, method: Callable[..., None], *arguments: object) -> None:
+    def _check_no_message_storm(self, receiver: int) -> None:
+        """Raise ``RuleViolation`` if servers seem to reply to each other forever, so the run cannot end."""
+        delivered = self._delivered_count
+        delivered_without_change = delivered - self._delivered_at_last_change
+        if delivered > _MAX_MESSAGES or delivered_without_change > _MAX_MESSAGES_WITHOUT_CHANGE:
+            raise RuleViolation("storm", f"{delivered} messages so far, the last one to n{receiver}")
+
+    def _run_step(
+        self, node: Node, event: Event | None, method: Callable[..., None], *arguments: object
+    ) -> None:
         """Take one step of a running server: call one of its handlers, check the result, and do its I/O.
 
         Args:
@@ -190,46 +197,53 @@ class LabWorld(World):
         # Remember the state and the counters, so that the rules can tell what this step has done.
         before = server.state
         persistent_before = server.in_memory
-        resets_before = server.timer_resets
-        saves_before = server.saves
+        resets_before = server.timer_reset_count
+        saves_before = server.save_count
 
         new_entries = None  # stays None if the server's state does not change
         try:
             method(server, *arguments)
-            new_entries = server.observe()
+            new_entries = server.refresh_state()
         finally:  # the trace also shows a step that fails
-            if self._trace is not None:
-                self._trace.handled(self.now, event, server, before, persistent_before, new_entries or ())
-        after = server.state
-        node.state = after
+            if self._lab_recorder is not None:
+                entries = new_entries or ()
+                self._lab_recorder.record_step(self.now, event, server, before, persistent_before, entries)
+        node.state = server.state
 
-        # Check the new state, then the reaction to the message or timeout, and then the responses to clients.
         if new_entries is not None:
-            self._delivered_at_change = self._delivered
-            self.rules.changed(server, before, persistent_before, new_entries)
-        if server.received is not None:
-            self.rules.received(server, before, timer_reset=server.timer_resets != resets_before)
-            server.received = None
-        elif type(event) is Tick:
-            self.rules.timer_expired(server, before)
-        while self._responses:
-            request, result = self._responses.pop(0)
-            self.rules.clients.responded(server, request, result)
+            self._delivered_at_last_change = self._delivered_count
+            self.rules.check_state_change(server, before, persistent_before, new_entries)
+        self._check_reaction(server, event, before, has_reset_timer=server.timer_reset_count != resets_before)
 
-        # Every step that has saved is an opportunity for a crash, until the fault phase ends.
-        if server.saves != saves_before and self.faults:
+        has_saved = server.save_count != saves_before
+        if has_saved and self.faults:
             has_crashed = self._maybe_crash_after_save(node)
             if has_crashed:
                 return  # its messages are never sent
         if server.outbox:
-            self._send_all(server)
+            self._send_outbox(server)
         if new_entries is not None:
-            self._react_to_change(node, server, before, after)
+            self._react_to_change(node, server, before, after=server.state)
+
+    def _check_reaction(
+        self, server: Incarnation, event: Event | None, before: RaftState, *, has_reset_timer: bool
+    ) -> None:
+        """After a handler, check its reaction to the message or timeout, and its responses to clients.
+
+        This clears ``server.incoming``. ``before`` is the server's state before the handler.
+        """
+        if server.incoming is not None:
+            self.rules.check_handled_message(server, before, has_reset_timer)
+            server.incoming = None
+        elif type(event) is Tick:
+            self.rules.check_handled_timeout(server, before)
+        while self._unchecked_responses:
+            request, result = self._unchecked_responses.pop(0)
+            self.rules.clients.check_response(server, request, result)
 
     def _maybe_crash_after_save(self, node: Node) -> bool:
         """Crash a server that has just saved, if a crash is due. Return whether it has crashed."""
-        # ``choices`` decides on the faults of the run, including whether this write to the disk gets one.
-        fault = self.choices.write(node.node_id, self.now)
+        fault = self.choices.write(node.node_id, self.now)  # the fault for this disk write, if any
         # The fault may also be a slow write, which does not apply, because the lab's saves take no time.
         if fault is None or fault.act != ActionKind.CRASH_WRITE:
             return False
@@ -240,9 +254,9 @@ class LabWorld(World):
     def _react_to_change(self, node: Node, server: Incarnation, before: RaftState, after: RaftState) -> None:
         """Restore an installed snapshot, schedule committed entries for applying, and announce a leader."""
         snapshot_index = server.in_memory.snapshot.last_index
-        if snapshot_index > server.applied:
+        if snapshot_index > server.applied_index:
             # A server's own snapshot covers only applied entries, so this one has come from the leader.
-            self._run(node, raft.SnapshotInstalled(snapshot_index), Incarnation.restore)
+            self._run_step(node, raft.SnapshotInstalled(snapshot_index), Incarnation.restore_snapshot)
         is_running = node.state is not None  # it may have crashed in that step
         if after.commit_index > before.commit_index and is_running:
             self._schedule_apply(node, after.commit_index)
@@ -250,14 +264,14 @@ class LabWorld(World):
             # This lets the random search aim faults and requests at the new leader.
             self._elected(node)
 
-    def _send_all(self, sender: Incarnation) -> None:
+    def _send_outbox(self, sender: Incarnation) -> None:
         """Hand a server's outbox to the network, and remember the messages for ``Replay``."""
         envelopes = sender.outbox
         sender.outbox = []
         # ``faults`` is True until the liveness phase begins, in which no old message is delivered again.
         if self.faults and LabAction.REPLAY in self.acts:
             for envelope in envelopes:
-                link_history = self.history.setdefault((sender.me, envelope.to), [])
+                link_history = self.sent_messages.setdefault((sender.me, envelope.to), [])
                 link_history.append(SentMessage(self.now, envelope))
         self._send(sender.me, cast(Any, envelopes))  # the network reads only ``to``
 
@@ -267,18 +281,18 @@ class LabWorld(World):
         The model checker calls this some time after the server has committed those entries.
         """
         server = self.servers[node.node_id]
-        limit = self._log_limit(node.node_id)
-        # The server may crash in any of these steps.
-        while server.applied < index and node.state is not None:
-            self._run(node, Applied(server.applied + 1), Incarnation.apply_next)
-            applied_in_log = server.applied - server.in_memory.snapshot.last_index
+        limit = self._max_log_entries(node.node_id)
+        # The server may crash in any of these steps, which sets ``node.state`` to None.
+        while server.applied_index < index and node.state is not None:
+            self._run_step(node, Applied(server.applied_index + 1), Incarnation.apply_next)
+            applied_in_log = server.applied_index - server.in_memory.snapshot.last_index
             if limit and applied_in_log > limit:
                 text = f"the log of n{server.me} holds {applied_in_log} applied entries"
                 raise RuleViolation("log size", f"{text}; max_log_entries is {limit}")
 
     def _jump_clock(self, node: Node, ticks: int) -> None:
-        """Let the server's timer expire now, however far its clock jumps."""
-        self._run(node, _TICK, Incarnation.expire_timer)
+        """Perform the model checker's HURRY action: the server's timer expires now, whatever ``ticks`` is."""
+        self._run_step(node, _TICK, Incarnation.expire_timer)
 
     # --- requests -------------------------------------------------------------------------------------------
 
@@ -286,15 +300,17 @@ class LabWorld(World):
         """Give a leader a new command, and return it."""
         self._proposals += 1
         command = str(self._proposals)
-        event = raft.Propose((label(command),))
-        self._run(self.nodes[leader], event, Incarnation.call, "on_command", command)
+        trace_event = raft.Propose((trace_label(command),))
+        self._run_step(self.nodes[leader], trace_event, Incarnation.call_handler, "on_command", command)
         return command
 
-    def call(self, leader: int, client: int, operation: str, key: str, lost: bool = False) -> None:
+    def call_or_retry(
+        self, leader: int, client: int, operation: str, key: str, loses_responses: bool = False
+    ) -> None:
         """Let a client retry its pending call at a leader, or start the given one if it has none.
 
         Args:
-            lost: Drop the responses until the client's next attempt.
+            loses_responses: Drop the responses until the client's next attempt.
         """
         if client in self.clients.pending:
             call = self.clients.pending[client]
@@ -302,48 +318,45 @@ class LabWorld(World):
         else:
             call = self.clients.begin(client, operation, key)
             verb = "calls"
-        call.loses_responses = lost
-        self._request(leader, call.request, f"client {client} {verb} {describe_request(call.request)}")
+        call.loses_responses = loses_responses
+        description = f"client {client} {verb} {describe_request(call.request)}"
+        self._deliver_request(leader, call.request, description)
 
-    def _request(self, leader: int, request: Request, text: str) -> None:
-        """Deliver a client's request to a leader. ``text`` describes it in the trace."""
-        if self._trace is not None:
-            self._trace.client(self.now, text, leader)
-        # ``_run`` calls the student's handler. The ``raft`` event that it also receives only describes the
-        # step in the trace, whose format is that of Tercet's own Raft core.
-        node = self.nodes[leader]
+    def _deliver_request(self, leader: int, request: Request, description: str) -> None:
+        """Pass a client's request to the leader's handler for it, and record ``description`` in the trace."""
+        if self._lab_recorder is not None:
+            self._lab_recorder.record_client_event(self.now, description, leader)
         # In the parts of the lab that require ReadIndex, gets have their own handler and bypass the log.
+        trace_event: Event
         if request.operation == "get" and LabAction.READ in self.acts:
-            # The rules need the number of the step that is about to handle the get. Only replies to messages
-            # from that step or a later one may confirm the leader's role for this get.
-            next_step = self.steps + 1
-            self.rules.clients.reading(self.servers[leader], request, next_step)
-            # The argument of ``ReadIndex`` is only a unique label for the trace, unrelated to ``next_step``.
-            self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
+            self.rules.clients.record_get(self.servers[leader], request, handling_step=self.steps + 1)
+            handler = "on_read"
+            trace_event = raft.ReadIndex(self.steps)  # any unique number would do
         else:
-            self._run(node, raft.Propose((label(request),)), Incarnation.call, "on_client_request", request)
+            handler = "on_client_request"
+            trace_event = raft.Propose((trace_label(request),))
+        self._run_step(self.nodes[leader], trace_event, Incarnation.call_handler, handler, request)
 
-    def sending(self, sender: Incarnation, to: int, message: Any) -> None:
+    def check_outgoing(self, sender: Incarnation, to: int, message: Any) -> None:
         """Check a message before it is sent."""
-        self.rules.sending(sender, to, message)
+        self.rules.check_outgoing(sender, to, message)
 
-    def responding(self, sender: Incarnation, request: Request, result: str) -> None:
-        """Deliver a server's response to its client, unless it is lost."""
-        call = self.clients.waiting_for(request)
+    def deliver_response(self, sender: Incarnation, request: Request, result: str) -> None:
+        """Check a server's response and record it in the trace. Its client receives it unless it is lost."""
+        call = self.clients.pending_call(request)
         if call is None:
             # The client already has a response to this request, and ignores the duplicate.
             return
-        if self._trace is not None:
-            self._trace.response(request, None if call.loses_responses else result)
-        self.rules.clients.responding(sender, request, result)
+        if self._lab_recorder is not None:
+            self._lab_recorder.queue_response(request, None if call.loses_responses else result)
+        self.rules.clients.check_not_matched_by_index(sender, request, result)
         if self.settings.strict:
-            # The handler is still running. The checks of the response's result and of ReadIndex need the
-            # server's state after the handler, so ``_run`` makes them at the end of the step.
-            self._responses.append((request, result))
+            # The other checks need the state after the handler, so they wait until the end of the step.
+            self._unchecked_responses.append((request, result))
         if not call.loses_responses:
             self.clients.finish(call, result)
 
-    def reconfigure(self, leader: int, server: int) -> None:
+    def toggle_membership(self, leader: int, server: int) -> None:
         """Ask a leader to add a server, or to remove it if it is in the leader's latest configuration."""
         members = self.servers[leader].members
         if server not in members:
@@ -355,9 +368,8 @@ class LabWorld(World):
         else:
             # The lab never shrinks a cluster below ``MIN_MEMBERS``, so it drops the request.
             return
-        # The event only describes this step in the trace.
-        event = raft.ProposeConfChange(raft.ConfChange((raft.Change(kind, server),)))
-        self._run(self.nodes[leader], event, Incarnation.call, handler, server)
+        trace_event = raft.ProposeConfChange(raft.ConfChange((raft.Change(kind, server),)))
+        self._run_step(self.nodes[leader], trace_event, Incarnation.call_handler, handler, server)
 
     # --- actions --------------------------------------------------------------------------------------------
 
@@ -368,50 +380,53 @@ class LabWorld(World):
         elif isinstance(action, Replay):
             self._replay(action)
         elif isinstance(action, Probe):
-            self._probe(action)
+            self._deliver_built_request(action)
         elif isinstance(action, ClientCall | Reconfigure | Repeat):
-            self._send_to_leader(action)
+            self._perform_at_leader(action)
         elif action.act == ActionKind.PROPOSE:
-            # ``amount`` is the number of commands, and 0 stands for one.
-            for _ in range(max(1, action.amount)):
-                self._send_to_leader(action)
+            command_count = max(1, action.amount)  # an ``amount`` of 0 stands for one
+            for _ in range(command_count):
+                self._perform_at_leader(action)
         else:
             # The model checker's own faults, such as crashes and pauses, work unchanged.
             super().perform(action)
 
-    def _send_to_leader(self, action: Action) -> None:
+    def _perform_at_leader(self, action: Action) -> None:
         """Deliver the request of an action to a leader, or drop it if no leader is available."""
-        # The action names a server, but if that one does not lead, the request goes to another one that does.
-        leader = self._next_leader(action.node)
+        # If the server that the action names does not lead, the request goes to another one that does.
+        leader = self._find_available_leader(first_id=action.node)
         if leader is None:
             return
         if isinstance(action, ClientCall):
-            self.call(leader, action.client, action.operation, action.key, action.loses_responses)
+            self.call_or_retry(leader, action.client, action.operation, action.key, action.loses_responses)
         elif isinstance(action, Reconfigure):
-            self.reconfigure(leader, action.server)
+            self.toggle_membership(leader, action.server)
         elif isinstance(action, Repeat):
             self._repeat_write(leader, action.writes_ago)
         else:
             # The only other action with a request is PROPOSE.
             self.propose(leader)
 
-    def _next_leader(self, first: int) -> int | None:
-        """Return the first leader that is not paused, searching the IDs cyclically from ``first``."""
+    def _find_available_leader(self, first_id: int) -> int | None:
+        """Return a leader that is not paused, or None. The search starts at ``first_id`` and wraps around."""
         available = [leader for leader in self.leaders() if self.nodes[leader].paused_until <= self.now]
-        # The key is the distance from ``first``, counting upward and wrapping around after the last ID.
-        return min(available, key=lambda leader: (leader - first) % len(self.ids), default=None)
+
+        def distance_from_first(leader: int) -> int:
+            return (leader - first_id) % len(self.ids)
+
+        return min(available, key=distance_from_first, default=None)
 
     def _repeat_write(self, leader: int, writes_ago: int) -> None:
         """Deliver a copy of an earlier write to a leader, if there is any.
 
         ``writes_ago`` is 0 for the newest write of any client. A value beyond the oldest write wraps around.
         """
-        # The newest write comes first. Only a get has an empty value.
-        writes = [call.request for call in reversed(self.clients.calls) if call.request.value]
+        newest_first = [call.request for call in reversed(self.clients.calls)]
+        writes = [request for request in newest_first if request.operation != "get"]
         if writes:
             request = writes[writes_ago % len(writes)]
             text = f"a delayed copy of client {request.client}'s {describe_request(request)} arrives"
-            self._request(leader, request, text)
+            self._deliver_request(leader, request, text)
 
     def _split(self, action: Split) -> None:
         """Cut all links between the sides of a partition, and heal all links within each side."""
@@ -419,39 +434,37 @@ class LabWorld(World):
         for side in action.sides(self.ids):
             for sender in side:
                 for receiver in self.ids:
-                    # ``cut_until`` is the time until which a link is cut, so 0 heals it.
                     link = _link_number(sender, receiver)
-                    self.links.cut_until[link] = 0 if receiver in side else _FOREVER
+                    self.links.cut_until[link] = _NOT_CUT if receiver in side else _CUT_FOREVER
 
     def _replay(self, action: Replay) -> None:
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
-        messages = self.history.get((action.sender, action.receiver), [])
+        messages = self.sent_messages.get((action.sender, action.receiver), [])
         # The messages are sorted by time. Find the last one that was sent by the time ``sent_by``, and then
         # go back by ``skip`` messages.
         last_position = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at) - 1
         position = last_position - action.skip
         if position >= 0:
-            self._deliver(action, messages[position].envelope)
+            self._deliver_now(action, messages[position].envelope)
 
-    def _probe(self, action: Probe) -> None:
+    def _deliver_built_request(self, action: Probe) -> None:
         """Deliver a request that a leader could send now, whether or not this solution would.
 
-        A leader that always sends the whole rest of its log never shows how a follower handles a partial
-        request. Nor does it reach the state of figure 8, in which a majority has only its old entries.
+        For example, a solution may always send the whole rest of its log. Its own requests would then never
+        show how its followers handle a request with only some of the entries.
         """
         if action.leader not in self.leaders() or action.follower not in self.ids:
             # The shrinker simplifies a failing run by removing actions and servers. In the simpler run, this
             # server may not lead, or the follower may not exist.
             return
-        request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
+        request = self._build_leader_request(action.leader, action.prev_log_index, action.max_entries)
         if request is not None:
-            # A leader may serve a get only after a majority has replied to messages that it sent since the
-            # get arrived. The lab checks that with ``step``, the number of the step that sent a message. The
-            # leader has not sent this request itself, so it gets step 0, which precedes all gets. ``echo``,
-            # the step of the last message from the receiver, is 0 for the same reason.
-            self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
+            # The leader has not sent this request, so a reply to it must not confirm the leader for any read.
+            # Step 0 precedes all reads.
+            envelope = Envelope(action.leader, action.follower, request, sent_step=0, confirmed_step=0)
+            self._deliver_now(action, envelope)
 
-    def _leader_request(
+    def _build_leader_request(
         self, leader: int, prev_log_index: int, max_entries: int
     ) -> AppendEntries | InstallSnapshot | None:
         """Return the request in which a leader would send up to ``max_entries`` after ``prev_log_index``.
@@ -459,13 +472,12 @@ class LabWorld(World):
         It is InstallSnapshot if the leader has discarded those entries, and None if its log ends earlier.
         """
         state = self.servers[leader].state
-        term, _, snapshot, log = self.servers[leader].in_memory
+        term = state.current_term
+        snapshot = self.servers[leader].in_memory.snapshot
         if prev_log_index < snapshot.last_index:
             return InstallSnapshot(term, snapshot)
         # A solution may rely on saving its entries before it sends them, so use only the saved ones.
-        disk = self._disk(leader)
-        numbered_log = enumerate(log, start=snapshot.last_index + 1)
-        saved_log = [entry for index, entry in numbered_log if disk.holds(index, entry.term)]
+        saved_log = self._saved_entries(leader)
         first_position = prev_log_index - snapshot.last_index  # in the list, which starts after the snapshot
         if first_position > len(saved_log):
             return None
@@ -477,7 +489,14 @@ class LabWorld(World):
             leader_commit=state.commit_index,
         )
 
-    def _deliver(self, action: Action, envelope: Envelope) -> None:
+    def _saved_entries(self, server: int) -> list[Entry]:
+        """Return those entries of a server's log in memory that are also on its disk."""
+        in_memory = self.servers[server].in_memory
+        on_disk = self._state_on_disk(server)
+        numbered_log = enumerate(in_memory.log, start=in_memory.snapshot.last_index + 1)
+        return [entry for index, entry in numbered_log if on_disk.holds(index, entry.term)]
+
+    def _deliver_now(self, action: Action, envelope: Envelope) -> None:
         """Deliver a message now, even if its link is cut. Record its cause, ``action``, in the trace."""
         node = self.nodes[envelope.to]
         # The message is lost if its receiver is down or paused.
@@ -487,8 +506,8 @@ class LabWorld(World):
         # and cut it again afterward. Update the trace before and after, so that it shows both changes.
         self._trace_link_states()
         link = _link_number(envelope.sender, envelope.to)
-        original_cut_until = self.links.cut_until[link]  # the time until which the link is cut
-        self.links.cut_until[link] = 0
+        original_cut_until = self.links.cut_until[link]
+        self.links.cut_until[link] = _NOT_CUT
         self.note(action)
         self.step(node, Receive(cast(Any, envelope)))
         self.links.cut_until[link] = original_cut_until
@@ -496,5 +515,5 @@ class LabWorld(World):
 
     def _trace_link_states(self) -> None:
         """Record in the trace, if there is one, which links are cut now."""
-        if self._trace is not None:
-            self._trace.update(self.now)
+        if self._lab_recorder is not None:
+            self._lab_recorder.update(self.now)

@@ -197,7 +197,7 @@ def test_invalid_message_is_rejected_at_send(write: ProgramWriter) -> None:
 def test_infinite_loop_is_interrupted(
     write: ProgramWriter, loop: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(student_code, "_STEP_SECONDS", 0.1)
+    monkeypatch.setattr(student_code, "_STEP_CPU_LIMIT_SECONDS", 0.1)
     result = check(write("self.votes = {self.me}", loop))
     assert re.search(r"on_election_timeout of n\d does not return", result.output)
     assert "in on_election_timeout" in result.output

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ...random.schedule import Action, ActionKind
-from ..actions import node_mask
+from ..actions import server_bit_mask
 from ..world import LabWorld
 from . import elections, membership, replication, snapshots, store
 from .script import Abandoned, Script, ScriptedChoices, random_script
@@ -116,7 +116,7 @@ _FIXED_SCENARIOS: dict[str, list[FixedScenario]] = {
         FixedScenario(partial(membership.snapshot_before_change, is_stale=True), snapshot_every=4),
     ],
 }
-_FIXED_START = 40  # the first seed with a fixed scenario; the seeds from here on are strict
+_FIRST_FIXED_SEED = 40  # the seeds from here on are strict
 _FIXED_CYCLE = 100  # seeds until the fixed scenarios repeat
 _SEED_CYCLE = 7
 _OWN_POSITIONS = (1, 3, 5)  # the seeds of a cycle that run a scenario of the part itself
@@ -126,13 +126,12 @@ _EARLIER_POSITION = 6  # the seed of a cycle that runs a scenario of an earlier 
 def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
     """Return the scenario of an additional run for this seed, or None if there is no such run.
 
-    Every seed has one run, for which ``scenario_for`` chooses the scenario. A *fixed* scenario reaches its
-    state every time, so it needs few runs: one in every 100 seeds. These scripts assume that the first
-    configuration has three servers, so the caller must set that up.
+    A *fixed* scenario reaches its state every time, so one run in every 100 seeds suffices. The part's first
+    one runs for the seeds 40, 140 and so on, its second one for 41, 141 and so on. The caller must set up a
+    first configuration of three servers.
     """
     scenarios = _FIXED_SCENARIOS.get(part, [])
-    # From the seed ``_FIXED_START`` on, consecutive seeds get one scenario each, until none is left.
-    position = (seed - _FIXED_START) % _FIXED_CYCLE
+    position = (seed - _FIRST_FIXED_SEED) % _FIXED_CYCLE
     return scenarios[position] if position < len(scenarios) else None
 
 
@@ -144,16 +143,21 @@ def scenario_for(part: str, seed: int) -> Scenario | None:
     cycle, position = divmod(seed, _SEED_CYCLE)
     earlier_scenarios = _scenarios_before(part)
     if position in _OWN_POSITIONS:
-        own_scenarios = list(_SCENARIOS[part])
-        is_first_part = not earlier_scenarios
-        if not is_first_part:  # the random script needs commands, which the first part does not have
-            own_scenarios.append(Scenario(random_script))
-        # The part's scenarios take turns, so count the lower seeds that have run one of them.
+        own_scenarios = _own_scenarios(part)
+        # Use the scenarios round-robin. This is the number of lower seeds that have run one of them.
         previous_runs = cycle * len(_OWN_POSITIONS) + _OWN_POSITIONS.index(position)
         return own_scenarios[previous_runs % len(own_scenarios)]
     if position == _EARLIER_POSITION and earlier_scenarios:
         return earlier_scenarios[cycle % len(earlier_scenarios)]
     return None
+
+
+def _own_scenarios(part: str) -> list[Scenario]:
+    """Return the scenarios that a part introduces and, if the part has commands, the random script."""
+    is_first_part = not _scenarios_before(part)
+    if is_first_part:  # it has only elections
+        return _SCENARIOS[part]
+    return [*_SCENARIOS[part], Scenario(random_script)]
 
 
 def _scenarios_before(part: str) -> list[Scenario]:
@@ -169,26 +173,28 @@ def _scenarios_before(part: str) -> list[Scenario]:
 def play(world: LabWorld, scenario: Scenario) -> None:
     """Run a scenario as the fault phase of a world that has ``ScriptedChoices`` and has just started.
 
-    A replay has no script. It repeats the recorded actions, and runs the events that come before the time
-    ``world.settings.duration_us``. The length of a script is not known in advance, so this function sets that
-    time afterwards: to the end of the script or, if the script raises, to just after the failure.
+    Afterward, this sets ``world.settings.duration_us`` to the length of the phase. A replay needs that value,
+    because it has only the recorded actions and no script.
     """
     script = Script(world)
     try:
         # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
-        # A script acts at odd microseconds and all other events happen at even ones, so that their order is
-        # never ambiguous. The next even microsecond is thus the earliest end that includes the last action.
-        next_even_time = (world.now // 2 + 1) * 2
-        world.run_until(next_even_time)
-        # FINALE names the servers that keep running in the liveness phase. It is only recorded here. That
-        # phase begins after this function has returned, and reads it from the end of ``taken``.
-        finale = Action(ActionKind.FINALE, at=world.now, node=node_mask(script.survivors))
-        world.choices.taken.append(finale)
+        _end_fault_phase(world, script.survivors)
     except BaseException:
         # An event at ``world.now`` has raised, usually for a violated rule. A replay must include that event,
         # so its fault phase must end later. Adding 2 keeps an even time even.
         world.settings = replace(world.settings, duration_us=world.now + 2)
         raise
     world.settings = replace(world.settings, duration_us=world.now)
+
+
+def _end_fault_phase(world: LabWorld, survivors: list[int]) -> None:
+    """Run until just after the script's last action, and record which servers keep running afterward."""
+    # A script acts at odd microseconds, and all other events happen at even ones.
+    next_even_time = (world.now // 2 + 1) * 2
+    world.run_until(next_even_time)
+    # The liveness phase reads the FINALE action from the end of the recorded actions.
+    finale = Action(ActionKind.FINALE, at=world.now, node=server_bit_mask(survivors))
+    world.choices.taken.append(finale)

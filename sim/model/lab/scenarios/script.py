@@ -20,25 +20,25 @@ from ..actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay,
 from ..world import LabWorld, SentMessage
 
 __all__ = [
-    "ALL",
     "FOREVER_US",
     "LONG_DELAY",
+    "UNLIMITED",
     "Abandoned",
     "Script",
     "ScriptedChoices",
-    "elect_any",
     "random_script",
+    "try_to_elect_any",
 ]
 
 
-_MAX_HEARTBEATS = 40  # heartbeats that a script waits for replication
+_MAX_REPLICATION_HEARTBEATS = 40  # heartbeats that a script waits for replication
 _MAX_REPLAYS = 6  # per link and call
 _CANDIDACY_ATTEMPTS = 3  # election timeouts that a server gets to become a candidate
 _ELECTION_ATTEMPTS = 3  # campaigns that a server gets to become leader
-_REPLY_DELAYS = 3  # message delays for a request and its reply, and one to spare
-ALL = 1000  # more entries or messages than any script causes
+_ROUND_TRIP_DELAYS = 3  # message delays for a request and its reply, and one to spare
+UNLIMITED = 1000  # more entries or messages than any script causes
 LONG_DELAY = 10  # message delays for which a script holds back messages; more than an election takes
-_DOWN_US = 2_000  # between the crash and the start of a restarting server
+_DOWNTIME_US = 2_000  # between the crash and the start of a restarting server
 _CAMPAIGN_ATTEMPTS = 5
 _ATTEMPTS_BEFORE_VOTER_TIMEOUTS = 2
 FOREVER_US = 10_000_000  # longer than any script
@@ -69,6 +69,8 @@ class Script:
         world: The run.
         rng: The source of the script's random decisions.
         servers: All server IDs, in random order. The members of the first configuration come first.
+        log_limit: A server must take a snapshot once its log holds more applied entries. 0 means never.
+        majority_size: The number of servers in a bare majority of all servers.
         survivors: The majority that keeps running in the liveness phase. A script may replace it.
     """
 
@@ -76,17 +78,22 @@ class Script:
         self.world = world
         # The script has a generator of its own, so that its decisions depend only on the seed.
         self.rng = random.Random(f"{world.settings.seed}/script")
-        members = world.rules.configurations[0].members
+        members = world.rules.committed_configurations[0].members
         non_members = [server for server in world.ids if server not in members]
         self.servers = self.rng.sample(members, len(members)) + non_members
-        majority_size = len(world.ids) // 2 + 1
-        survivor_count = self.rng.randint(majority_size, len(world.ids))
+        self.log_limit = world.settings.snapshot_every
+        self.majority_size = len(world.ids) // 2 + 1
+        survivor_count = self.rng.randint(self.majority_size, len(world.ids))
         self.survivors = self.rng.sample(world.ids, survivor_count)
-        self._delay_us = world.settings.latency_us  # one message delay
+        self._message_delay_us = world.settings.latency_us
         self._connected = world.ids  # the servers that reach each other, sorted; all others are isolated
 
     def state(self, server: int) -> RaftState:
         return self.world.servers[server].state
+
+    def last_index(self, server: int) -> int:
+        """Return the index of the last entry in a server's log."""
+        return self.state(server).log.last_index
 
     def next_action_time(self) -> int:
         """Return the next odd microsecond. All other events happen at even ones, so there are no ties."""
@@ -99,7 +106,7 @@ class Script:
         self.world.choices.taken.append(action)
         self.world.perform(action)
 
-    def act(self, kind: ActionKind, node: int, amount: int, extra: int = 0) -> None:
+    def perform_now(self, kind: ActionKind, node: int, amount: int, extra: int = 0) -> None:
         """Take one of the model checker's actions now. ``ActionKind`` documents the arguments."""
         self.perform(Action(kind, self.next_action_time(), node, amount, extra))
 
@@ -108,10 +115,10 @@ class Script:
         for _ in range(int(2 * delays)):
             if until():
                 return True
-            self.world.run_until(self.world.now + self._delay_us // 2)
+            self.world.run_until(self.world.now + self._message_delay_us // 2)
         return until()
 
-    def connect(self, servers: Iterable[int]) -> None:
+    def connect_only(self, servers: Iterable[int]) -> None:
         """Connect these servers with each other, and isolate all others. Messages in flight still arrive."""
         group = tuple(sorted(set(servers)))
         if group != self._connected:
@@ -120,24 +127,28 @@ class Script:
 
     def isolate_all(self) -> None:
         """Cut all links. Messages in flight still arrive."""
-        self.connect(())
+        self.connect_only(())
 
     def expire_timer(self, server: int) -> None:
         """Make a leader send its heartbeats, or let the election timeout of any other server expire."""
-        self.act(ActionKind.HURRY, server, amount=1)
+        self.perform_now(ActionKind.HURRY, server, amount=1)
 
-    def stall(self, server: int, duration_us: int) -> None:
+    def send_heartbeats(self, leader: int) -> None:
+        """Let the heartbeat timer of a leader expire now."""
+        self.expire_timer(leader)
+
+    def stall_applying(self, server: int, duration_us: int) -> None:
         """Keep a server from applying entries for a while."""
-        self.act(ActionKind.STALL, server, duration_us)
+        self.perform_now(ActionKind.STALL, server, duration_us)
 
     def restart(self, *servers: int) -> None:
         """Crash the servers, and wait until they have started again."""
         for server in servers:
-            self.act(ActionKind.CRASH, server, _DOWN_US)
+            self.perform_now(ActionKind.CRASH, server, _DOWNTIME_US)
         margin_us = 2  # ``run_until`` processes only the events before the given time
-        self.world.run_until(self.world.now + _DOWN_US + margin_us)
+        self.world.run_until(self.world.now + _DOWNTIME_US + margin_us)
 
-    def campaign(self, candidate: int, voters: Sequence[int]) -> None:
+    def campaign_until_first_vote(self, candidate: int, voters: Sequence[int]) -> None:
         """Let a server start elections until a voter votes for it. Isolate it while the votes are in flight.
 
         Raises:
@@ -155,12 +166,8 @@ class Script:
 
         for attempt in range(_CAMPAIGN_ATTEMPTS):
             if attempt == _ATTEMPTS_BEFORE_VOTER_TIMEOUTS:
-                # Voters that still trust a leader may ignore the candidate (thesis 4.2.3). An election
-                # timeout ends that trust, and the isolation keeps them from winning an election themselves.
-                self.isolate_all()
-                for voter in voters:
-                    self.expire_timer(voter)
-            self.connect([candidate, *voters])
+                self._make_voters_forget_leader(voters)
+            self.connect_only([candidate, *voters])
             self.expire_timer(candidate)
             # With PreVote, the vote is cast after three messages: PreVote, its reply, and RequestVote.
             if self.wait(delays=4, until=has_a_vote):
@@ -168,17 +175,28 @@ class Script:
                 return
         raise Abandoned
 
-    def slow(self, servers: Iterable[int], delays: float) -> None:
+    def _make_voters_forget_leader(self, voters: Sequence[int]) -> None:
+        """Let the voters time out in isolation, so that they cannot win an election themselves.
+
+        Until its election timeout, a voter may trust its leader and ignore candidates (thesis 4.2.3).
+        """
+        self.isolate_all()
+        for voter in voters:
+            self.expire_timer(voter)
+
+    def delay_messages_to(self, servers: Iterable[int], delays: float) -> None:
         """Let messages to these servers take ``delays`` message delays longer from now on. 0 ends this."""
-        extra_us = int(delays * self._delay_us)
+        extra_us = int(delays * self._message_delay_us)
         extra_us -= extra_us % 2  # messages must arrive at even times
         for server in servers:
-            self.act(ActionKind.PRIORITY, server, extra_us)
+            self.perform_now(ActionKind.PRIORITY, server, extra_us)
 
-    def request_votes(self, candidate: int, voters: Sequence[int], held_delays: int = LONG_DELAY) -> None:
+    def request_votes_and_isolate(
+        self, candidate: int, voters: Sequence[int], extra_delays: int = LONG_DELAY
+    ) -> None:
         """Make a server a candidate whose vote requests are still in flight, and then isolate all servers.
 
-        The requests take ``held_delays`` more message delays than usual. They are delayed and not dropped,
+        The requests take ``extra_delays`` more message delays than usual. They are delayed and not dropped,
         because a server with PreVote must reach the voters to become a candidate at all.
         """
         term = self.state(candidate).current_term
@@ -187,22 +205,26 @@ class Script:
             return self.state(candidate).current_term > term and self.state(candidate).voted_for == candidate
 
         # The links stay up for now, but the messages to the voters take long to arrive.
-        self.slow(voters, delays=held_delays)
-        self.connect([candidate, *voters])
+        self.delay_messages_to(voters, delays=extra_delays)
+        self.connect_only([candidate, *voters])
         # A solution may ignore an election timeout, so the timer may have to expire more than once.
         for _ in range(_CANDIDACY_ATTEMPTS):
             self.expire_timer(candidate)
             # With PreVote, the server becomes a candidate only after one delayed request and its reply.
-            if self.wait(delays=held_delays + _REPLY_DELAYS, until=is_candidate):
+            if self.wait(delays=extra_delays + _ROUND_TRIP_DELAYS, until=is_candidate):
                 break
         # The requests that are in flight keep their delay, and still arrive. Later messages are not delayed.
         self.isolate_all()
-        self.slow(voters, delays=0)
+        self.delay_messages_to(voters, delays=0)
 
-    def elect(self, candidate: int, voters: Sequence[int]) -> None:
-        """Elect a leader and leave it isolated, so that no server receives its first entries."""
+    def elect_and_isolate(self, candidate: int, voters: Sequence[int]) -> None:
+        """Elect a leader and leave it isolated, so that no server receives its first entries.
+
+        Raises:
+            Abandoned: The candidate has not won.
+        """
         for _ in range(_ELECTION_ATTEMPTS):
-            self.campaign(candidate, voters)
+            self.campaign_until_first_vote(candidate, voters)
             if self.wait_for_victory(candidate):
                 return
         raise Abandoned
@@ -211,26 +233,39 @@ class Script:
         """Wait for the votes that are in flight. Return whether the candidate has become leader."""
         return self.wait(delays=2, until=lambda: candidate in self.world.leaders())
 
-    def write(self, leader: int, count: int = 1) -> None:
+    def propose(self, leader: int, count: int = 1) -> None:
         """Give a leader ``count`` new commands."""
-        self.act(ActionKind.PROPOSE, leader, count)
+        self.perform_now(ActionKind.PROPOSE, leader, count)
 
-    def call(self, leader: int, client: int, operation: str, *, lost: bool = False) -> None:
-        """Let a client retry its pending call, or make one on the key "x". ``lost`` drops the responses."""
+    def append_commands(self, leader: int, count: int = 1) -> None:
+        """Give a leader new commands, and a heartbeat timeout, because a solution may append only then."""
+        self.propose(leader, count)
+        self.send_heartbeats(leader)
+
+    def call_or_retry(
+        self, leader: int, client: int, operation: str, *, loses_responses: bool = False
+    ) -> None:
+        """Let a client retry its pending call, or start a call on the key "x" if it has none."""
         at = self.next_action_time()
-        self.perform(
-            ClientCall(at=at, node=leader, client=client, operation=operation, key="x", loses_responses=lost)
+        call = ClientCall(
+            at=at, node=leader, client=client, operation=operation, key="x", loses_responses=loses_responses
         )
+        self.perform(call)
+
+    def call_and_apply(self, leader: int, client: int, operation: str, followers: Sequence[int]) -> None:
+        """Let a client call or retry, and then let the leader and these followers apply the leader's log."""
+        self.call_or_retry(leader, client, operation)
+        self.replicate_and_apply(leader, followers)
 
     def repeat_write(self, leader: int, writes_ago: int) -> None:
         """Deliver a delayed copy of a client's write to a leader. ``writes_ago`` is 0 for the latest one."""
         self.perform(Repeat(at=self.next_action_time(), node=leader, writes_ago=writes_ago))
 
-    def reconfigure(self, leader: int, server: int) -> None:
+    def toggle_membership(self, leader: int, server: int) -> None:
         """Ask a leader to add a server or, if it is a member, to remove it."""
         self.perform(Reconfigure(at=self.next_action_time(), node=leader, server=server))
 
-    def replicate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
+    def replicate_and_isolate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
         """Let a leader copy its log to the followers, and then isolate all servers.
 
         Isolation stops only new messages, and those in flight still arrive. So the leader receives the last
@@ -239,7 +274,7 @@ class Script:
         Args:
             up_to_index: Stop as soon as the followers have the entries up to this index. 0 copies them all.
         """
-        self.connect([leader, *followers])
+        self.connect_only([leader, *followers])
 
         def is_copied() -> bool:
             log = self.state(leader).log
@@ -249,10 +284,10 @@ class Script:
             return all(servers[follower].in_memory.holds(last_index, last_term) for follower in followers)
 
         # A solution may send only a few entries per heartbeat, or back up by one entry per rejection.
-        for _ in range(_MAX_HEARTBEATS):
+        for _ in range(_MAX_REPLICATION_HEARTBEATS):
             if leader not in self.world.leaders():
                 break
-            self.expire_timer(leader)
+            self.send_heartbeats(leader)
             self.wait(delays=1)  # the heartbeats arrive, even if the followers already have the entries
             if self.wait(delays=5, until=is_copied):
                 break
@@ -260,17 +295,17 @@ class Script:
         self.wait(delays=1.5)  # the replies that were sent before the isolation arrive
 
     def replicate_and_apply(self, leader: int, followers: Sequence[int]) -> None:
-        """Replicate the leader's log, and let all of these servers apply it."""
-        self.replicate(leader, followers)
-        self.connect([leader, *followers])
+        """Replicate the leader's log, and let all of these servers apply it. Only they remain connected."""
+        self.replicate_and_isolate(leader, followers)
+        self.connect_only([leader, *followers])
         # The followers learn the commit index only from a later request. A solution may not advance its
         # commit index until its next heartbeat, so a second heartbeat may be needed to announce it.
         for _ in range(2):
             if leader in self.world.leaders():
-                self.expire_timer(leader)
-            self.wait(delays=_REPLY_DELAYS)
+                self.send_heartbeats(leader)
+            self.wait(delays=_ROUND_TRIP_DELAYS)
 
-    def deliver_entries(self, leader: int, follower: int, after_index: int, count: int = ALL) -> None:
+    def deliver_entries(self, leader: int, follower: int, after_index: int, count: int = UNLIMITED) -> None:
         """Give a follower up to ``count`` of the leader's entries, which follow the index ``after_index``.
 
         The lab builds the request from the leader's state, and it arrives immediately, even across a
@@ -285,50 +320,49 @@ class Script:
         """Give a follower the leader's snapshot, or its whole log if it has none. See ``deliver_entries``."""
         self.deliver_entries(leader, follower, after_index=0)
 
-    def replicate_exactly(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
+    def replicate_range(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
         """Let followers store and acknowledge only ``count`` entries after ``after_index``. Isolate them all.
 
         The lab builds the requests itself, because the solution might send its whole log.
         """
-        self.connect([leader, *followers])
+        self.connect_only([leader, *followers])
         for follower in followers:
             self.deliver_entries(leader, follower, after_index, count)
-        # ``deliver_entries`` runs a follower's handler immediately, so the acknowledgments are already in
-        # flight and still arrive. The isolation keeps the leader from sending further entries.
+        # The acknowledgments are already in flight and still arrive, but the leader cannot send more entries.
         self.isolate_all()
         self.wait(delays=2)
         # A solution may advance its commit index only when it sends heartbeats.
-        self.expire_timer(leader)
+        self.send_heartbeats(leader)
         self.wait(delays=2)
 
-    def peers(self, server: int) -> list[int]:
+    def other_members(self, server: int) -> list[int]:
         """Return the other members of a server's configuration."""
         return [member for member in self.world.servers[server].members if member != server]
 
-    def others(self, server: int) -> list[int]:
+    def other_servers(self, server: int) -> list[int]:
         """Return all other servers, whether or not they are members."""
         return [other for other in self.servers if other != server]
 
     def elect_and_commit(self, leader: int, followers: Sequence[int]) -> None:
         """Elect a leader, and let it commit an entry of its term."""
-        self.elect(leader, followers)
-        self.write(leader)
+        self.elect_and_isolate(leader, followers)
+        self.propose(leader)
         self.replicate_and_apply(leader, followers)
 
-    def compact(self, leader: int, followers: Sequence[int]) -> None:
+    def commit_until_snapshot(self, leader: int, followers: Sequence[int]) -> None:
         """Commit new commands until the leader has taken a snapshot of all entries that it has now."""
-        last_index = self.state(leader).log.last_index
+        last_index = self.last_index(leader)
         self.replicate_and_apply(leader, followers)
-        # ``snapshot_every`` is the limit on applied entries in a log, so one more entry forces a snapshot.
-        for _ in range(self.world.settings.snapshot_every + 1):
+        # One entry more than the limit forces a snapshot.
+        for _ in range(self.log_limit + 1):
             # ``base_index`` is the last index that the leader's snapshot covers.
             if self.state(leader).log.base_index >= last_index:
                 return
             # Only the leader has to apply this command, so the followers need not learn that it is committed.
-            self.write(leader)
-            self.replicate(leader, followers)
+            self.propose(leader)
+            self.replicate_and_isolate(leader, followers)
 
-    def replay(
+    def replay_old_messages(
         self, to: int, kinds: Collection[type] = (), limit: int = _MAX_REPLAYS, before: int = FOREVER_US
     ) -> None:
         """Deliver old messages of the given kinds (default: any) to a server again.
@@ -341,21 +375,30 @@ class Script:
         if LabAction.REPLAY not in self.world.acts:
             return
         for sender in self.servers:
-            # The world keeps the messages of each link in the order in which they were sent.
-            link_history = self.world.history.get((sender, to), [])
+            link_history = self.world.sent_messages.get((sender, to), [])
             messages = [message for message in link_history if message.sent_at < before]
             # Skip repetitions of the same message, so that heartbeats do not use up the ``limit``.
             positions = _distinct_positions(messages, kinds)
             for position in self.rng.sample(positions, min(limit, len(positions))):
-                # ``replay_message`` identifies a message by the time at which it was sent. Of several with
-                # the same time, it takes the last one, so ``skip`` must count those that follow this message.
-                sent_at = messages[position].sent_at
-                later_times = [message.sent_at for message in messages[position + 1 :]]
-                later_at_same_time = later_times.count(sent_at)
-                self.replay_message(sender, receiver=to, sent_by=sent_at, skip=later_at_same_time)
+                self._replay_message_at(messages, position)
+
+    def _replay_message_at(self, link_messages: list[SentMessage], position: int) -> None:
+        """Deliver ``link_messages[position]`` again. The list has the messages of one link, oldest first."""
+        message = link_messages[position]
+        # ``Replay`` selects the last message with a given time, so skip the later ones with the same time.
+        later_times = [later.sent_at for later in link_messages[position + 1 :]]
+        self.replay_message(
+            sender=message.envelope.sender,
+            receiver=message.envelope.to,
+            sent_by=message.sent_at,
+            skip=later_times.count(message.sent_at),
+        )
 
     def replay_message(self, sender: int, receiver: int, sent_by: int, skip: int = 0) -> None:
-        """Deliver one old message again. ``Replay`` documents the arguments."""
+        """Deliver the last message that was sent on a link by the time ``sent_by`` again.
+
+        With ``skip``, deliver the one that was sent that many messages earlier instead.
+        """
         at = self.next_action_time()
         self.perform(Replay(at=at, sender=sender, receiver=receiver, sent_by=sent_by, skip=skip))
 
@@ -370,42 +413,42 @@ def _distinct_positions(messages: Sequence[SentMessage], kinds: Collection[type]
         message = sent.envelope.message
         if kinds and type(message) not in kinds:
             continue
-        # The lab's messages are named tuples, which are equal if their reprs are. The repr of a student's
-        # dataclass may omit its contents, so such a message is identified by its position and never counts as
-        # a duplicate.
+        # Named tuples are equal if their reprs are. The repr of a student's dataclass may omit its contents,
+        # so each of those counts as distinct.
         identity = repr(message) if isinstance(message, tuple) else position
         positions[identity] = position
     return list(positions.values())
 
 
-def elect_any(script: Script) -> int:
-    """Let up to three random servers campaign in random groups until one wins. Return it, or 0."""
+def try_to_elect_any(script: Script) -> int | None:
+    """Let up to three random servers campaign in random groups until one wins. Return it, or None."""
     rng = script.rng
     ids = script.world.ids
     for candidate in rng.sample(ids, 3):
         others = [server for server in ids if server != candidate]
-        # With the candidate itself, this many voters are a majority.
-        voter_count = rng.randint(len(ids) // 2, len(others))
-        # ``campaign`` raises if the candidate gets no vote. The next candidate then has its turn.
-        with suppress(Abandoned):
-            script.campaign(candidate, voters=rng.sample(others, voter_count))
+        fewest_voters = script.majority_size - 1  # the candidate also votes for itself
+        voter_count = rng.randint(fewest_voters, len(others))
+        with suppress(Abandoned):  # the candidate got no vote, so try the next one
+            script.campaign_until_first_vote(candidate, voters=rng.sample(others, voter_count))
             if script.wait_for_victory(candidate):
                 return candidate
-    return 0
+    return None
 
 
 def random_script(script: Script) -> None:
     """Take the steps of the other scenarios at random: many short terms with partial replication."""
     rng = script.rng
-    for _ in range(rng.randint(3, 6)):
-        elect_any(script)
-        for _ in range(rng.randint(1, 4)):
+    election_count = rng.randint(3, 6)
+    for _ in range(election_count):
+        try_to_elect_any(script)
+        request_rounds = rng.randint(1, 4)
+        for _ in range(request_rounds):
             leaders = script.world.leaders()
             if not leaders:
                 break
-            # Mostly use the first leader, which has the highest term. The others have been replaced, but do
-            # not know that yet.
-            leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)
+            # The others have been replaced by the one with the highest term, but do not know that yet.
+            newest_leader = leaders[0]
+            leader = newest_leader if rng.random() < 0.8 else rng.choice(leaders)
             _send_random_requests(script, leader)
             _replicate_with_random_faults(script, leader)
 
@@ -415,23 +458,23 @@ def _send_random_requests(script: Script, leader: int) -> None:
     rng = script.rng
     world = script.world
     if rng.random() < 0.6:
-        script.write(leader, count=rng.randint(1, 3))
+        script.propose(leader, count=rng.randint(1, 3))
     # ``acts`` has the kinds of action that a solution must handle in this part of the lab.
     if LabAction.CALL in world.acts:
         script.perform(random_call(rng, script.next_action_time(), leader))
     if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
-        script.reconfigure(leader, server=rng.choice(world.ids))
+        script.toggle_membership(leader, server=rng.choice(world.ids))
 
 
 def _replicate_with_random_faults(script: Script, leader: int) -> None:
     """Usually replicate to some followers. Then sometimes deliver old messages or restart a server."""
     rng = script.rng
-    peers = script.peers(leader)
+    peers = script.other_members(leader)
     followers = rng.sample(peers, rng.randint(1, len(peers)))
     if rng.random() < 0.7:
-        replicate = rng.choice((script.replicate, script.replicate_and_apply))
+        replicate = rng.choice((script.replicate_and_isolate, script.replicate_and_apply))
         replicate(leader, followers)
     if rng.random() < 0.2:
-        script.replay(to=rng.choice((leader, followers[0])))
+        script.replay_old_messages(to=rng.choice((leader, followers[0])))
     if ActionKind.CRASH in script.world.acts and rng.random() < 0.2:
         script.restart(rng.choice((leader, *followers)))

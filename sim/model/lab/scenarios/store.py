@@ -1,16 +1,7 @@
 """Directed scenarios for the key-value store: sessions and reads.
 
-The scenarios check nothing themselves; the lab's rules and the linearizability checker watch every step. They
-use these steps of ``Script``:
-
-- ``elect`` makes a server leader with the given voters, and then isolates all servers.
-- ``replicate_and_apply`` lets a leader replicate and commit its log with the given followers.
-- ``elect_and_commit`` elects a leader, and lets it commit one command.
-- ``expire_timer`` makes a leader send heartbeats.
-- ``call`` lets a client make a call. A client that still waits for a response retries that call instead,
-  whatever ``operation`` says. With ``lost``, the response does not reach the client.
-- ``replay`` delivers old messages to a server again, and ``repeat_write`` an old request of a client.
-- ``stall`` keeps a server from applying entries. ``wait`` counts in the time that one message takes.
+The scenarios check nothing themselves; the lab's rules and the linearizability checker watch every step.
+``Script`` documents the steps.
 
 With ReadIndex, a leader may answer a get only after a majority has confirmed its leadership by replying to a
 later round of heartbeats. Solutions often number these rounds.
@@ -20,7 +11,7 @@ from __future__ import annotations
 
 from ..actions import CLIENTS
 from ..server import AppendEntries, AppendReply, InstallSnapshot
-from .script import ALL, Script
+from .script import UNLIMITED, Script
 
 __all__ = [
     "deposed_leader",
@@ -34,6 +25,8 @@ __all__ = [
 ]
 
 _MANY_CLIENTS = 20
+_NO_STALL_US = 2  # ends immediately
+_STALL_BEYOND_ELECTION_US = 150_000
 
 
 def retry_at_new_leader(script: Script) -> None:
@@ -43,32 +36,38 @@ def retry_at_new_leader(script: Script) -> None:
     sessions to serve the retries without executing the writes again.
     """
     leader, behind, *rest = script.servers
-    script.elect(leader, voters=rest)
+    script.elect_and_isolate(leader, voters=rest)
     # Each client completes one write, and loses the response to a second one.
     for client in range(1, CLIENTS + 1):
-        script.call(leader, client=client, operation=script.rng.choice(("append", "put")))
-        script.replicate_and_apply(leader, followers=rest)
-        script.call(leader, client=client, operation="append", lost=True)
+        operation = script.rng.choice(("append", "put"))
+        script.call_and_apply(leader, client=client, operation=operation, followers=rest)
+        script.call_or_retry(leader, client=client, operation="append", loses_responses=True)
     # The leader compacts its log, so ``behind`` can learn the sessions only from a snapshot.
-    script.write(leader, count=script.world.settings.snapshot_every + 1)
+    script.propose(leader, count=script.log_limit + 1)
     script.replicate_and_apply(leader, followers=rest)
     script.replicate_and_apply(leader, followers=[behind, *rest])
     # Duplicates of the leader's requests must not take ``behind`` back to older sessions.
-    script.replay(to=behind, kinds=[AppendEntries, InstallSnapshot])
+    script.replay_old_messages(to=behind, kinds=[AppendEntries, InstallSnapshot])
     # In half of the runs, all servers must also rebuild their sessions from their disks.
     if script.rng.random() < 0.5:
         script.restart(*script.servers)
-    script.elect(behind, voters=rest)
+    script.elect_and_isolate(behind, voters=rest)
     script.replicate_and_apply(behind, followers=rest)
-    # ``behind`` now leads. It receives copies of a few random writes (each client has made two), and then the
-    # clients' retries.
+    _send_duplicates_and_retries(script, leader=behind, followers=rest)
+
+
+def _send_duplicates_and_retries(script: Script, leader: int, followers: list[int]) -> None:
+    """Send a new leader copies of 3 random writes, and the clients' retries. Let it commit all of them.
+
+    Each client must have made two writes, and still wait for the response to the second one.
+    """
+    write_count = 2 * CLIENTS
     for _ in range(3):
-        script.repeat_write(behind, writes_ago=script.rng.randrange(2 * CLIENTS))
+        script.repeat_write(leader, writes_ago=script.rng.randrange(write_count))
     for client in range(1, CLIENTS + 1):
-        # A client that still waits for a response ignores ``operation`` and retries. So this is not a get,
-        # but a retry of the append whose response was lost.
-        script.call(behind, client=client, operation="get")
-    script.replicate_and_apply(behind, followers=rest)
+        # The client retries its pending write. It makes the get only if it has none.
+        script.call_or_retry(leader, client=client, operation="get")
+    script.replicate_and_apply(leader, followers)
 
 
 def replaced_requests(script: Script) -> None:
@@ -80,22 +79,20 @@ def replaced_requests(script: Script) -> None:
     rng = script.rng
     old, new, *rest = script.servers
     script.elect_and_commit(old, followers=[new, *rest])
-    # The old leader receives two requests in isolation.
+    # The old leader receives two requests in isolation. Two of three are writes.
     script.isolate_all()
     for client in (1, 2):
-        script.call(old, client=client, operation=rng.choice(("append", "append", "get")))
-    script.expire_timer(old)
+        script.call_or_retry(old, client=client, operation=rng.choice(("append", "append", "get")))
+    script.send_heartbeats(old)
     # The new leader commits the writes of a third client at the same indexes.
-    script.elect(new, voters=rest)
+    script.elect_and_isolate(new, voters=rest)
     for _ in range(2):
-        script.call(new, client=3, operation="append")
-        script.replicate_and_apply(new, followers=rest)
+        script.call_and_apply(new, client=3, operation="append", followers=rest)
     # The old leader applies those writes either immediately or only after it leads again.
-    # A stall of 2 microseconds ends at once, and one of 150 ms lasts beyond its next election.
-    script.stall(old, duration_us=rng.choice((2, 150_000)))
+    script.stall_applying(old, duration_us=rng.choice((_NO_STALL_US, _STALL_BEYOND_ELECTION_US)))
     script.replicate_and_apply(new, followers=[old, *rest])
     script.elect_and_commit(old, followers=rest)
-    # A message delay is 2 ms, so the longer stall ends during this wait.
+    # Wait until the stall has ended: 75 message delays of 2 ms each.
     script.wait(delays=75)
     # Keep all servers running after the scenario, so that the old leader can still give a wrong response.
     script.survivors = script.servers
@@ -111,22 +108,19 @@ def repeated_writes(script: Script) -> None:
     script.elect_and_commit(leader, followers)
     for operation in ("put", "append"):
         # Client 1 loses the response to its write, and client 2 writes to the same key.
-        script.call(leader, client=1, operation=operation, lost=True)
-        script.call(leader, client=2, operation="append")
+        script.call_or_retry(leader, client=1, operation=operation, loses_responses=True)
+        script.call_or_retry(leader, client=2, operation="append")
         # Client 1 retries before its first attempt is committed.
-        script.call(leader, client=1, operation=operation, lost=True)
-        # Client 1 calls twice more. It still waits for its write, so the first call is another retry, and
-        # this time the response arrives. The second call is then a new write.
-        for _ in range(2):
-            script.replicate_and_apply(leader, followers)
-            script.call(leader, client=1, operation="append")
+        script.call_or_retry(leader, client=1, operation=operation, loses_responses=True)
         script.replicate_and_apply(leader, followers)
+        # Client 1 retries again, and this time the response arrives. Its next call is then a new write.
+        script.call_and_apply(leader, client=1, operation="append", followers=followers)
+        script.call_and_apply(leader, client=1, operation="append", followers=followers)
         # A late copy of client 1's first write arrives. Two writes have begun since then: that of client 2,
         # and client 1's new one. An append returns the whole value, so client 3 sees whether the server has
         # executed the copy.
         script.repeat_write(leader, writes_ago=2)
-        script.call(leader, client=3, operation="append")
-        script.replicate_and_apply(leader, followers)
+        script.call_and_apply(leader, client=3, operation="append", followers=followers)
 
 
 def many_clients(script: Script) -> None:
@@ -136,8 +130,7 @@ def many_clients(script: Script) -> None:
     # The other scenarios use the IDs up to ``CLIENTS``, and the liveness phase uses one more for its gets.
     first_client = CLIENTS + 2
     for client in range(first_client, first_client + _MANY_CLIENTS):
-        script.call(leader, client=client, operation="append")
-        script.replicate_and_apply(leader, followers)
+        script.call_and_apply(leader, client=client, operation="append", followers=followers)
         # If the write has not completed, give up. Further writes would all be concurrent with it and perhaps
         # with each other, which would make the history expensive to check.
         if script.world.clients.pending:
@@ -155,142 +148,138 @@ def deposed_leader(script: Script) -> None:
     of false confirmation: replies from too few followers, old replies, and rejections.
     """
     old, loyal, new, *rest = script.servers
-    script.elect(old, voters=[loyal, new, *rest])
+    script.elect_and_isolate(old, voters=[loyal, new, *rest])
     # These calls leave replies on the links, which are delivered again below.
     for operation in ("append", "get", "get"):
-        script.call(old, client=1, operation=operation)
-        script.replicate_and_apply(old, followers=[loyal, new, *rest])
+        script.call_and_apply(old, client=1, operation=operation, followers=[loyal, new, *rest])
     # After a restart, a solution numbers its rounds of heartbeats from the beginning again. The numbers in
     # the old replies may then look like those of new rounds.
     if script.rng.random() < 0.5:
         script.restart(old)
-        script.elect(old, voters=[loyal, new, *rest])
+        script.elect_and_isolate(old, voters=[loyal, new, *rest])
         script.replicate_and_apply(old, followers=[loyal, new, *rest])
-    # A new leader completes a write. The old leader and ``loyal`` do not learn of it.
-    script.elect(new, voters=rest)
-    script.call(new, client=2, operation="append")
-    script.replicate_and_apply(new, followers=rest)
-    # The old leader reaches only ``loyal``, and two of five servers are no majority. The old replies, which
-    # are then delivered again, were sent before the get arrived, so they must not count.
-    script.call(old, client=3, operation="get")
-    script.replicate_and_apply(old, followers=[loyal])
-    replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
-    script.replay(to=old, kinds=replayed_kinds)
-    script.replicate_and_apply(old, followers=[loyal])
-    # The servers in ``rest`` are in a later term, and reject the old leader's heartbeats. Those replies must
-    # not confirm the get either.
-    script.replicate_and_apply(old, followers=[loyal, *rest])
+    # The old leader and ``loyal`` learn neither of this election nor of the write.
+    script.elect_and_isolate(new, voters=rest)
+    script.call_and_apply(new, client=2, operation="append", followers=rest)
+    _offer_false_confirmations(script, old=old, loyal=loyal, rest=rest)
     _reelect_with_stale_store(script, old=old, new=new, rest=rest)
+
+
+def _offer_false_confirmations(script: Script, *, old: int, loyal: int, rest: list[int]) -> None:
+    """Send a get to the replaced leader ``old``, and then three kinds of replies that must not confirm it.
+
+    Args:
+        loyal: The only follower that is still in the old leader's term.
+        rest: Followers of the new leader.
+    """
+    # Replies from too few followers: two of five servers are no majority.
+    script.call_and_apply(old, client=3, operation="get", followers=[loyal])
+    # Old replies, which were sent before the get arrived.
+    replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
+    script.replay_old_messages(to=old, kinds=replayed_kinds)
+    script.replicate_and_apply(old, followers=[loyal])
+    # Rejections from the servers in a later term.
+    script.replicate_and_apply(old, followers=[loyal, *rest])
 
 
 def _reelect_with_stale_store(script: Script, *, old: int, new: int, rest: list[int]) -> None:
     """Elect an old leader again while a get from its earlier term is still pending.
 
-    A leader numbers its rounds of heartbeats, and serves a get once a majority has replied to the get's
-    round. A solution that keeps its pending gets when it steps down takes a round of its new term as the
-    confirmation of the old get. It then responds from a store that lacks the write of the leader ``new``.
+    This catches a solution that keeps its pending gets when it steps down. Suppose that the get waits for
+    round 3 of the heartbeats. In the new term, a majority replies to round 3 too, and the solution responds
+    from a store that lacks the write of the leader ``new``.
     """
     # The log of ``old`` catches up, so that it can win. But the stall keeps it from applying the write.
-    script.stall(old, duration_us=200_000)
+    script.stall_applying(old, duration_us=200_000)
     script.replicate_and_apply(new, followers=[old, *rest])
-    script.elect(old, voters=rest)
+    script.elect_and_isolate(old, voters=rest)
     # One new get and three retries of it. Each may start a round, so a solution that counts its rounds from 0
     # in each term reaches the round number of the old get again.
     for _ in range(4):
-        script.call(old, client=1, operation="get")
+        script.call_or_retry(old, client=1, operation="get")
     script.replicate_and_apply(old, followers=rest)
 
 
 def late_confirmation(script: Script) -> None:
     """The replies that confirm a get arrive after the leader was replaced, and after the next get."""
     old, new, *rest = script.servers
-    script.elect(old, voters=[new, *rest])
-    script.call(old, client=1, operation="append")
-    script.replicate_and_apply(old, followers=[new, *rest])
+    script.elect_and_isolate(old, voters=[new, *rest])
+    script.call_and_apply(old, client=1, operation="append", followers=[new, *rest])
     # The old leader starts a round of heartbeats for a get.
-    script.call(old, client=3, operation="get")
-    script.expire_timer(old)
-    # The heartbeats in flight still arrive, but the replies are lost. ``replay`` can deliver them later,
-    # because the lab records every message that is sent.
+    script.call_or_retry(old, client=3, operation="get")
+    script.send_heartbeats(old)
+    # The heartbeats in flight still arrive, but the replies are dropped. They are delivered below.
     script.isolate_all()
     script.wait(delays=2)
     # The client retries its get at a new leader, which then completes a write.
-    script.elect(new, voters=rest)
-    script.call(new, client=3, operation="get")
-    script.replicate_and_apply(new, followers=rest)
-    script.call(new, client=2, operation="append")
-    script.replicate_and_apply(new, followers=rest)
+    script.elect_and_isolate(new, voters=rest)
+    script.call_and_apply(new, client=3, operation="get", followers=rest)
+    script.call_and_apply(new, client=2, operation="append", followers=rest)
     # The old leader receives another get, and then the replies that were meant for the first one. The second
     # get usually comes from the same client, in case the solution tracks its gets by client.
-    script.call(old, client=script.rng.choice((3, 3, 3, 1)), operation="get")
-    script.replay(to=old, kinds=[AppendReply])
+    second_reader = script.rng.choice((3, 3, 3, 1))
+    script.call_or_retry(old, client=second_reader, operation="get")
+    script.replay_old_messages(to=old, kinds=[AppendReply])
 
 
 def rounds_of_earlier_term(script: Script) -> None:
     """A replaced leader receives rejections that look as if they confirmed a get.
 
-    The followers reject requests from an earlier term of the same leader. A rejection may echo the round
-    number of its request, which is higher than any round of the leader's current term. But it carries the
-    follower's own term, which is the leader's current one, so the leader cannot discard it as outdated.
+    Example: the leader sends round 5 of its heartbeats in term 1, restarts, and leads term 2. A follower then
+    receives the old request again, and rejects it with term 2 and round 5. To a leader that does not look at
+    ``success``, this seems to confirm any get that waits for one of the first rounds of term 2.
     """
     leader, new, *rest = script.servers
     followers = [new, *rest]
     script.elect_and_commit(leader, followers)
     # Each get starts a round of heartbeats. Any count will do that exceeds the rounds of the next term.
     for _ in range(5):
-        script.call(leader, client=1, operation="get")
-        script.replicate_and_apply(leader, followers)
+        script.call_and_apply(leader, client=1, operation="get", followers=followers)
     # After a restart, the leader begins a new term, and its count of rounds starts again.
     script.restart(leader)
     script.elect_and_commit(leader, followers)
     # Enough followers for a majority receive the requests of the earlier term again, and reject them. The
-    # isolation drops the rejections, but the lab records them, so ``replay`` can deliver them below.
+    # isolation drops the rejections for now. They are delivered below.
     script.isolate_all()
     followers_for_majority = len(script.servers) // 2
     for follower in followers[:followers_for_majority]:
-        script.replay(to=follower, limit=ALL)
-    # Only the messages sent so far will be delivered again. ``replay`` excludes the given time, so add 1.
-    replaced_at = script.world.now + 1
+        script.replay_old_messages(to=follower, limit=UNLIMITED)
+    after_rejections = script.world.now + 1
     # A new leader completes a write.
-    script.elect(new, voters=rest)
-    script.call(new, client=2, operation="append")
-    script.replicate_and_apply(new, followers=rest)
+    script.elect_and_isolate(new, voters=rest)
+    script.call_and_apply(new, client=2, operation="append", followers=rest)
     # The replaced leader receives a get, and then the rejections, which must not confirm it. The timer
     # expires before and after those, because a solution may start rounds and serve gets only then.
-    script.call(leader, client=3, operation="get")
-    script.expire_timer(leader)
-    script.replay(to=leader, limit=ALL, before=replaced_at)
-    script.expire_timer(leader)
+    script.call_or_retry(leader, client=3, operation="get")
+    script.send_heartbeats(leader)
+    script.replay_old_messages(to=leader, limit=UNLIMITED, before=after_rejections)
+    script.send_heartbeats(leader)
 
 
 def read_at_new_leader(script: Script) -> None:
     """A new leader gets a read before it knows that a completed write is committed, or has applied it."""
     old, new, *rest = script.servers
-    # A leader may serve gets only after it has committed an entry of its current term. Often, let ``new``
-    # reach that point in an earlier term first, in case the solution remembers it in a flag that it never
-    # resets.
+    # Often, ``new`` first serves a get in an earlier term. This catches a solution that remembers "I have
+    # committed an entry of my term" in a flag that it never resets.
     if script.rng.random() < 0.6:
-        script.elect(new, voters=[old, *rest])
-        script.call(new, client=2, operation="get")
-        script.replicate_and_apply(new, followers=[old, *rest])
-    script.elect(old, voters=[new, *rest])
+        script.elect_and_isolate(new, voters=[old, *rest])
+        script.call_and_apply(new, client=2, operation="get", followers=[old, *rest])
+    script.elect_and_isolate(old, voters=[new, *rest])
     script.replicate_and_apply(old, followers=[new, *rest])
     # The old leader completes a write, but is isolated before its followers learn of the commit.
-    script.call(old, client=1, operation="append")
+    script.call_or_retry(old, client=1, operation="append")
     # The write reaches a bare majority, which includes the next leader.
-    script.replicate(old, followers=[new, *rest[: len(rest) // 2]])
+    half_of_rest = rest[: len(rest) // 2]
+    script.replicate_and_isolate(old, followers=[new, *half_of_rest])
     script.wait(delays=2)
-    script.elect(new, voters=rest)
+    script.elect_and_isolate(new, voters=rest)
     # The new leader has the write in its log, but does not know yet that it is committed. It receives a get,
     # possibly while it cannot apply entries.
     if script.rng.random() < 0.5:
-        script.stall(new, duration_us=60_000)
-    script.call(new, client=2, operation="get")
-    script.replicate_and_apply(new, followers=rest)
+        script.stall_applying(new, duration_us=60_000)
+    script.call_and_apply(new, client=2, operation="get", followers=rest)
     # Finally, a get follows a write of the new leader's own term, which it has committed but cannot apply
     # yet. It must not serve the get until it has applied that write.
-    script.stall(new, duration_us=100_000)
-    script.call(new, client=1, operation="append")
-    script.replicate_and_apply(new, followers=rest)
-    script.call(new, client=3, operation="get")
-    script.replicate_and_apply(new, followers=rest)
+    script.stall_applying(new, duration_us=100_000)
+    script.call_and_apply(new, client=1, operation="append", followers=rest)
+    script.call_and_apply(new, client=3, operation="get", followers=rest)
