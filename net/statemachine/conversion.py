@@ -494,13 +494,17 @@ class StampedCodec(Codec):
         The new list must have the same length as the stored one.
         """
         for element in new_elements:
-            stored_at_index = stored_list[element.key]
             stored_form = self._stored_forms.get(id(element.value))
-            # An element that the call has created has no stored form, and counts as not moved.
-            decoded_from = stored_at_index if stored_form is None else stored_form.plain
-            if decoded_from != stored_at_index:
+            if stored_form is None:  # the call has created this element, or it is not a record
+                continue
+            if not _is_same_plain_data(stored_form.plain, stored_list[element.key]):
                 return True
         return False
+
+
+def _is_same_plain_data(first: Any, second: Any) -> bool:
+    """Return whether two values are equal. NaN differs from itself, but its encodings are equal."""
+    return first == second or encode(first) == encode(second)
 
 
 def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target: dict[str, Any]) -> None:

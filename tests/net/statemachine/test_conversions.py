@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime
 from enum import Enum
+from math import nan
 from typing import Annotated, Any, NamedTuple
 from uuid import UUID
 
@@ -289,6 +290,26 @@ def test_rollback_keeps_added_fields_and_attributes(
     found = read(harness)[key]
     assert [found["note"], *(tuple(one.values()) for one in found["lines"])] == expected
     assert (read(harness, "extra"), read(harness, "count")) == ({"a": 1}, 5)
+
+
+@pytest.mark.parametrize("replaced", [0, 1])
+def test_rollback_keeps_added_attributes_in_a_list_that_holds_nan(replaced: int) -> None:
+    """NaN differs from itself, which must not make its record look as if it had moved in the list."""
+    reading = make_dataclass("Reading", [("value", float)])
+    noted_reading = make_dataclass("Reading", [("value", float), ("note", str, "default")])
+    old = release({"data": list[reading]})
+    new = release({"data": list[noted_reading]})
+    harness = Harness(old)
+    deploy(harness, new)
+    run(harness, lambda self: self.data.extend([noted_reading(nan, "x"), noted_reading(1.0, "y")]))
+    deploy(harness, old)
+
+    def replace_one(self: Any) -> None:
+        self.data[replaced] = reading(2.0)
+
+    assert run(harness, replace_one) is None
+    deploy(harness, new)
+    assert [record["note"] for record in read(harness)] == ["x", "y"]
 
 
 @pytest.mark.parametrize(("old", "new", "reason"), [
