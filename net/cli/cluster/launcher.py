@@ -82,8 +82,8 @@ class Launcher:
     def _missing_data_message(self, member: MemberProcess) -> str:
         name = member.plan.name
         return (
-            f"{name} is a member, but its data is not in {member.plan.data_dir}. Unless it is running "
-            f"elsewhere, replace it: {self._format_command(f'replace {name}')}"
+            f"{name} was not started, because its data is not in {member.plan.data_dir}. Unless it is "
+            f"running elsewhere, replace it: {self._format_command(f'replace {name}')}"
         )
 
     def stop_all(self) -> None:
