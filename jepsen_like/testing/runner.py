@@ -408,7 +408,7 @@ class Runner:
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
         """Make a run in a forked child. Return the response, and the state that the server inherits."""
         # This process exits after one run, so the simulator may skip its cleanup.
-        Kernel.is_disposable = True
+        Kernel.is_single_run_process = True
         # If the test has ``@given``, Hypothesis has called it in the server too, and still regards that
         # example as in progress. Forget it, because this run takes its generated arguments from the request.
         leave_example()

@@ -33,14 +33,14 @@ class Durations:
         self._process_start_ns = rng.randrange(*_PROCESS_START_NS_RANGE)
         self._has_process_ended = False  # since the latest start
 
-    def add_call(self) -> None:
+    def add_file_call(self) -> None:
         """Let the time of one file call pass."""
         # Python imports a module only once. If the file calls of an import took time, the first run in a real
         # process would differ from a later run with the same seed.
         if not is_importing():
             self.elapsed_ns += self._file_call_ns
 
-    def add_start(self, machine: SimMachine) -> None:
+    def add_process_start(self, machine: SimMachine) -> None:
         """Record that a process starts on ``machine``, and let the time of that start pass if necessary.
 
         A real start takes a while, so a process never reads the same time as one that has ended before it. If
@@ -53,6 +53,6 @@ class Durations:
             self.elapsed_ns += self._process_start_ns
         self.started_at[machine.name] = machine.clock.wall_ns() + self.elapsed_ns
 
-    def note_end(self) -> None:
-        """Record that a process has ended, so that the next ``add_start`` advances the clocks."""
+    def record_process_end(self) -> None:
+        """Record that a process has ended, so that the next ``add_process_start`` advances the clocks."""
         self._has_process_ended = True

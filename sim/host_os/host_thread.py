@@ -9,8 +9,7 @@ lock.
 Python cannot kill a thread. Instead, every system call of a dead process raises ``ProcessDied``. A thread
 that does not end even then is *frozen*: it is blocked forever.
 
-A thread is *charged* when it is made to sleep for its calls, because computing takes no virtual time. It is
-*hurried* when its preemption is cut short.
+A thread is *hurried* when its preemption is cut short.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from .waiting import NEVER_READY, WaitQueue, until
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["HostThread", "ThreadTable", "freeze_thread", "polling_charge"]
+__all__ = ["HostThread", "ThreadTable", "freeze_thread", "polling_sleep_seconds"]
 
 T = TypeVar("T")
 
@@ -72,18 +71,18 @@ class ThreadTable:
     def __init__(self, sim: SimWorld) -> None:
         self.sim = sim  # the hosts, the network and the engine
         self.nursery: trio.Nursery  # for the tasks of threads; set while the run lasts
-        self.thread: HostThread | None = None  # has the turn; None: the Trio thread has it
+        self.running_thread: HostThread | None = None  # None while Trio's own thread runs
         self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
         self.turns = 0  # how often a thread has been given the turn; the watchdog takes it as progress
         self.preemptor = Preemptor(sim.engine)  # decides where threads are preempted
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
-        #: Returns a context manager that gives a thread the test runner's thread-local state.
-        self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
+        #: Returns a context manager that gives a thread the thread-local state of Hypothesis.
+        self.hypothesis_context: Callable[[], AbstractContextManager[object]] = nullcontext
         #: A fault is being injected. That can happen in a program's thread, which must then keep its turn.
         self.is_injecting_fault = False
         #: Activates the modules of a process, since a command has its own copies. This happens automatically
         #: before each step of a task, so only code that runs a thread outside its own task has to call it.
-        self.switch_to: Callable[[Process | None], None] = lambda process: None
+        self.activate_modules_of: Callable[[Process | None], None] = lambda process: None
 
 
 class HostThread:
@@ -113,8 +112,9 @@ class HostThread:
         self.kernel = kernel
         self.process = process
         self.state = state
-        self.thread = thread  # the real thread
-        self.main = main or thread  # the program's main thread, which handles signals
+        self.real_thread = thread
+        self.main_thread = main or thread  # of the program; it handles signals
+        self.is_main = self.main_thread is thread
         #: The name in messages, such as "web" for the main thread of a process, or "web/worker".
         self.name = self._choose_name()
         self.exited = WaitQueue()  # fires when the thread has ended
@@ -141,7 +141,8 @@ class HostThread:
         #: The virtual time since which the thread has not blocked of its own accord.
         self._polling_since_ns = -1
 
-        self.is_preemptible = False  # the run has preemptions, and other code of its host could run meanwhile
+        #: The run has preemptions, and other code of the thread's host could run during one.
+        self.has_preemption_enabled = False
         self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
         self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
         self._hurry_scope: trio.CancelScope | None = None  # set while ``hurry`` may end the wait
@@ -157,9 +158,9 @@ class HostThread:
 
     def _register(self, on_exit: Callable[[outcome.Outcome[Any]], object]) -> None:
         """Add the new thread to the tables of the kernel and of its process, and start its Trio task."""
-        self.kernel.threads[id(self.thread)] = self
+        self.kernel.threads[id(self.real_thread)] = self
         # These two dictionaries serve as ordered sets.
-        self.state.threads[self.thread] = None
+        self.state.threads[self.real_thread] = None
         self.process.waiting[self] = None  # the end of the process calls ``die`` on each member
         # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
         self._context.run(self.kernel.nursery.start_soon, self._drive, on_exit)
@@ -169,22 +170,22 @@ class HostThread:
 
         It may have been the only thread of its host so far, and such a thread is never preempted.
         """
-        creator = self.kernel.thread
-        if creator is not None and creator.is_preemptible:
-            self.kernel.preemptor.watch_code(creator)
+        creator = self.kernel.running_thread
+        if creator is not None and creator.has_preemption_enabled:
+            self.kernel.preemptor.start_preempting_in_code(creator)
 
     def _choose_name(self) -> str:
         """Return a name such as "web" for a main thread, and "web/worker" or "web/worker#2" for others."""
-        if self.main is self.thread:
+        if self.is_main:
             return self.process.name
-        self.state.thread_names[self.thread.name] += 1
-        number = self.state.thread_names[self.thread.name]
-        name = f"{self.process.name}/{self.thread.name}"
+        self.state.thread_names[self.real_thread.name] += 1
+        number = self.state.thread_names[self.real_thread.name]
+        name = f"{self.process.name}/{self.real_thread.name}"
         return name if number == 1 else f"{name}#{number}"
 
     def _start_blocked(self) -> None:
         """Start the real thread. It blocks in ``_main`` until its task gives it the first turn."""
-        thread: Any = self.thread
+        thread: Any = self.real_thread
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
         # With this, ``Thread.join`` and ``Thread.is_alive`` detect a call from another process.
@@ -251,8 +252,8 @@ class HostThread:
 
     def _unregister(self) -> None:
         """Remove the thread, which has ended, from the tables of the kernel and of its process."""
-        del self.kernel.threads[id(self.thread)]
-        del self.state.threads[self.thread]
+        del self.kernel.threads[id(self.real_thread)]
+        del self.state.threads[self.real_thread]
         del self.process.waiting[self]
         self.kernel.preemptor.remove(self)
         if not self.process.alive:
@@ -280,7 +281,7 @@ class HostThread:
         return self._lend_turn()
 
     def can_be_hurried(self) -> bool:
-        """Return whether ``hurry`` may be called, which is so while the thread waits in ``give_way``."""
+        """Return whether the thread is in a wait that ``hurry`` may end early, such as a preemption."""
         return self._hurry_scope is not None and not self._is_frozen
 
     def hurry(self) -> None:
@@ -292,13 +293,13 @@ class HostThread:
         self._end_wait_early()
         self._is_hurried = True  # prevents another preemption while the thread runs
         # The thread may belong to another process than the caller, and a process can have its own modules.
-        self.kernel.switch_to(self.process)
+        self.kernel.activate_modules_of(self.process)
         self._lend_turn()
-        self.kernel.switch_to(CURRENT_PROCESS.get(None))
+        self.kernel.activate_modules_of(CURRENT_PROCESS.get(None))
         self._is_hurried = False
 
     def _end_wait_early(self) -> None:
-        """Cancel the wait in ``give_way``, and store the result with which the thread resumes.
+        """Cancel the wait in ``wait_unless_hurried``, and store the result with which the thread resumes.
 
         Normally the thread's own task stores the result and resumes the thread. Here the caller resumes it
         before that task can run, so the task must later skip both steps.
@@ -320,23 +321,23 @@ class HostThread:
         """
         kernel = self.kernel
         # From here on, simulated system calls treat this thread as their caller.
-        kernel.thread = self
+        kernel.running_thread = self
         kernel.turns += 1
         # The guard that rejects real system calls applies only to the thread that is running.
-        escape_guard.hand_over(self.thread.ident or 0)
+        escape_guard.hand_over(self.real_thread.ident or 0)
         try:
             self._thread_wakeup.release()
             self._trio_wakeup.acquire()
             if self._has_returned and not self._is_frozen:
                 # Python still has to free its thread-local values, whose finalizers can make system calls.
-                _join_real_thread(self.thread)
+                _join_real_thread(self.real_thread)
         except BaseException as error:  # an asynchronous exception, such as the watchdog's
             # The thread still runs. It must stop before Trio continues, or two threads would have the turn.
             self.freeze()
             kernel.sim.engine.fail(error)
         finally:
             escape_guard.hand_over(get_ident())
-            kernel.thread = None
+            kernel.running_thread = None
         return self._has_returned or self._is_frozen
 
     def die(self) -> None:
@@ -349,9 +350,9 @@ class HostThread:
         This is the last resort for a thread that does not end, because Python cannot kill a thread.
         """
         self._is_frozen = True
-        is_calling_thread = self.thread.ident == get_ident()
+        is_calling_thread = self.real_thread.ident == get_ident()
         if not is_calling_thread:
-            freeze_thread(self.thread.ident or 0)
+            freeze_thread(self.real_thread.ident or 0)
         with suppress(RuntimeError):  # the frozen thread may just have woken Trio's thread itself
             self._trio_wakeup.release()
         # A thread that freezes itself blocks last, because it first had to wake Trio's thread.
@@ -368,20 +369,20 @@ class HostThread:
             run_loop: Trio's run loop, which the thread joins so that it can wake tasks.
         """
         self._thread_wakeup.acquire()
-        del vars(self.thread)["run"]  # ``_start_blocked`` has replaced that method with this one
+        del vars(self.real_thread)["run"]  # ``_start_blocked`` has replaced that method with this one
         join_run_loop(run_loop)
         context = self._context_of_program()
 
         result = None
-        with self.kernel.inherit():
-            if self.is_preemptible:
-                self.kernel.preemptor.watch_code(self)
+        with self.kernel.hypothesis_context():
+            if self.has_preemption_enabled:
+                self.kernel.preemptor.start_preempting_in_code(self)
             # A thread that was killed before its first turn never runs the program's code.
             if not self._is_killed:
                 result = outcome.capture(context.run, run)
             # The program's code has ended, and the remaining cleanup must not be preempted.
-            self.is_preemptible = False
-            self.kernel.preemptor.stop_watching()
+            self.has_preemption_enabled = False
+            self.kernel.preemptor.stop_preempting_in_code()
         context.run(self._close_asyncio_tasks_if_dead)
 
         # Leave the outcome for the thread's task, and give the turn back for the last time.
@@ -427,7 +428,7 @@ class HostThread:
                 coroutine.close()
                 return
 
-    def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def await_on_trio(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Block this thread while its Trio task awaits ``function(*args)``, and return or raise the result.
 
         Raises:
@@ -442,13 +443,13 @@ class HostThread:
         self._result = None
         self._raise_if_dead()  # the process may have been killed during the wait
         # Preemption begins when a host gets its second thread, which may have happened during the wait.
-        if self.is_preemptible:
-            self.kernel.preemptor.watch_code(self)
+        if self.has_preemption_enabled:
+            self.kernel.preemptor.start_preempting_in_code(self)
         assert result is not None
         value: T = result.unwrap()
         return value
 
-    def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
+    def wait_unless_hurried(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
         """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early.
 
         Use this only for a wait that may end early without harm: a preemption, the sleep of a polling thread,
@@ -457,11 +458,11 @@ class HostThread:
         scope = trio.CancelScope()
         self._hurry_scope = scope
         try:
-            self.call(_await_in_scope, scope, function, args)
+            self.await_on_trio(_await_in_scope, scope, function, args)
         finally:
             self._hurry_scope = None
 
-    def can_be_preempted(self) -> bool:
+    def is_safe_to_suspend(self) -> bool:
         """Return whether the simulator may suspend the running thread at this moment."""
         # If the thread were suspended and killed while it injects a fault, that fault would never end.
         if self.kernel.is_injecting_fault:
@@ -471,7 +472,7 @@ class HostThread:
         is_ending = self._is_killed or self._has_returned or not self.process.alive
         return not is_ending
 
-    def charge(self, free_calls: int = _FREE_CALLS) -> None:
+    def sleep_if_polling(self, free_calls: int = _FREE_CALLS) -> None:
         """Count a non-blocking call, and make the thread sleep after many of them at one virtual time.
 
         Computing takes no virtual time, so a loop that polls would otherwise stop the clock forever.
@@ -505,8 +506,8 @@ class HostThread:
         """
         engine = self.kernel.sim.engine
         self._call_counts_by_limit.clear()
-        seconds = polling_charge(busy_ns=engine.now - self._polling_since_ns)
-        self.give_way(partial(until, NEVER_READY, seconds, queues=()))
+        seconds = polling_sleep_seconds(busy_ns=engine.now - self._polling_since_ns)
+        self.wait_unless_hurried(partial(until, NEVER_READY, seconds, queues=()))
         # This sleep must not count as blocking, or the next call would reset ``_polling_since_ns``.
         self._last_call_ns = engine.now
         self.raise_pending_error()  # another thread may have set one during the sleep
@@ -559,7 +560,7 @@ def _clear_async_exception_flag() -> None:
             pass
 
 
-def polling_charge(busy_ns: int) -> float:
+def polling_sleep_seconds(busy_ns: int) -> float:
     """Return the seconds to sleep after polling for ``busy_ns``: a minimum, plus 2% of that time."""
     return _POLLING_SLEEP_MIN_SECONDS + busy_ns / _POLLING_NS_PER_SECOND_OF_SLEEP
 

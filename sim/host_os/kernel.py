@@ -1,12 +1,11 @@
 """The state that all system calls share, and the steps with which a simulated call begins, waits and ends.
 
 Only one thread has the *turn* at a time: a simulated thread (see ``host_thread``), or the simulation's Trio
-thread, which also runs a program's own Trio tasks. So ``Kernel.thread`` is None exactly when the caller of a
-system call is a Trio task or the simulator, and such a caller cannot block.
+thread, which also runs a program's own Trio tasks. So ``Kernel.running_thread`` is None exactly when the
+caller of a system call is a Trio task or the simulator, and such a caller cannot block.
 
 Terms: a *program* is a function or a *command* (a command line, which gets its own copy of the modules) that
-a host runs. A thread is *charged* when it is made to sleep for its calls, because computing takes no virtual
-time. ``Escape`` is the error for an action that the simulation cannot model. ``Process.check`` raises
+a host runs. ``Escape`` is the error for an action that the simulation cannot model. ``Process.check`` raises
 ``ProcessDied`` if the process is dead.
 """
 
@@ -165,7 +164,7 @@ class Kernel(ThreadTable):
     #: The kernel of the run in progress, or None between runs.
     current: Kernel | None = None
     #: The real process exits after its only run, so collecting garbage would be a waste of time.
-    is_disposable = False
+    is_single_run_process = False
 
     def __init__(self, sim: SimWorld, on_thread_error: Callable[[str, BaseException], None]) -> None:
         super().__init__(sim)
@@ -177,20 +176,20 @@ class Kernel(ThreadTable):
         self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
         self.io_choices = stream(sim.seed, "io")  # for the outcomes that Linux leaves open
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run
-        self.scratch: str | None = None  # a real temporary directory, for SQLite
+        self.scratch_directory: str | None = None  # a real temporary directory, for SQLite
         #: Lets C code use the real paths or addresses with this prefix; see ``Barrier.allow``.
         self.allow_real: Callable[[str], None] = lambda prefix: None
-        self.instances: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
+        self.instance_counts: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
         #: What the run has used but could not simulate, such as "SQLite". The summary of a search lists it.
-        self.trusted: set[str] = set()
+        self.untested_assumptions: set[str] = set()
         #: By host, the functions that start the faults which are due at the host's next call.
         self.due_faults: dict[str, list[Callable[[], object]]] = {}
         #: Called with the host and each record that a program logs at an enabled level.
         self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
         #: Called with the host and the arguments of ``report_io``.
         self.on_file_io: Callable[[str, str, str, str, tuple[str, ...]], None] = lambda *_: None
-        #: The hosts on which the fault schedule has injected disk errors; see ``explains_exit``. Errors that
-        #: the test injects itself do not count, because the test expects them.
+        #: The hosts on which the fault schedule has injected disk errors. Errors that the test injects
+        #: itself do not count, because the test expects them.
         self.hosts_with_disk_faults: set[str] = set()
         #: Called with the description and the process whenever a descriptor of a live process is closed.
         self.on_close: list[Callable[[Description, Process], None]] = []
@@ -205,14 +204,14 @@ class Kernel(ThreadTable):
         #: The kinds of fault that have taken effect so far, apart from preemptions.
         self.fired_faults: Collection[str] = ()
         self._singletons: dict[object, Any] = {}  # the results of ``singleton``, by class
-        self._last_descriptor = FIRST_DESCRIPTOR  # the highest number that ``add`` has returned
+        self._last_descriptor = FIRST_DESCRIPTOR  # the highest number that ``add_descriptor`` has returned
         self._states: dict[Process, ProcessState] = {}  # created on first use
 
     def calling_process(self) -> Process | None:
         """Return the process of the running thread or Trio task, or None if that belongs to no process."""
-        if self.thread is None:  # a Trio task is running
+        if self.running_thread is None:  # a Trio task is running
             return CURRENT_PROCESS.get(None)
-        return self.thread.process
+        return self.running_thread.process
 
     def state(self, process: Process | None = None) -> ProcessState:
         """Return the state of a process; None means the caller's."""
@@ -222,7 +221,7 @@ class Kernel(ThreadTable):
             state = self._states.setdefault(process, ProcessState(process))
         return state
 
-    def explains_exit(self, process: Process, error: BaseException) -> bool:
+    def is_exit_explained_by_disk_fault(self, process: Process, error: BaseException) -> bool:
         """Return whether a scheduled disk fault explains an unhandled error, so that the program restarts."""
         return (
             process.host.name in self.hosts_with_disk_faults
@@ -260,13 +259,13 @@ class Kernel(ThreadTable):
         instance: T = self._singletons[kind]
         return instance
 
-    def add(self, description: Description) -> int:
+    def add_descriptor(self, description: Description) -> int:
         """Return a new descriptor for ``description``."""
         self._last_descriptor += 1
-        self.install(self._last_descriptor, description)
+        self.install_descriptor(self._last_descriptor, description)
         return self._last_descriptor
 
-    def install(self, descriptor: int, description: Description) -> None:
+    def install_descriptor(self, descriptor: int, description: Description) -> None:
         """Make an unused descriptor number refer to ``description``.
 
         The descriptor belongs to the description's process, or to the caller if several processes share the
@@ -278,7 +277,7 @@ class Kernel(ThreadTable):
         self.holders[descriptor] = [holder]
         description.references += 1
 
-    def pass_on(self, descriptor: int, child: Process) -> None:
+    def pass_descriptor_to_child(self, descriptor: int, child: Process) -> None:
         """Let a child inherit an open descriptor of the caller."""
         description = self.descriptors[descriptor]
         description.sharers |= {current_process(), child}
@@ -310,7 +309,7 @@ class Kernel(ThreadTable):
         return None if has_caller_closed_it else description
 
     def was_issued(self, descriptor: int) -> bool:
-        """Return whether ``add`` has returned this number."""
+        """Return whether ``add_descriptor`` has returned this number."""
         return FIRST_DESCRIPTOR < descriptor <= self._last_descriptor
 
     def find(self, descriptor: Any) -> Description:
@@ -399,7 +398,7 @@ def current_process() -> Process:
     Raises:
         ProcessDied: The caller belongs to no process, such as a finalizer whose process has ended.
     """
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     if process is None:
         raise ProcessDied
@@ -424,20 +423,20 @@ def system_call() -> Process:
     kernel = current_kernel()
     if kernel.due_faults:  # an earlier call has triggered them
         start_due_faults()
-    thread = kernel.thread
+    thread = kernel.running_thread
     if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
         process = current_process()
         process.check()
         return process
 
-    thread.charge()  # raises if the process is dead, and sleeps after many calls at one virtual time
-    if thread.is_preemptible:
+    thread.sleep_if_polling()  # also raises if the process is dead
+    if thread.has_preemption_enabled:
         # A command is a whole application, whose calls mostly come from a few lines of a library such as an
         # ORM. So the preemptor has to tell these calls apart by the application's own lines.
         caller = sys._getframe(1)
-        kernel.preemptor.at_call(thread, caller, "call", by_own_line=thread.state.runs_command)
+        kernel.preemptor.at_call(thread, caller, "call", by_user_line=thread.state.runs_command)
     # As in CPython, only the main thread runs signal handlers.
-    if thread.state.caught_signals and thread.thread is thread.main:
+    if thread.state.caught_signals and thread.is_main:
         thread.state.run_signal_handlers()
     return thread.process
 
@@ -466,7 +465,7 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     # This callback can start a fault: it may kill the caller, or arm a disk error for this very call.
     kernel.on_file_io(process.host.name, event, call, path, faults)
     process.check()  # raises ``ProcessDied`` if the caller has been killed
-    kernel.durations.add_call()
+    kernel.durations.add_file_call()
 
     fault = _take_armed_fault(process, applicable=faults)
     if fault is None:
@@ -484,10 +483,10 @@ def _record_if_assumed_atomic(kernel: Kernel, process: Process) -> None:
     A task yields only at an ``await``. So the other processes of its host never run between two of its file
     calls, as they could on a real host. The summary of a search tells the user so.
     """
-    is_trio_task = kernel.thread is None
+    is_trio_task = kernel.running_thread is None
     host_has_other_processes = len(process.host.children) > 1
     if is_trio_task and host_has_other_processes:
-        kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
+        kernel.untested_assumptions.add("the atomicity of a Trio task's file calls between two awaits")
 
 
 def _take_armed_fault(process: Process, applicable: tuple[str, ...]) -> str | None:
@@ -531,14 +530,15 @@ def start_due_faults() -> None:
     for start_fault in kernel.due_faults.pop(process.host.name, ()):
         start_fault()
 
-    if kernel.thread is None:  # a Trio task cannot wait here; the scheduler stops it at its next ``await``
+    thread = kernel.running_thread
+    if thread is None:  # a Trio task cannot wait here; the scheduler stops it at its next ``await``
         return
     is_paused = process.alive and process.host.paused  # a fault may also have killed the process
     # A module is imported only by the first run in a real process. If the thread waited during an import,
     # that run would differ from a later run with the same seed.
     if is_paused and not escape_guard.is_importing():
         # The tasks of a paused host are not scheduled, so this checkpoint lasts until the pause ends.
-        kernel.thread.give_way(trio.lowlevel.checkpoint)
+        thread.wait_unless_hurried(trio.lowlevel.checkpoint)
 
 
 def block(call: str, ready: Callable[[], object], seconds: float | None, *queues: WaitQueue) -> bool:
@@ -557,7 +557,7 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
         return True
     if seconds is not None and seconds <= 0:
         return False
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     if thread is None:  # the caller is a Trio task
         current_process().check()  # a task of a dead process gets ``ProcessDied``, and does not fail the test
         escape_guard.refuse(
@@ -566,11 +566,11 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
             " function",
         )
     # Only the main thread handles signals, and not while C code such as SQLite has made the call.
-    handles_signals = thread.thread is thread.main and not thread.state.defers_handlers
+    handles_signals = thread.is_main and not thread.state.defers_handlers
     if handles_signals:
         is_ready = _block_interruptibly(thread, ready, seconds, queues)
     else:
-        is_ready = thread.call(until, ready, seconds, queues)
+        is_ready = thread.await_on_trio(until, ready, seconds, queues)
     # Another thread may have used ``PyThreadState_SetAsyncExc`` on this one during the wait.
     thread.raise_pending_error()
     return is_ready
@@ -589,8 +589,8 @@ def _block_interruptibly(
     start_ns = clock.monotonic_ns()
     seconds_left = seconds
     while True:
-        ready_or_signalled = state.or_signal(ready)
-        was_woken = thread.call(until, ready_or_signalled, seconds_left, (*queues, state.signalled))
+        condition = state.ready_or_signalled(ready)
+        was_woken = thread.await_on_trio(until, condition, seconds_left, (*queues, state.signalled))
         if not was_woken:
             return False
         # The wait ends for a signal or for ``ready()``. Without a signal, it was the latter.

@@ -50,15 +50,15 @@ class Node:
         self.name = ""  # in ``parent``
         # The file's bytes, both cached and durable. For a symbolic link, they are its target.
         self.contents = Inode(number)
-        self.real: str | None = None  # the path of the real file, until the host has its own copy
+        self.real_path: str | None = None  # of the real file, until the host has its own copy
         # False while the bytes of a real file have not been read. ``contents`` then has only its size.
         self.is_loaded = True
         # The file system's journal numbers all changes. This is the number of the latest one that affected
         # this node's names, size or attributes, or 0. It tells an fsync how much of the journal to persist.
-        self.logged = 0
+        self.journal_stamp = 0
         # ``contents`` counts its writes and size changes. This is that count just after the latest truncation
         # or extension. A failed fsync can lose only the writes that came later.
-        self.resized = 0
+        self.write_count_at_resize = 0
 
     @property
     def path(self) -> str:
@@ -75,7 +75,7 @@ class Node:
         """The target of a symbolic link."""
         return os.fsdecode(self.contents.read(0, self.contents.size))
 
-    def fill(self, data: bytes) -> None:
+    def set_initial_contents(self, data: bytes) -> None:
         """Give a new node the contents ``data``, as if they had been on the disk before the run."""
         # The node of a real file already has a size, which need not be that of ``data``.
         self.contents.size = 0
@@ -85,9 +85,9 @@ class Node:
 
     def load(self) -> None:
         """Copy the contents of the real file, once. Raise ``OSError`` if it cannot be read."""
-        if self.real is not None and not self.is_loaded:
-            with harness(), open(self.real, "rb") as file:
-                self.fill(file.read())
+        if self.real_path is not None and not self.is_loaded:
+            with harness(), open(self.real_path, "rb") as file:
+                self.set_initial_contents(file.read())
 
     def durable_copy(self, copies: dict[Node, Node]) -> Node:
         """Return a copy of this node as programs see it now, of which a power cut could lose nothing.
@@ -103,13 +103,13 @@ class Node:
         copy.accessed = self.accessed
         copy.modified = self.modified
         copy.links = self.links
-        copy.real = self.real
-        is_unchanged_real_file = self.real is not None and self.kind == stat.S_IFREG
+        copy.real_path = self.real_path
+        is_unchanged_real_file = self.real_path is not None and self.kind == stat.S_IFREG
         if is_unchanged_real_file:  # the copy reads the bytes from the real disk when a program opens it
             copy.contents.size = self.contents.size
             copy.is_loaded = False
         else:
-            copy.fill(self.contents.read(0, self.contents.size))
+            copy.set_initial_contents(self.contents.read(0, self.contents.size))
         return copy
 
     def is_within(self, other: Node) -> bool:
@@ -121,12 +121,12 @@ class Node:
 
 
 class Directory(Node):
-    """A directory. ``entries`` is what programs see, and ``durable`` what every power cut leaves."""
+    """A directory. ``entries`` is what programs see, and ``durable_entries`` what every power cut leaves."""
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
         super().__init__(number, device, attributes, now)
         self.entries: dict[str, Node] = {}  # by name, oldest first; real entries appear on first lookup
-        self.durable: dict[str, Node] = {}  # the entries that have reached the disk
+        self.durable_entries: dict[str, Node] = {}  # those that have reached the disk
         # For these names, only ``entries`` counts, and the real directory is no longer consulted.
         self._overridden_real_names: set[str] = set()
 
@@ -136,33 +136,33 @@ class Directory(Node):
         If this directory shows a real one, the first lookup of a real entry creates a node for it.
         """
         node = self.entries.get(name)
-        if node is not None or self.real is None:
+        if node is not None or self.real_path is None:
             return node
         if name in self._overridden_real_names:  # a program has removed or renamed the real entry
             return None
-        node = _node_from_real_file(posixpath.join(self.real, name))
+        node = _node_from_real_file(posixpath.join(self.real_path, name))
         if node is not None:
-            self.mount(name, node)
+            self.add_preexisting(name, node)
         return node
 
     def names(self) -> list[str]:
         """Return the names of all entries. Unless the directory is real, the oldest entry is the first."""
-        if self.real is None:
+        if self.real_path is None:
             return list(self.entries)
         with harness():  # allows access to the real file system
             # A real entry that a program has removed or renamed must not reappear.
-            real_names = set(os.listdir(self.real)) - self._overridden_real_names
+            real_names = set(os.listdir(self.real_path)) - self._overridden_real_names
             # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
 
-    def mount(self, name: str, node: Node) -> None:
+    def add_preexisting(self, name: str, node: Node) -> None:
         """Add an entry as if it had existed before the run, so that a power cut does not remove it.
 
         It hides a real entry with the same name.
         """
         self._overridden_real_names.add(name)
         self.entries[name] = node
-        self.durable[name] = node
+        self.durable_entries[name] = node
         node.parent = self
         node.name = name
         # Keep the link count if the node has one, which it has taken from a real directory or from the node
@@ -175,7 +175,7 @@ class Directory(Node):
         copy = super().durable_copy(copies)
         assert isinstance(copy, Directory)
         for name, node in self.entries.items():
-            copy.mount(name, node.durable_copy(copies))
+            copy.add_preexisting(name, node.durable_copy(copies))
         # Real names that programs have removed must stay hidden in the copy.
         copy._overridden_real_names |= self._overridden_real_names
         return copy
@@ -205,12 +205,12 @@ def _node_from_real_file(path: str) -> Node | None:
         node.accessed = status.st_atime_ns
         node.modified = status.st_mtime_ns
         node.changed = status.st_ctime_ns
-        node.real = path
+        node.real_path = path
         # Path resolution needs a link's target at once. A file's bytes are read only when it is opened.
         if node.kind == stat.S_IFLNK:
-            node.fill(os.fsencode(os.readlink(path)))
+            node.set_initial_contents(os.fsencode(os.readlink(path)))
         elif node.kind == stat.S_IFDIR:
-            # Only a directory keeps its real link count. ``Directory.mount`` gives any other node one link.
+            # Only a directory keeps its real link count. Any other node gets one link with its name.
             node.links = status.st_nlink
         else:
             node.contents.size = status.st_size

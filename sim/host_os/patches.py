@@ -1021,7 +1021,7 @@ def _resolve_patches_unless_inherited() -> None:
     A process that was forked for a single run inherits the result, which is valid until it imports another
     module. Repeating the search there would be slow, because Linux copies each inherited page that changes.
     """
-    has_inherited_result = Kernel.is_disposable and _patches().module_count == len(sys.modules)
+    has_inherited_result = Kernel.is_single_run_process and _patches().module_count == len(sys.modules)
     if not has_inherited_result:
         _patches().resolve()
 
@@ -1111,7 +1111,7 @@ def _free_objects_of_run(kernel: Kernel, gc_stats_before: list[dict[str, Any]]) 
     """
     kernel.descriptors.clear()
     kernel.holders.clear()
-    if Kernel.is_disposable:  # the real process is about to exit
+    if Kernel.is_single_run_process:  # the real process is about to exit
         return
     # The simulator collects only generation 0 during a run, and the survivors move to generation 1. So
     # collecting up to generation 1 normally finds all of the run's garbage. But if the statistics of an older

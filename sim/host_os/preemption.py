@@ -24,7 +24,6 @@ import dis
 import importlib._bootstrap
 import re
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Flag, auto
@@ -132,16 +131,15 @@ class Preemptible(Protocol):
     """The part of ``HostThread`` that the preemptor uses."""
 
     process: Process
-    thread: threading.Thread
-    main: threading.Thread
+    is_main: bool
     name: str
     key: tuple[str, int]
-    is_preemptible: bool
+    has_preemption_enabled: bool
     preempted_at: str | None
 
-    def can_be_preempted(self) -> bool: ...
+    def is_safe_to_suspend(self) -> bool: ...
 
-    def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None: ...
+    def wait_unless_hurried(self, function: Callable[..., Awaitable[object]], *args: Any) -> None: ...
 
 
 class _Origins(dict[Any, int]):
@@ -275,7 +273,7 @@ class Preemptor:
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
         self._started_thread_counts: dict[str, int] = {}  # by host
         self._unfinished_threads: dict[str, dict[Preemptible, None]] = {}  # by host, oldest first
-        self._unprofiled_threads: set[Preemptible] = set()  # the threads that are inside ``ignoring_code``
+        self._unprofiled_threads: set[Preemptible] = set()  # inside ``preempting_only_at_calls``
 
     def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
         """Set the preemptions of the run, before it begins.
@@ -330,14 +328,14 @@ class Preemptor:
         running[thread] = None
         has_other_threads = len(running) > 1
         # If a host's only thread is not a main thread, it works for a Trio task, and races with the tasks.
-        is_worker = thread.main is not thread.thread
+        is_worker = not thread.is_main
         if has_other_threads or is_worker:
             self.has_threads = True
             run_has_preemptions = self._mode != Preempt.NEVER or bool(self._scheduled)
-            thread.is_preemptible = run_has_preemptions
+            thread.has_preemption_enabled = run_has_preemptions
             # The oldest thread may have been alone until now. All others are preemptible already.
             oldest = next(iter(running))
-            oldest.is_preemptible = run_has_preemptions
+            oldest.has_preemption_enabled = run_has_preemptions
         number = self._started_thread_counts.get(host, 0) + 1
         self._started_thread_counts[host] = number
         return host, number
@@ -346,7 +344,9 @@ class Preemptor:
         """Forget a thread that has ended."""
         del self._unfinished_threads[thread.process.host.name][thread]
 
-    def at_call(self, thread: Preemptible, frame: FrameType, call: str, *, by_own_line: bool = False) -> None:
+    def at_call(
+        self, thread: Preemptible, frame: FrameType, call: str, *, by_user_line: bool = False
+    ) -> None:
         """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
 
         The call counts as a visit of the line of the code under test that has led to it.
@@ -355,21 +355,21 @@ class Preemptor:
             thread: The calling thread, which must be preemptible.
             frame: The frame that makes the call.
             call: The name of the call, such as "acquire", for the case that ``frame`` is code under test.
-            by_own_line: Count the visits separately for each line of the user's own code that leads to the
+            by_user_line: Count the visits separately for each line of the user's own code that leads to the
                 call. Otherwise all SQL statements of an application would count as one line of its ORM.
         """
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-            self._offer_preemption(thread, frame, call, by_own_line)
+            self._offer_preemption(thread, frame, call, by_user_line)
             return
         indirect_call = _trace_indirect_call(frame)
         if indirect_call is not None:
-            self._offer_preemption(thread, indirect_call.frame, indirect_call.function, by_own_line)
+            self._offer_preemption(thread, indirect_call.frame, indirect_call.function, by_user_line)
 
-    def watch_code(self, thread: Preemptible) -> None:
+    def start_preempting_in_code(self, thread: Preemptible) -> None:
         """Allow preemptions of the calling thread inside the code under test, and not only at its calls.
 
         This installs a profile function. It does nothing if the thread already has one, if the run has no
-        such preemptions or has used up its budget of profile events, or inside ``ignoring_code``.
+        such preemptions or has used up its budget of profile events, or inside ``preempting_only_at_calls``.
         """
         if (
             self._profile_events_left <= 0
@@ -398,7 +398,7 @@ class Preemptor:
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
             self._profile_events_left -= 1
             if self._profile_events_left < 0:  # profiling is slow, so each run has a budget of events
-                self.stop_watching()
+                self.stop_preempting_in_code()
             elif event == "c_return":  # the built-in function ``argument`` returns to ``frame``
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._offer_preemption(thread, frame, "after-" + argument.__name__)
@@ -421,7 +421,7 @@ class Preemptor:
         return on_event
 
     @contextmanager
-    def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
+    def preempting_only_at_calls(self, thread: Preemptible | None) -> Iterator[None]:
         """In the body, preempt the calling thread only at its calls of locks, queues, files and sockets.
 
         Preempting a thread elsewhere takes a profile function. That is slow, so a run has a budget of profile
@@ -432,16 +432,16 @@ class Preemptor:
             yield
             return
         self._unprofiled_threads.add(thread)
-        self.stop_watching()
+        self.stop_preempting_in_code()
         try:
             yield
         finally:
             self._unprofiled_threads.remove(thread)
-            if thread.is_preemptible:
-                self.watch_code(thread)
+            if thread.has_preemption_enabled:
+                self.start_preempting_in_code(thread)
 
-    def stop_watching(self) -> None:
-        """Undo ``watch_code`` for the calling thread."""
+    def stop_preempting_in_code(self) -> None:
+        """Undo ``start_preempting_in_code`` for the calling thread."""
         sys.setprofile(None)
         if sys.gettrace() is _enable_frame_tracing:
             sys.settrace(None)
@@ -464,21 +464,21 @@ class Preemptor:
             previous_offset = frame.f_lasti
             self._profile_events_left -= 1
             if self._profile_events_left < 0:  # tracing is slow, so each run has a budget of events
-                self.stop_watching()
+                self.stop_preempting_in_code()
             elif has_jumped_back and frame.f_lasti in _loop_starts(frame.f_code):
                 self._offer_preemption(thread, frame, _LOOP_ITERATION_ACTION)
 
         frame.f_trace = on_line
 
     def _offer_preemption(
-        self, thread: Preemptible, frame: FrameType, action: str, by_own_line: bool = False
+        self, thread: Preemptible, frame: FrameType, action: str, by_user_line: bool = False
     ) -> None:
         """Count that ``thread`` has reached a possible preemption point (a site), and perhaps preempt it.
 
         Args:
             frame: Its current line is the line of the site.
             action: What happens on that line, such as "acquire" or "enter-work".
-            by_own_line: If ``frame`` is in a third-party package, use the user's line that has called it.
+            by_user_line: If ``frame`` is in a third-party package, use the user's line that has called it.
         """
         # Python imports a module only once, so later runs would not repeat a visit during an import. Counting
         # it would make a run depend on the runs before it.
@@ -488,8 +488,8 @@ class Preemptor:
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
         file = frame.f_globals.get("__file__") or "script"
         key: _SiteKey = (file, frame.f_lineno, action)
-        if by_own_line:
-            key = self._key_at_own_line(frame, key)
+        if by_user_line:
+            key = self._key_at_user_line(frame, key)
         site = self._sites.get(key)
         if site is None:
             site = self._add_site(key)
@@ -500,10 +500,14 @@ class Preemptor:
         if is_chosen_by_seed or self._scheduled:  # a schedule can name any visit
             fault = self._preemption_at(thread, site, action)
             # If a switch is not safe here, the preemption is dropped, not postponed.
-            if fault is not None and thread.can_be_preempted() and _is_safe_to_switch_threads(frame, action):
+            if (
+                fault is not None
+                and thread.is_safe_to_suspend()
+                and _is_safe_to_switch_threads(frame, action)
+            ):
                 self._preempt(thread, frame, fault)
 
-    def _key_at_own_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
+    def _key_at_user_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
         """Move the site ``key`` from a third-party package to the line of the user's code that has called it.
 
         A key consists of a file, a line, and an action such as "acquire". The result has the user's file and
@@ -666,7 +670,7 @@ class Preemptor:
         if fault.is_stall:
             self._record_stall(thread.process, fault.kind, end_ns=self._engine.now + delay_ns)
         thread.preempted_at = fault.site  # the watchdog reads this if the run hangs meanwhile
-        thread.give_way(self._sleep_then_yield, delay_ns, extra_rounds)
+        thread.wait_unless_hurried(self._sleep_then_yield, delay_ns, extra_rounds)
         thread.preempted_at = None
 
     def _record_stall(self, process: Process, kind: str, end_ns: int) -> None:

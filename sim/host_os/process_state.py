@@ -65,7 +65,7 @@ class ProcessState:
         self.is_starting = False  # it prepares to run the main module of a command
         self.is_logging = False  # one of its threads is in the handlers of a log record
 
-    def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
+    def ready_or_signalled(self, ready: Callable[[], object]) -> Callable[[], object]:
         """Return a wait condition that is true if ``ready()`` is, or if the process has caught a signal.
 
         The caller must also wait on the queue ``signalled``.

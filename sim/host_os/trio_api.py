@@ -3,7 +3,7 @@
 Trio's own socket class rejects subclasses of ``socket.socket`` and calls the C methods directly. So
 ``TrioSocket`` does what it does: it retries the calls of a non-blocking ``Socket``.
 
-``current_kernel().thread`` is the calling simulated thread, or None if the caller is a Trio task.
+``current_kernel().running_thread`` is the calling simulated thread, or None if the caller is a Trio task.
 """
 
 from __future__ import annotations
@@ -225,7 +225,7 @@ class Resolver(trio.abc.HostnameResolver):
 
 def in_trio_run() -> bool:
     """Stand in for ``trio.lowlevel.in_trio_run``: return True in a Trio task, and False in a thread."""
-    return current_kernel().thread is None
+    return current_kernel().running_thread is None
 
 
 def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
@@ -233,13 +233,13 @@ def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
 
     The function runs in the simulation's own Trio loop, while the calling thread blocks.
     """
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     if thread is None:  # the caller is a Trio task
         raise RuntimeError("this is a blocking function; call it from a thread")
     # The main thread is about to block, so a task has to run its signal handlers meanwhile.
-    if thread.thread is thread.main:
+    if thread.is_main:
         function = partial(signals.run_as_main, function)
-    return thread.call(function, *args)
+    return thread.await_on_trio(function, *args)
 
 
 def from_thread_run_sync(function: Callable[..., T], *args: Any, **_: object) -> T:

@@ -155,7 +155,7 @@ class CallLog:
 
     def add_unknown_name(self, name: str) -> None:
         """Record that the calling program has looked up a name that no host has."""
-        thread = self._kernel.thread
+        thread = self._kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is not None:
             outcome = explain_unknown_name(self._kernel.sim.network)
@@ -195,7 +195,7 @@ class CallLog:
         frame = own_frame(sys._getframe())
         if frame is not None:
             return Author(thread, source_line(frame))
-        if self._kernel.thread is None:
+        if self._kernel.running_thread is None:
             return Author(thread)
         # A library may send from a task of its own. But a thread without a line of the user's, such as a
         # worker's consumer, does not work for the other threads of its process.
@@ -327,12 +327,12 @@ class CallLog:
         last = self._calls[-1] if self._calls else None
         result = self._record(f"SQL {call}", perform, describe)
         if connection is not subject and self._calls and self._calls[-1] is not last:
-            self._queries[self._kernel.thread] = self._calls[-1].event
+            self._queries[self._kernel.running_thread] = self._calls[-1].event
         return result
 
     def _fetch(self, name: str, perform: Callable[[], Any]) -> Any:
         """Add the first rows that a thread fetches to its query. SQLite has begun to read them there."""
-        query = self._queries.pop(self._kernel.thread, None)
+        query = self._queries.pop(self._kernel.running_thread, None)
         if query is None:
             return perform()
         rows = "no row"
@@ -351,7 +351,7 @@ class CallLog:
         is_condition = caller.f_code.co_qualname in ("Condition.__enter__", "Condition.__exit__")
         user = caller.f_back if is_condition else caller
         locks = current_locks()
-        thread = self._kernel.thread
+        thread = self._kernel.running_thread
         is_contended = thread is not None and self._kernel.preemptor.has_threads
         if not is_contended or user is None or ORIGINS[user.f_globals.get("__name__")] != TESTED:
             return perform()
@@ -379,7 +379,7 @@ class CallLog:
         file_name: str = "",
     ) -> Any:
         """Return ``perform()``, and record it. A minor call takes a lock, or reads the file ``file_name``."""
-        thread = self._kernel.thread
+        thread = self._kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._busy or is_importing():
             return perform()
@@ -407,7 +407,7 @@ class CallLog:
         caller = source_line(tested_frame(sys._getframe()))
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
         has_caller = caller.function != "_describe_start" and (
-            self._kernel.thread is not None or line is not None
+            self._kernel.running_thread is not None or line is not None
         )
         return ProgramCallEvent(
             at=self._timeline.now(),
@@ -437,12 +437,13 @@ class CallLog:
 
 def name_of_caller(kernel: Kernel) -> str:
     """Return the names of the calling process, thread and asyncio task, as in "serve/Task-3", or ""."""
-    if kernel.thread is None:
+    if kernel.running_thread is None:
         process = CURRENT_PROCESS.get(None)
         return "" if process is None else process.name
     loop = asyncio._get_running_loop()
     task = None if loop is None else asyncio.current_task(loop)
-    thread = kernel.thread.name.removesuffix(" (process_request_thread)")  # every thread of ``socketserver``
+    # Every thread of ``socketserver`` has this suffix.
+    thread = kernel.running_thread.name.removesuffix(" (process_request_thread)")
     if task is None:
         return thread
     return f"{thread}/{abbreviate(task.get_name(), _TASK_NAME_CHARS)}"

@@ -111,7 +111,7 @@ class Program(Generic[T]):
             self.host.log(f"restarts {self.name}")
         self._is_stopping = self._has_failed = False
         self._restart_ns = _RESTART_NS
-        current_kernel().durations.add_start(self.host._sim.host(self.host.name))
+        current_kernel().durations.add_process_start(self.host._sim.host(self.host.name))
         self._process = process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
         process.name = self.name
         process.on_end[self] = partial(self._on_end, process)
@@ -119,7 +119,7 @@ class Program(Generic[T]):
     def _on_end(self, process: Process) -> None:
         self._process = None
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
-        current_kernel().durations.note_end()
+        current_kernel().durations.record_process_end()
         shutdown.disable_finalizers_soon(process)
         if process.fatal_signal:
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
@@ -194,7 +194,7 @@ class Program(Generic[T]):
 
     def _restarts_after(self, process: Process, error: BaseException) -> bool:
         """Return whether an error of the main function counts as a crash."""
-        return current_kernel().explains_exit(process, error)
+        return current_kernel().is_exit_explained_by_disk_fault(process, error)
 
     def _describe_exit(self, status: object) -> str:
         return f"{self.name} exited with {status!r}"

@@ -100,8 +100,8 @@ def responsible_line(kernel: Kernel) -> SourceLine | None:
     waits in the user's code, or else for its newest such thread.
     """
     frame = own_frame(sys._getframe(1))
-    if frame is None and kernel.thread is not None:
-        frame = next(filter(is_own, _waiting_frames(kernel, kernel.thread)), None)
+    if frame is None and kernel.running_thread is not None:
+        frame = next(filter(is_own, _waiting_frames(kernel, kernel.running_thread)), None)
     return None if frame is None else source_line(frame)
 
 
@@ -113,7 +113,7 @@ def _waiting_frames(kernel: Kernel, caller: HostThread) -> Iterator[FrameType]:
             yield from reversed(_await_chain(task.get_coro()))
     stacks = sys._current_frames()
     for thread in threads:
-        frame = own_frame(stacks.get(thread.thread.ident or 0))
+        frame = own_frame(stacks.get(thread.real_thread.ident or 0))
         if frame is not None:
             yield frame
 

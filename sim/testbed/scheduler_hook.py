@@ -16,7 +16,7 @@ import trio
 
 from ..engine.engine import Engine, seconds_to_ns
 from ..engine.seeds import Shuffle, throw_into
-from ..host_os.host_thread import polling_charge
+from ..host_os.host_thread import polling_sleep_seconds
 from ..host_os.preemption import ORIGINS, TESTED
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 
@@ -120,7 +120,7 @@ class HostScheduler:
             return False
         since, until = self._polling.get(task, (0, -1))
         since = since if until == engine.now else engine.now
-        until = engine.now + seconds_to_ns(polling_charge(engine.now - since))
+        until = engine.now + seconds_to_ns(polling_sleep_seconds(engine.now - since))
         self._polling[task] = since, until
         engine.at(until, self._charged.append, task)
         return True

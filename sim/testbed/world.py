@@ -380,7 +380,7 @@ class SimulatedWorld:
 
     def _trusted(self) -> frozenset[str]:
         """Return what the run has used but could not simulate."""
-        return frozenset(self._kernel.trusted)
+        return frozenset(self._kernel.untested_assumptions)
 
     def _save(self) -> SavedWorld:
         """Return the hosts' files and the time, after ``run``."""
@@ -552,7 +552,7 @@ class SimulatedWorld:
     def _on_thread_error(self, source: str, error: BaseException) -> None:
         """Fail the test, unless a fault explains the error. After a disk fault, the program restarts."""
         process = current_process()
-        if self._kernel.explains_exit(process, error):
+        if self._kernel.is_exit_explained_by_disk_fault(process, error):
             self._log_event(process.host.name, f"{source} exits with {describe_error(only_leaf(error))}")
             signals.send(process, signals.SIGKILL)
         elif self._kernel.tolerates_error(process, only_leaf(error)):  # as in CPython, the process goes on

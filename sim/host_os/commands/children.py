@@ -90,7 +90,7 @@ def _create_process(parent: Process, child: _Child, name: str) -> Process:
     """Create the simulated process that runs ``child`` on the host of ``parent``."""
     kernel = current_kernel()
     unique_name = _next_child_name(parent, name)
-    kernel.durations.add_start(machine_of(parent))  # starting a process may advance ``time.time()``
+    kernel.durations.add_process_start(machine_of(parent))  # starting a process may advance ``time.time()``
     process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {unique_name}")
     process.name = unique_name
     process.on_end[child] = partial(child.on_end, process)  # the key only has to be unique
@@ -159,7 +159,7 @@ class _Child:
         has_running_threads = bool(kernel.state(process).threads)
         process.was_killed = has_running_threads or not self._has_finished_normally
         # The next process to start must read a later ``time.time()`` than this one did, as in reality.
-        kernel.durations.note_end()
+        kernel.durations.record_process_end()
         shutdown.disable_finalizers_soon(process)
         if process.fatal_signal:
             self._manager.log(f"{process.name} is killed by {process.fatal_signal}")
@@ -263,8 +263,8 @@ def reporting_errors(is_failure_expected: bool = False) -> Iterator[None]:
         leaf = only_leaf(error)  # unwraps exception groups that have a single member
         is_ordinary_error = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
         is_left_to_parent = is_failure_expected and is_ordinary_error
-        # ``explains_exit`` is true if an injected disk fault has caused the error.
-        if is_left_to_parent or kernel.explains_exit(process, leaf):
+        # ``is_exit_explained_by_disk_fault`` is true if an injected disk fault has caused the error.
+        if is_left_to_parent or kernel.is_exit_explained_by_disk_fault(process, leaf):
             log_event(f"{process.name} ends with {type(leaf).__name__}")
         else:
             kernel.on_thread_error(f"{process.name} on {process.host.name}", error)  # fails the test

@@ -72,7 +72,7 @@ class _Heartbeat:
         kernel = current_kernel()
         inherited = _inheritance_of_caller()
         if inherited is None:  # the caller is the master
-            descriptor = kernel.add(_SharedTimestamp())
+            descriptor = kernel.add_descriptor(_SharedTimestamp())
         else:
             descriptor = inherited.heartbeat
         #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
@@ -188,7 +188,7 @@ def _adapt_arbiter(module: Any) -> None:
         """Run as the master, or as a worker if a master has started this process."""
         inherited = _inheritance_of_caller()
         if inherited is None:
-            current_kernel().trusted.add(_NOT_SIMULATED_NOTE)  # for the test's summary
+            current_kernel().untested_assumptions.add(_NOT_SIMULATED_NOTE)  # for the test's summary
             module.Arbiter.spawn_worker = _start_worker
             real_run(arbiter)
         else:

@@ -262,11 +262,11 @@ def _holding_import_lock(interpreter: Interpreter, name: str) -> Iterator[None]:
         yield
         return
     kernel = current_kernel()
-    interpreter.importer_by_module[name] = kernel.thread
+    interpreter.importer_by_module[name] = kernel.running_thread
     try:
         # A run traces only a limited amount of code to find places for preemptions, and an import would use
         # that up. So during the import, preempt the thread only at system calls.
-        with kernel.preemptor.ignoring_code(kernel.thread):
+        with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
             yield
     finally:
         del interpreter.importer_by_module[name]
@@ -282,7 +282,7 @@ def _wait_for_import_lock(interpreter: Interpreter, name: str) -> None:
     def is_lock_free() -> bool:
         return name not in interpreter.importer_by_module
 
-    caller = current_kernel().thread
+    caller = current_kernel().running_thread
     if is_lock_free():
         return
     if caller is None:  # the caller is a Trio task, which cannot block

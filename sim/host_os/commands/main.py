@@ -71,7 +71,9 @@ class Commands:
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
         # The simulator cannot check that sharing these packages is safe, so the test's summary says so.
-        kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
+        kernel.untested_assumptions.update(
+            f"that commands can share {name}" for name in kernel.shared_packages
+        )
         self._replace_import_system(switcher)
         # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
         self._undo_patches.enter_context(seeded_hashes(switcher))
@@ -95,7 +97,7 @@ class Commands:
         self._undo_patches.callback(trio.lowlevel.remove_instrument, switcher)
         # A task that needs a lock can resume the thread that holds it (``HostThread.hurry``). Trio does not
         # see that switch, so the kernel reports it.
-        current_kernel().switch_to = switcher.switch_to
+        current_kernel().activate_modules_of = switcher.switch_to
 
     def close(self) -> None:
         """Restore the real process at the end of the run."""

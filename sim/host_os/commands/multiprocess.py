@@ -188,7 +188,7 @@ def _open_arena(arena: Any, size: int, fd: int = _NEW_ARENA) -> None:
     """
     kernel = current_kernel()
     if fd == _NEW_ARENA:
-        fd = kernel.add(_Memory(size))
+        fd = kernel.add_descriptor(_Memory(size))
     memory: Any = kernel.find(fd)
     arena.size = size
     arena.fd = fd

@@ -78,4 +78,8 @@ def open_standard_streams(output: Output, errors: Output) -> tuple[int, int, int
     The input is empty. What is written to the other two goes to ``output`` and ``errors``.
     """
     kernel = current_kernel()
-    return os.open(os.devnull, os.O_RDONLY), kernel.add(_OutputPipe(output)), kernel.add(_OutputPipe(errors))
+    return (
+        os.open(os.devnull, os.O_RDONLY),
+        kernel.add_descriptor(_OutputPipe(output)),
+        kernel.add_descriptor(_OutputPipe(errors)),
+    )

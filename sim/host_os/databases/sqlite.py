@@ -72,8 +72,8 @@ def _is_in_simulation() -> bool:
 
 def _state_if_caller_handles_signals() -> ProcessState | None:
     """Return the state of the caller's process if the caller is its main thread, and otherwise None."""
-    caller = current_kernel().thread  # None for a Trio task
-    if caller is not None and caller.thread is caller.main:
+    caller = current_kernel().running_thread  # None for a Trio task
+    if caller is not None and caller.is_main:
         return caller.state
     return None
 
@@ -89,7 +89,7 @@ class _Mutex:
 
     def acquire(self) -> None:
         """Take the lock, after waiting for it if another thread holds it."""
-        caller = current_kernel().thread
+        caller = current_kernel().running_thread
         if self._depth > 0 and self._holder is not caller:
             call = "a call of an SQLite connection in use"  # for the error if the caller cannot wait
             no_timeout = None
@@ -120,7 +120,7 @@ class _Mutex:
             # The lock is free. Take it and release it again, because ``release`` calls the function. This
             # avoids ``acquire``, which needs a run in progress, whereas a finalizer can run later.
             kernel = Kernel.current
-            self._holder = None if kernel is None else kernel.thread
+            self._holder = None if kernel is None else kernel.running_thread
             self._depth = 1
             self.release()
 
@@ -163,7 +163,7 @@ class _Session:
         #: With ``check_same_thread``, the only thread that may use the connection. Otherwise None.
         self._creator: _Creator | None = None
         if checks_thread:
-            self._creator = _Creator(current_kernel().thread, threading.get_ident())
+            self._creator = _Creator(current_kernel().running_thread, threading.get_ident())
         # The connection must end with its process. Despite its name, ``sockets`` holds any such resource:
         # when the process ends, it calls ``cut`` of each entry, which here closes the connection without I/O.
         self._handle = process.next_handle()
@@ -175,7 +175,7 @@ class _Session:
         """Raise an error unless the calling thread of ``process`` may use the connection."""
         if process is not self.process and self.process.alive:
             refuse("an SQLite connection of another process", "let each program open its own")
-        if self._creator is not None and self._creator.thread is not current_kernel().thread:
+        if self._creator is not None and self._creator.thread is not current_kernel().running_thread:
             raise sqlite3.ProgrammingError(
                 _WRONG_THREAD_MESSAGE.format(self._creator.ident, threading.get_ident())
             )
@@ -577,7 +577,7 @@ class _ConnectionMethods:
         options.update(uri=True, check_same_thread=False)  # the session checks the thread
         if uses_real_file:
             # The test's summary then tells the user that SQLite was not simulated.
-            current_kernel().trusted.add("SQLite")
+            current_kernel().untested_assumptions.add("SQLite")
             # SQLite would wait for a locked database in real time. The session waits instead.
             session.busy_seconds = options.get("timeout", _DEFAULT_BUSY_SECONDS)
             options["timeout"] = 0

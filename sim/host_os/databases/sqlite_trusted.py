@@ -58,11 +58,11 @@ def _create_placeholder(path: str) -> OpenFile:
 def _scratch_directory() -> str:
     """Return the run's real temporary directory. The first call creates it, and must be in ``harness``."""
     kernel = current_kernel()
-    if kernel.scratch is None:
-        kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
-        kernel.allow_real(os.path.realpath(kernel.scratch))  # SQLite's C code may use it
-        kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
-    return kernel.scratch
+    if kernel.scratch_directory is None:
+        kernel.scratch_directory = tempfile.mkdtemp(prefix="tercet-sqlite-")
+        kernel.allow_real(os.path.realpath(kernel.scratch_directory))  # SQLite's C code may use it
+        kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch_directory, ignore_errors=True))
+    return kernel.scratch_directory
 
 
 def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:

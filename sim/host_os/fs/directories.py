@@ -133,7 +133,7 @@ def _require_removable(
     # entry. Files of the real machine are exempt from permission checks.
     is_sticky = location.directory.attributes.mode & stat.S_ISVTX
     allowed_users = (ROOT_UID, location.directory.attributes.uid, node.attributes.uid)
-    if is_sticky and node.real is None and file_system.uid not in allowed_users:
+    if is_sticky and node.real_path is None and file_system.uid not in allowed_users:
         raise os_error(errno.EPERM)
     if isinstance(node, Directory) != as_directory:
         raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
@@ -141,7 +141,7 @@ def _require_removable(
 
 def _reject_real_file(node: Node) -> None:
     """Raise ``OSError`` (EROFS) if the node shows a file of the real machine, whose name cannot change."""
-    if node.real is not None:
+    if node.real_path is not None:
         raise OSError(errno.EROFS, "Real files are read-only in a simulation")
 
 
@@ -233,7 +233,7 @@ def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: in
         report_io("write", "symlink", location.path)
     node = file_system.create(location.directory, stat.S_IFLNK | 0o777)
     # The contents of a link's node are its target.
-    node.fill(target)
+    node.set_initial_contents(target)
     file_system.set_entries(EntryEdit(location.directory, location.name, node))
 
 
@@ -258,7 +258,7 @@ def link(
         if isinstance(node, Directory):
             raise os_error(errno.EPERM)
         # A file of the real machine counts as being on another device, and hard links cannot cross devices.
-        if node.real is not None:
+        if node.real_path is not None:
             raise os_error(errno.EXDEV)
         report_io("write", "link", f"{node.path} to {location.path}")
     file_system.set_entries(EntryEdit(location.directory, location.name, node))

@@ -8,8 +8,8 @@ or changed is the host's *own*.
 
 A change is *durable* once it would survive a power cut. Until then, a change of names or attributes waits in
 the journal, and a write waits in the file's ``contents``. The journal gives both kinds a *stamp*, which is a
-sequence number. ``Node.logged`` is the stamp of the last change of a node's names, size or attributes. If the
-journal ``is_ordered``, its changes become durable in the order of their stamps, as on ext4.
+sequence number. ``Node.journal_stamp`` is the stamp of the last change of a node's names, size or attributes.
+If the journal ``is_ordered``, its changes become durable in the order of their stamps, as on ext4.
 ``contents.written`` counts a file's writes and size changes, and ``contents.commit(n)`` makes the first n of
 them durable.
 """
@@ -106,7 +106,7 @@ class FileSystem:
         self.root = Directory(
             _ROOT_INODE_NUMBER, _DEVICE, _owned_by_root(stat.S_IFDIR | 0o755), _INITIAL_TIMESTAMP_NS
         )
-        self.root.real = "/"
+        self.root.real_path = "/"
         self.root.links = 2  # its entries "." and ".."
         # These directories start empty or simulated, so that programs do not see those of the real machine.
         self.home = self._mount_empty_directory(HOME.removeprefix("/"))
@@ -127,15 +127,15 @@ class FileSystem:
         self.disk.mounted = self
 
     def _mount_devices(self) -> None:
-        self.devices.mount("null", self.null)
-        self.devices.mount("shm", self._shared_memory)
+        self.devices.add_preexisting("null", self.null)
+        self.devices.add_preexisting("shm", self._shared_memory)
 
     def _mount_empty_directory(self, name: str, kind: type[Directory] = Directory) -> Directory:
         """Add an empty directory to the root. It hides a real one with the same name."""
         self._last_inode_number += 1
         attributes = Attributes(stat.S_IFDIR | 0o755, self.uid, self.gid)
         directory = kind(self._last_inode_number, _DEVICE, attributes, _INITIAL_TIMESTAMP_NS)
-        self.root.mount(name, directory)
+        self.root.add_preexisting(name, directory)
         return directory
 
     def save(self) -> SavedFiles:
@@ -244,7 +244,7 @@ class FileSystem:
         )
         for node in changed_nodes:
             node.changed = now
-            node.logged = stamp  # tells an fsync of the node how much of the journal it must persist
+            node.journal_stamp = stamp  # tells an fsync of the node how much of the journal it must persist
 
     def _remove_entry(self, directory: Directory, name: str) -> Node | None:
         """Remove a name from a directory, and return the node that had it, or None."""
@@ -272,7 +272,7 @@ class FileSystem:
         # A file's size counts once, however many names it has. Real files take no space on this disk.
         gains_first_name = node.links == 0
         loses_last_name = node.links + step == 0
-        if node.real is None and (gains_first_name or loses_last_name):
+        if node.real_path is None and (gains_first_name or loses_last_name):
             self._used_bytes += step * node.contents.size
         node.links += step
 
@@ -282,13 +282,13 @@ class FileSystem:
         node.changed = self.now()
         persist = partial(setattr, node, "durable_attributes", attributes)
         # An fsync of the node persists the change, and its changes of attributes persist in order.
-        node.logged = self.journal.record(persist, owners=[node], keys=[node])
+        node.journal_stamp = self.journal.record(persist, owners=[node], keys=[node])
 
     def make_own_copy(self, node: Node) -> None:
         """If the node shows a real file, give the host its own copy, which it can change."""
-        if node.real is not None:
+        if node.real_path is not None:
             node.load()
-            node.real = None
+            node.real_path = None
             self._used_bytes += node.contents.size
 
     def write(self, node: Node, offset: int, data: bytes) -> None:
@@ -307,7 +307,7 @@ class FileSystem:
             stamp = self.journal.next_stamp()  # the change's position in the order of all changes
         if new_size != old_size:
             contents.resize(new_size, stamp)
-            node.resized = contents.written  # a failed fsync loses only the writes after this point
+            node.write_count_at_resize = contents.written  # a failed fsync loses only later writes
         self._note_modification(node, old_size)
 
     def _journal_next_truncation(self, node: Node) -> int:
@@ -324,7 +324,8 @@ class FileSystem:
         """Update the timestamps and the used space after a change of a file's contents."""
         node.modified = node.changed = self.now()
         if node.contents.size != old_size:
-            node.logged = self.journal.stamp  # the size is metadata, so an fsync must persist the journal
+            # The size is metadata, so an fsync must persist the journal.
+            node.journal_stamp = self.journal.stamp
             if node.links:  # ``used`` counts deleted files separately
                 self._used_bytes += node.contents.size - old_size
 
@@ -343,7 +344,7 @@ class FileSystem:
             journal_changes = self.journal.up_to(self.journal.stamp)
         else:
             synced_nodes = [node]
-            journal_changes = self.journal.needed_by(node, node.logged)
+            journal_changes = self.journal.needed_by(node, node.journal_stamp)
         # Note how many writes each file has received so far.
         write_counts = [(synced.contents, synced.contents.written) for synced in synced_nodes]
 
@@ -358,7 +359,7 @@ class FileSystem:
         """Make the path to ``node`` survive a power cut, as if each directory above it had been synced."""
         while node.parent is not None:
             node = node.parent
-            self.journal.commit(self.journal.needed_by(node, node.logged))
+            self.journal.commit(self.journal.needed_by(node, node.journal_stamp))
 
     def fail_sync(self, node: Node) -> None:
         """Apply the damage of a failed fsync of ``node``: some or all of its unsynced writes are lost.
@@ -371,12 +372,12 @@ class FileSystem:
         # attributes still become durable, and programs can still read the lost data from the page cache.
         is_like_ext4 = self.journal.is_ordered
         if is_like_ext4:
-            self.journal.commit(self.journal.up_to(node.logged))
+            self.journal.commit(self.journal.up_to(node.journal_stamp))
         contents.fail_sync(
             contents.written,  # the sync covered all writes so far
             self.rng,
             may_revert=not is_like_ext4,  # as on Btrfs, the page cache may lose the data too
-            kept=node.resized,  # nothing up to the latest truncation or extension is lost
+            kept=node.write_count_at_resize,  # nothing up to the latest truncation or extension is lost
         )
         # If the page cache has lost the data, the file may have become shorter.
         if node.links:  # ``used`` counts deleted files separately
@@ -393,13 +394,13 @@ class FileSystem:
         # First decide which changes of names and attributes survive.
         first_lost_stamp = self.journal.power_cut(mode, self.rng)
         # /dev/shm is in memory, so even its synced files are lost.
-        self._shared_memory.durable.clear()
+        self._shared_memory.durable_entries.clear()
         nodes = self._restore_durable_entries()
         # Then reset each remaining node to what is on the disk, and count the used space anew.
         self._used_bytes = 0
         for node in nodes:
             node.attributes = node.durable_attributes
-            if node.real is None:
+            if node.real_path is None:
                 if node.kind == stat.S_IFREG:
                     self._lose_unsynced_writes(node, mode, first_lost_stamp)
                 self._used_bytes += node.contents.size
@@ -407,7 +408,7 @@ class FileSystem:
 
     def _restore_durable_entries(self) -> list[Node]:
         """Reset all directories to their durable entries, recount the links, and return the nodes in them."""
-        self.root.entries = dict(self.root.durable)
+        self.root.entries = dict(self.root.durable_entries)
         self.root.attributes = self.root.durable_attributes
         visited: dict[Node, None] = {}  # an ordered set
         # The walk yields a directory before it reads that directory's entries, so it sees the restored ones.
@@ -415,12 +416,12 @@ class FileSystem:
             node.parent = directory
             node.name = name
             if isinstance(node, Directory):
-                node.entries = dict(node.durable)
+                node.entries = dict(node.durable_entries)
                 # A directory of the real machine keeps its link count, which includes subdirectories that
                 # no program has looked up, and that the walk therefore misses.
-                if node.real is None:
+                if node.real_path is None:
                     node.links = 2  # its name and its entry "."
-                if directory.real is None:
+                if directory.real_path is None:
                     directory.links += 1  # the node's entry ".."
             elif node in visited:  # this is a further name of a file
                 node.links += 1
@@ -440,7 +441,7 @@ class FileSystem:
         # An ordered journal, like that of ext4, has lost every change from ``first_lost_stamp`` on. If that
         # includes a change of this file's metadata, the file also loses the writes from that point on.
         if self.journal.is_ordered and first_lost_stamp is not None:
-            has_lost_metadata = node.logged >= first_lost_stamp
+            has_lost_metadata = node.journal_stamp >= first_lost_stamp
             if has_lost_metadata:
                 node.contents.roll_back_after(first_lost_stamp - 1)
         # The kernel flushes each file at a different time. So if ``mode`` keeps a random part of the unsynced
@@ -479,9 +480,9 @@ def _ordering_keys(edits: Sequence[EntryEdit]) -> list[object]:
 def _persist_edits(edits: Iterable[EntryEdit]) -> None:
     """Make the edits of ``set_entries`` durable."""
     for directory, name, node in edits:
-        directory.durable.pop(name, None)
+        directory.durable_entries.pop(name, None)
         if node is not None:
-            directory.durable[name] = node
+            directory.durable_entries[name] = node
 
 
 def _describe_losses(before: dict[str, _NodeState], after: dict[str, _NodeState]) -> Iterator[str]:

@@ -141,8 +141,8 @@ class OpenFile(NodeDescription):
         # A read takes simulated time, except from a file of the real machine. A library often reads such a
         # file once and caches it, so only the first run in an interpreter would spend that time, and its
         # clocks would differ from those of its replays.
-        if self.node.real is None:
-            current_kernel().durations.add_call()
+        if self.node.real_path is None:
+            current_kernel().durations.add_file_call()
         data = inode.read(offset, size)
         if size and not self.flags & _O_NOATIME:
             self.file_system.note_access(self.node)
@@ -423,10 +423,10 @@ def _sync(file_system: FileSystem, node: Node | None, injected_error: OSError | 
 
 def _sleep_unless_trio_task(delay_ns: int) -> None:
     """Block the calling thread for the duration of a sync. A Trio task cannot block, and skips the wait."""
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     if thread is not None:
         no_queues = ()
-        thread.call(until, NEVER_READY, delay_ns / SECOND, no_queues)
+        thread.await_on_trio(until, NEVER_READY, delay_ns / SECOND, no_queues)
 
 
 def begin_file_call(descriptor: Any) -> OpenFile:
@@ -456,7 +456,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
         file_system = begin_disk_call()
         permissions = mode & 0o7777 & ~current_kernel().state().umask
         node = _find_or_create_node(file_system, decoded_path, flags, permissions, dir_fd)
-    return current_kernel().add(OpenFile(file_system, node, flags))
+    return current_kernel().add_descriptor(OpenFile(file_system, node, flags))
 
 
 def _find_or_create_node(

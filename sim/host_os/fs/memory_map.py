@@ -8,8 +8,8 @@ through the buffer, so the mirror is compared with the inode when that is read o
 its process ends. In both cases the data is then in the page cache, and a power cut can lose any part of it.
 
 The *inode* holds the contents of the simulated file. A *store* is a write to mapped memory, and stores into a
-*shared* map reach the file. ``kernel.trusted`` lists for the test's report what the run has used but could
-not simulate exactly. ``harness()`` suspends the simulator's guard against access to real files.
+*shared* map reach the file. ``kernel.untested_assumptions`` lists for the test's report what the run has used
+but could not simulate exactly. ``harness()`` suspends the simulator's guard against access to real files.
 """
 
 from __future__ import annotations
@@ -214,7 +214,7 @@ class _Mirror:
         if self.copy_stores_to_inode(start, end):
             # A store through the buffer is not a system call, so the simulator could not inject a fault at
             # it. Report that the run may therefore have missed a bug.
-            self.kernel.trusted.add("stores through the buffer of an mmap")
+            self.kernel.untested_assumptions.add("stores through the buffer of an mmap")
 
     def remove(self, map_id: int) -> None:
         """Forget the closed map with this ``id``, after copying its last stores to the simulated file.
@@ -416,7 +416,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         covers_file = self._offset + offset == 0 and size >= mirror.inode.size
         if not covers_file:
             # A real power cut could still lose the rest, so this run may miss a bug. Report that.
-            mirror.kernel.trusted.add("mmap.flush of a part of a file, which synced all of it")
+            mirror.kernel.untested_assumptions.add("mmap.flush of a part of a file, which synced all of it")
         self._file.sync()
 
     def resize(self, newsize: int, /) -> None:

@@ -198,7 +198,7 @@ def _begin_call_on_node(path: Any, dir_fd: int | None, follow: bool) -> tuple[Fi
 
 def _has_owner_rights(file_system: FileSystem, node: Node) -> bool:
     """Return whether the user has an owner's rights. Root has them, and so has any user for a real file."""
-    return file_system.uid in (ROOT_UID, node.attributes.uid) or node.real is not None
+    return file_system.uid in (ROOT_UID, node.attributes.uid) or node.real_path is not None
 
 
 def _change_attributes(file_system: FileSystem, node: Node, call: str, **fields: Any) -> None:

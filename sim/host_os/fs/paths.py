@@ -113,7 +113,7 @@ def is_permitted(file_system: FileSystem, node: Node, wanted: int) -> bool:
     mode, uid, gid, _ = node.attributes
     # Root has every permission. So does any user for a file of the real machine, because a host changes only
     # its own copy of that. In both cases, executing a file still requires one of its execute bits.
-    if file_system.uid == ROOT_UID or node.real is not None:
+    if file_system.uid == ROOT_UID or node.real_path is not None:
         if wanted & os.X_OK and node.kind != stat.S_IFDIR:
             return bool(mode & _EXECUTE_BITS)
         return True
@@ -268,15 +268,15 @@ def find_real_node(path: Any, dir_fd: int | None = None, follow: bool = True) ->
         node = find_node(decoded_path, dir_fd, follow)
     except OSError:
         return None
-    # ``node.real`` is the path on the real machine, which the host's own nodes lack.
-    return None if node.real is None else node
+    # ``node.real_path`` is the path on the real machine, which the host's own nodes lack.
+    return None if node.real_path is None else node
 
 
 def _starts_in_own_directory(path: str) -> bool:
     """Return whether a path is below ``HOME``, or is relative to a working directory that is not real."""
     if path.startswith("/"):
         return path.startswith(f"{HOME}/")
-    return working_directory().real is None
+    return working_directory().real_path is None
 
 
 def real_path_of(path: Any) -> str | None:
@@ -285,4 +285,4 @@ def real_path_of(path: Any) -> str | None:
     The result is also None once the host has its own copy of the file.
     """
     node = find_real_node(path)
-    return node.real if node is not None and node.kind == stat.S_IFREG else None
+    return node.real_path if node is not None and node.kind == stat.S_IFREG else None

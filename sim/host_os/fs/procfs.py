@@ -62,10 +62,10 @@ class ProcDirectory(Directory):
             node: Node = ProcDirectory(number, _DEVICE, _DIRECTORY_ATTRIBUTES, now=self.changed)
         elif isinstance(content, _Link):
             node = Node(number, _DEVICE, _LINK_ATTRIBUTES, now=self.changed)
-            node.fill(os.fsencode(content.target))
+            node.set_initial_contents(os.fsencode(content.target))
         else:
             node = Node(number, _DEVICE, _FILE_ATTRIBUTES, now=self.changed)
-            node.fill(os.fsencode(content))
+            node.set_initial_contents(os.fsencode(content))
         node.parent = self
         node.name = name
         node.links = 1

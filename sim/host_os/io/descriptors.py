@@ -382,7 +382,7 @@ def close_range(low: int, high: int) -> None:
 
 def dup(descriptor: int) -> int:
     """Stand in for ``os.dup``."""
-    return current_kernel().add(find(descriptor))
+    return current_kernel().add_descriptor(find(descriptor))
 
 
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
@@ -402,7 +402,7 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     if holders is not None and holders != [caller]:
         refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
     kernel.close(fd2)
-    kernel.install(fd2, description)
+    kernel.install_descriptor(fd2, description)
     _mark_inheritable(fd2, inheritable)
     return fd2
 
@@ -444,8 +444,8 @@ def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
     is_blocking = not flags & _O_NONBLOCK
     new_pipe.reader.blocking = is_blocking
     new_pipe.writer.blocking = is_blocking
-    read_descriptor = current_kernel().add(new_pipe.reader)
-    write_descriptor = current_kernel().add(new_pipe.writer)
+    read_descriptor = current_kernel().add_descriptor(new_pipe.reader)
+    write_descriptor = current_kernel().add_descriptor(new_pipe.writer)
     is_inheritable = not flags & _O_CLOEXEC
     _mark_inheritable(read_descriptor, is_inheritable)
     _mark_inheritable(write_descriptor, is_inheritable)
@@ -528,7 +528,7 @@ def _duplicate(description: Description, command: int, number_min: int) -> int:
     is_next_number_high_enough = number_min <= FIRST_DESCRIPTOR or kernel.was_issued(number_min)
     if not is_next_number_high_enough:
         _refuse_fcntl(command, number_min)
-    duplicate = kernel.add(description)
+    duplicate = kernel.add_descriptor(description)
     _mark_inheritable(duplicate, inheritable=command == _F_DUPFD)
     return duplicate
 

@@ -347,7 +347,7 @@ class Epoll:
         self._process = system_call()  # its creator
         self._kernel = current_kernel()
         self._owner = Owner(self._process)  # rejects calls by other processes
-        self._fd = self._kernel.add(_EpollInstance())
+        self._fd = self._kernel.add_descriptor(_EpollInstance())
 
     @classmethod
     def fromfd(cls, fd: int, /) -> Any:

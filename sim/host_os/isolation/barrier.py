@@ -239,7 +239,7 @@ def _can_fork_supervisor() -> bool:
 
     A lock that another thread holds would stay locked forever in the child.
     """
-    return Kernel.is_disposable and threading.active_count() == 1
+    return Kernel.is_single_run_process and threading.active_count() == 1
 
 
 def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
@@ -442,7 +442,7 @@ class Barrier:
         is_confined = self._connection is not None and self._connection.confine_this_thread()
         if not is_confined:
             self._connection = None
-            self._kernel.trusted.add(UNGUARDED)
+            self._kernel.untested_assumptions.add(UNGUARDED)
 
     @contextmanager
     def blocking_calls(self) -> Iterator[None]:

@@ -108,7 +108,7 @@ class LoopThread:
         If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
         """
         # Hypothesis keeps its current example per thread, and each thread of the run needs the caller's.
-        self._kernel.inherit = context_for_thread()
+        self._kernel.hypothesis_context = context_for_thread()
         thread = self._create_thread(function)
         self._finished.acquire()  # the new thread releases it when it has finished
         try:
@@ -160,7 +160,7 @@ class LoopThread:
         def call_behind_barrier() -> object:
             _use_batch_scheduling()
             self.barrier.confine_this_thread()
-            with self._kernel.inherit():
+            with self._kernel.hypothesis_context():
                 return function()
 
         thread: Any = threading.current_thread()
@@ -202,7 +202,7 @@ class LoopThread:
         if has_finished:
             return
         # The engine has not reached that event, so some code is running without ever yielding to it.
-        simulated_thread = self._kernel.thread
+        simulated_thread = self._kernel.running_thread
         if simulated_thread is None:  # that code is a Trio task
             raise_in_thread(thread.ident or 0, _Interrupted)
         else:

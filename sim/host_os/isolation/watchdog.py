@@ -4,7 +4,7 @@ Such a thread waits for something real, or computes forever. Virtual time stalls
 thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the
 whole test, and is not shrunk.
 
-Only one thread of a run executes at a time, and is said to have the *turn*. ``Kernel.thread`` is that
+Only one thread of a run executes at a time, and is said to have the *turn*. ``Kernel.running_thread`` is that
 simulated thread, or None while Trio's own thread has the turn.
 """
 
@@ -185,7 +185,7 @@ class _Watchdog:
                 standstill = _Standstill(progress, cpu)
                 continue
 
-            standstill.count_check(is_idle=is_idle, thread=self._kernel.thread)
+            standstill.count_check(is_idle=is_idle, thread=self._kernel.running_thread)
             problem = standstill.diagnose(cpu, cpu_seconds_max=CPU_SECONDS / speedup)
             if problem is not None:
                 self._interrupt(problem)
@@ -200,8 +200,8 @@ class _Watchdog:
             problem: The rest of a sentence that begins with the thread or task.
         """
         engine = self._kernel.sim.engine
-        thread = self._kernel.thread  # None if a Trio task hangs
-        frames = _stack_of_thread(engine.loop_thread if thread is None else thread.thread.ident)
+        thread = self._kernel.running_thread  # None if a Trio task hangs
+        frames = _stack_of_thread(engine.loop_thread if thread is None else thread.real_thread.ident)
         # ``bdb`` is the module of the standard library on which ``pdb`` is built.
         is_in_debugger = any(_module_name(frame) == "bdb" for frame, _ in frames)
         if is_in_debugger:
@@ -242,7 +242,7 @@ def _is_in_read_only_loop(thread: HostThread | None) -> bool:
     """Return whether a thread is in a loop like ``while not flag: pass``, which it cannot end itself."""
     if thread is None:
         return False
-    frame = sys._current_frames().get(thread.thread.ident or 0)
+    frame = sys._current_frames().get(thread.real_thread.ident or 0)
     if frame is None:
         return False
     current_offset = frame.f_lasti
@@ -305,7 +305,7 @@ def blocked_threads() -> list[str]:
     innermost_frames = sys._current_frames()
     if Kernel.current is not None:
         for thread in Kernel.current.threads.values():
-            lines += _describe_waits(thread, innermost_frames[thread.thread.ident or 0])
+            lines += _describe_waits(thread, innermost_frames[thread.real_thread.ident or 0])
     locks = current_locks()
     if locks is not None:
         lines += locks.describe_cycles()
@@ -325,7 +325,7 @@ def _describe_waits(thread: HostThread, innermost: FrameType) -> list[str]:
     if user_frame is not None:
         # The stack is innermost first, so the frames before the user's are those that it has called.
         library_call = _describe_library_call(stack[: stack.index(user_frame)])
-        lines.append(f"{host} waits in {locate(user_frame)} (thread {thread.thread.name}{library_call})")
+        lines.append(f"{host} waits in {locate(user_frame)} (thread {thread.real_thread.name}{library_call})")
     # A suspended task is not on the thread's stack. Its frames are those of its chain of coroutines.
     for task in thread.tasks.values():
         if task.done():

@@ -36,5 +36,5 @@ def wait_for_reverse_lookup(address: str) -> None:
 def _sleep_for_lookup(seconds: float) -> None:
     """Block the calling thread for ``seconds`` of virtual time. A Trio task continues immediately."""
     # A Trio task that calls the blocking function shares its thread with the simulator, so it cannot wait.
-    if seconds and current_kernel().thread is not None:
+    if seconds and current_kernel().running_thread is not None:
         block("socket.getaddrinfo", NEVER_READY, seconds)

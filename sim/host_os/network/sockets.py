@@ -109,7 +109,7 @@ class Socket(socket.socket):
         self._proto = max(proto, 0)  # the default is 0
 
         if fileno is None:
-            fileno = self._kernel.add(_new_transport(family, type))
+            fileno = self._kernel.add_descriptor(_new_transport(family, type))
         elif index(fileno) < 0:
             raise ValueError("negative file descriptor")
         elif fileno < FIRST_DESCRIPTOR:  # it is a descriptor of the real process
@@ -296,7 +296,7 @@ class Socket(socket.socket):
         """Wait for a connection, and return a new socket for it with the peer's address."""
         listener = self.begin_call()
         self._wait_until("socket.accept", listener.readable)
-        descriptor = self._kernel.add(self._transport.accept())
+        descriptor = self._kernel.add_descriptor(self._transport.accept())
         accepted = Socket(proto=self._proto, fileno=descriptor)
         return accepted, accepted.getpeername()
 
@@ -331,7 +331,7 @@ class Socket(socket.socket):
 
     def dup(self) -> Socket:
         transport = self.begin_call()
-        new_descriptor = self._kernel.add(transport)
+        new_descriptor = self._kernel.add_descriptor(transport)
         copy = Socket(proto=self._proto, fileno=new_descriptor)
         copy._timeout = self._timeout
         return copy
@@ -588,8 +588,8 @@ def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 
         raise os_error(errno.EOPNOTSUPP)
     _new_transport(_AF_UNIX, type)  # only to reject the types that are not simulated
     first_end, second_end = channel_pair()
-    first = Socket(type=type, fileno=current_kernel().add(first_end))
-    second = Socket(type=type, fileno=current_kernel().add(second_end))
+    first = Socket(type=type, fileno=current_kernel().add_descriptor(first_end))
+    second = Socket(type=type, fileno=current_kernel().add_descriptor(second_end))
     return first, second
 
 

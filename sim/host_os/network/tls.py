@@ -422,7 +422,7 @@ def load_verify_locations(
 def _real_directory_path(path: Any) -> str | None:
     """Return where a directory is on the real disk, or None if it is missing or only simulated."""
     node = find_real_node(path)
-    return None if node is None else node.real
+    return None if node is None else node.real_path
 
 
 def _load_simulated_certificates(context: ssl.SSLContext, directory: str) -> None:

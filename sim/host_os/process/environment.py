@@ -45,12 +45,12 @@ def _clock_for_reading() -> HostClock | None:
     Computing takes no virtual time, so a loop that waits by reading the clock would never end. To let it end,
     a thread sleeps here after many readings, and a main thread runs its signal handlers here.
     """
-    thread = None if Kernel.current is None else Kernel.current.thread
+    thread = None if Kernel.current is None else Kernel.current.running_thread
     if thread is None:  # the caller is a Trio task, or is outside the simulation
         process = CURRENT_PROCESS.get(None)
         return None if process is None else machine_of(process).clock
-    thread.charge()  # sleeps after many calls at one virtual time
-    is_main_thread = thread.thread is thread.main
+    thread.sleep_if_polling()
+    is_main_thread = thread.is_main
     if is_main_thread and thread.state.caught_signals:
         thread.state.run_signal_handlers()
     return machine_of(thread.process).clock
@@ -133,7 +133,7 @@ def _uuid_time_fields(ticks: int) -> bytes:
 
 def process_id() -> int:
     """Stand in for ``os.getpid``. Code that belongs to no simulated process gets 1."""
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     return 1 if process is None else process.pid
 

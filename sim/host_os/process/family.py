@@ -56,7 +56,7 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
     child_state.parent = parent
     _inherit_settings(child_state, parent_state)
     for descriptor in dict.fromkeys(descriptors):  # a number that is listed twice is inherited only once
-        kernel.pass_on(descriptor, child)
+        kernel.pass_descriptor_to_child(descriptor, child)
     parent_state.children.append(child)
 
     _install_end_hooks(parent)

@@ -212,19 +212,19 @@ def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
     If ``process`` is None, they raise ``ProcessDied``, and the function's warnings are hidden.
     """
     kernel = current_kernel()
-    # A system call belongs to the process of ``kernel.thread``, or, if that is None, to the process that the
-    # context names. So hide the running thread, and use a new context.
+    # A system call belongs to the process of ``kernel.running_thread``, or, if that is None, to the process
+    # that the context names. So hide the running thread, and use a new context.
     context = Context()
     if process is None:
         context.run(_IS_FINALIZING_DEAD_PROCESS.set, True)  # ``is_silenced`` reads this
     else:
         context.run(CURRENT_PROCESS.set, process)
-    running_thread = kernel.thread
-    kernel.thread = None
+    running_thread = kernel.running_thread
+    kernel.running_thread = None
     try:
         return context.run(function)
     finally:
-        kernel.thread = running_thread
+        kernel.running_thread = running_thread
 
 
 def _call_after_death(function: Callable[[], Any]) -> None:
@@ -523,7 +523,7 @@ class Owners(trio.abc.Instrument):
         The new objects are those in the garbage collector's youngest generation. This also empties that
         generation, so that no object is recorded twice.
         """
-        if Kernel.is_disposable:  # the real process exits after this run, so it need not free any garbage
+        if Kernel.is_single_run_process:  # it exits after this run, so it need not free any garbage
             self._scan_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
             self._mark_empty_generation()

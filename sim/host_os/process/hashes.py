@@ -55,8 +55,8 @@ def _next_number_and_hash(name: str) -> tuple[int, int]:
         number = next(_numbers_outside_runs)
         return number, number
     kernel = current_kernel()
-    number = kernel.instances.get(name, 0) + 1
-    kernel.instances[name] = number
+    number = kernel.instance_counts.get(name, 0) + 1
+    kernel.instance_counts[name] = number
     # The hash of a string varies between real processes, so the name enters as a checksum.
     return number, hash((kernel.sim.seed, crc32(name.encode()), number))
 
@@ -140,7 +140,7 @@ class Task(asyncio.Task[Any]):
         number, self._hash = _next_number_and_hash("Task")
         super().__init__(coro, name=name or f"Task-{number}", **options)  # the name appears in logs
         # Register the task with its simulated thread, which closes it if the process dies.
-        thread = current_kernel().thread if is_guarded_thread() else None
+        thread = current_kernel().running_thread if is_guarded_thread() else None
         if thread is not None:
             thread.tasks[number] = self
 

@@ -73,8 +73,8 @@ def _as_enum_member(number: int) -> int:
 
 def _in_main_thread() -> bool:
     """Return whether the caller is its program's main thread. A Trio task counts as that."""
-    thread = current_kernel().thread
-    return thread is None or thread.thread is thread.main
+    thread = current_kernel().running_thread
+    return thread is None or thread.is_main
 
 
 def _state_requiring_main_thread(call: str) -> ProcessState:

@@ -5,9 +5,9 @@ no matter when it was created or who refers to it. The standard library builds `
 ``Semaphore``, ``Queue`` and futures from these locks.
 
 Terms: only one thread runs at a time. A *preempted* thread could run, but the seed makes it wait. To *hurry*
-it is to end that wait early, so that it releases a lock. A *hold* records who has a lock. ``kernel.thread``
-is the calling thread, or None if the caller is a Trio task. A ``_CallKind`` says how much of a call is
-simulated.
+it is to end that wait early, so that it releases a lock. A *hold* records who has a lock.
+``kernel.running_thread`` is the calling thread, or None if the caller is a Trio task. A ``_CallKind`` says
+how much of a call is simulated.
 """
 
 from __future__ import annotations
@@ -170,19 +170,19 @@ class LockTable:
             call: The name of that method, such as "acquire".
         """
         kernel = self.kernel
-        thread = kernel.thread
+        thread = kernel.running_thread
         if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
         # A killed thread still uses locks while it unwinds, and must not be interrupted. A fault can kill the
         # thread right here, so the check is repeated below.
-        if kernel.due_faults and thread.can_be_preempted():
+        if kernel.due_faults and thread.is_safe_to_suspend():
             start_due_faults()
-        # A loop that polls a lock or queue never blocks, so virtual time would not advance. ``charge`` counts
-        # the calls, and makes the thread sleep once they exceed ``free_calls``. A release is not counted,
-        # because a loop cannot poll with it.
-        if call != "release" and thread.can_be_preempted():
-            thread.charge(free_calls=_FREE_ACQUISITIONS)
-        if thread.is_preemptible:  # the run has preemptions, and the host has other threads
+        # A loop that polls a lock or queue never blocks, so virtual time would not advance.
+        # ``sleep_if_polling`` counts the calls, and makes the thread sleep once they exceed ``free_calls``. A
+        # release is not counted, because a loop cannot poll with it.
+        if call != "release" and thread.is_safe_to_suspend():
+            thread.sleep_if_polling(free_calls=_FREE_ACQUISITIONS)
+        if thread.has_preemption_enabled:  # the run has preemptions, and the host has other threads
             kernel.preemptor.at_call(thread, caller, call)
 
     def wait(
@@ -242,7 +242,7 @@ class LockTable:
         a main thread. ``is_with_statement`` means that a ``with`` statement acquires the lock.
         """
         is_lock = not isinstance(subject, _QUEUE_TYPES)
-        thread = self.kernel.thread
+        thread = self.kernel.running_thread
         if thread is None:  # the caller is a Trio task, so ``block`` raises ``Escape`` and names this call
             method = "acquire" if is_lock else "get"
             block(f"{type(subject).__name__}.{method}", NEVER_READY, seconds)
@@ -253,18 +253,19 @@ class LockTable:
         waiter = WaitQueue()
         was_woken = partial(self._was_woken, subject_id, waiter)
         state = thread.state
-        handles_signals = is_interruptible and thread.thread is thread.main
+        handles_signals = is_interruptible and thread.is_main
         try:
             self._was_woken_by_thread[thread] = was_woken
             self._waiters.setdefault(subject_id, {})[waiter] = thread.process
             # Only a wait without a timeout, for a lock with a known holder, can be part of a deadlock.
             if seconds is None and is_lock and subject in self.held:
                 self.record_wait_and_check_deadlock(thread, subject, is_with_statement=is_with_statement)
-            # ``give_way`` blocks this thread while its Trio task awaits ``until``.
             if handles_signals:
-                thread.give_way(until, state.or_signal(was_woken), seconds, (waiter, state.signalled))
+                thread.wait_unless_hurried(
+                    until, state.ready_or_signalled(was_woken), seconds, (waiter, state.signalled)
+                )
             else:
-                thread.give_way(until, was_woken, seconds, (waiter,))
+                thread.wait_unless_hurried(until, was_woken, seconds, (waiter,))
         finally:
             del self._was_woken_by_thread[thread]
             self.forget_wait(thread)
@@ -310,9 +311,9 @@ class LockTable:
         # ``_hurry`` may have resumed this preempted thread only so that it releases this lock. It must then
         # give the turn back to the task that wants the lock.
         if self._lock_being_hurried is lock:
-            thread = self.kernel.thread
+            thread = self.kernel.running_thread
             if thread is not None and thread.process.alive:
-                thread.give_way(trio.lowlevel.checkpoint)
+                thread.wait_unless_hurried(trio.lowlevel.checkpoint)
 
     def is_held_by_other(self, lock: Any, thread: HostThread | None) -> bool:
         """Return whether ``lock`` has a recorded holder, and that is not ``thread``."""
@@ -333,7 +334,7 @@ class LockTable:
         Returns:
             True if the caller now holds the lock, and False if it has to wait after all.
         """
-        thread = self.kernel.thread  # None for a Trio task
+        thread = self.kernel.running_thread  # None for a Trio task
         # Within one process, waiting for the holder is what a real thread would do.
         if thread is not None and self.held[lock].process is thread.process:
             return False
@@ -350,7 +351,7 @@ class LockTable:
                 self._hurry(hold)
             else:
                 # Only Trio's thread can give another thread the turn, so this thread's task has to do it.
-                thread.call(self._hurry_on_trio, hold)
+                thread.await_on_trio(self._hurry_on_trio, hold)
         return False
 
     def _hold_to_hurry(self, lock: Any) -> _Hold | None:
@@ -404,7 +405,7 @@ class LockTable:
             if hold.process is None or hold.process.alive:
                 continue
             # A killed thread that has not ended yet releases its locks itself, in its ``finally`` blocks.
-            is_unwinding = hold.thread is not None and id(hold.thread.thread) in self.kernel.threads
+            is_unwinding = hold.thread is not None and id(hold.thread.real_thread) in self.kernel.threads
             if is_unwinding:
                 continue
             del self.held[hold.lock]
@@ -545,7 +546,7 @@ class LockTable:
 
 def _frames_of(thread: HostThread) -> Iterator[FrameType]:
     """Return the current frames of a thread, innermost first."""
-    thread_id = thread.thread.ident or 0  # it is None only before the thread has started
+    thread_id = thread.real_thread.ident or 0  # it is None only before the thread has started
     innermost_frame = sys._current_frames()[thread_id]
     return (frame for frame, _ in walk_stack(innermost_frame))
 
@@ -707,7 +708,7 @@ def _acquire_and_record_holder(
         return True
 
     # Record the holder, for deadlock reports and to free the lock if its process dies.
-    thread = table.kernel.thread  # None for a Trio task
+    thread = table.kernel.running_thread  # None for a Trio task
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     frame = tested_frame(caller)  # the innermost frame of the code under test
     file = frame.f_globals.get("__file__")
@@ -826,7 +827,7 @@ def _release_method(cls: type) -> Callable[..., None]:
             return
 
         kernel = table.kernel
-        thread = kernel.thread  # None for a Trio task
+        thread = kernel.running_thread  # None for a Trio task
         # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without having the lock. It
         # must not release the lock of the thread that does have it.
         is_killed = thread is not None and not thread.process.alive
@@ -844,7 +845,7 @@ def _release_method(cls: type) -> Callable[..., None]:
 
         table.record_release(self)
         # The last two conditions only save time: without either, ``allow_interruption`` would do nothing.
-        if is_call_of_program and thread is not None and (thread.is_preemptible or kernel.due_faults):
+        if is_call_of_program and thread is not None and (thread.has_preemption_enabled or kernel.due_faults):
             table.allow_interruption(caller, "release")
 
     return release

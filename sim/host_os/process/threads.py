@@ -1,8 +1,8 @@
 """Stand-ins for threads and sleeps. See also ``thread_locks`` and ``preemption``.
 
 ``system_call()`` begins a simulated call: a fault can start there, the thread can be preempted, and a dead
-process gets ``ProcessDied``. ``kernel.thread`` is the calling ``HostThread``, or None for a Trio task.
-``kernel.threads`` has the unfinished ones, by the ``id`` of their ``threading.Thread``.
+process gets ``ProcessDied``. ``kernel.running_thread`` is the calling ``HostThread``, or None for a Trio
+task. ``kernel.threads`` has the unfinished ones, by the ``id`` of their ``threading.Thread``.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     if target is None:  # it has ended
         return
 
-    caller = kernel.thread  # None for a Trio task
+    caller = kernel.running_thread  # None for a Trio task
     locks = current_locks()
     assert locks is not None
     # Only a join without a timeout can be part of a deadlock.
@@ -148,16 +148,16 @@ def _has_ended(thread: threading.Thread) -> bool:
     running = current_kernel().threads.get(id(thread))
     if running is None:
         return True
-    is_main_thread = thread is running.main
+    is_main_thread = thread is running.main_thread
     return is_main_thread and running.state.main_has_ended
 
 
 def is_alive(thread: threading.Thread) -> bool:
     """Stand in for ``Thread.is_alive``. A loop that polls it lets the thread run."""
-    caller = current_kernel().thread
+    caller = current_kernel().running_thread
     # The system call makes a polling loop take virtual time. It is skipped in a thread that is being killed,
     # where it would raise ``ProcessDied``.
-    if caller is not None and caller.can_be_preempted():
+    if caller is not None and caller.is_safe_to_suspend():
         system_call()
     if id(thread) not in current_kernel().threads:
         # The thread has not started, has ended, or is not simulated.
@@ -185,9 +185,9 @@ def set_pending_error(ident: Any, error: Any, /) -> int:
     if not error_class:  # 0 stands for NULL
         error_class = None
     for host_thread in kernel.threads.values():
-        if host_thread.process is process and host_thread.thread.ident == thread_id:
+        if host_thread.process is process and host_thread.real_thread.ident == thread_id:
             host_thread.pending_error = error_class
-            if host_thread is kernel.thread:  # the caller has named itself, and is not waiting
+            if host_thread is kernel.running_thread:  # the caller has named itself, and is not waiting
                 host_thread.raise_pending_error()
             return 1
     return 0
@@ -195,8 +195,8 @@ def set_pending_error(ident: Any, error: Any, /) -> int:
 
 def main_thread() -> threading.Thread:
     """Stand in for ``threading.main_thread``: the first thread of the calling program."""
-    thread = current_kernel().thread
-    return threading.current_thread() if thread is None else thread.main
+    thread = current_kernel().running_thread
+    return threading.current_thread() if thread is None else thread.main_thread
 
 
 def list_threads() -> list[threading.Thread]:
@@ -210,9 +210,9 @@ def sleep(seconds: float) -> None:
         raise ValueError("sleep length must be non-negative")
     system_call()
     if seconds == 0:
-        thread = current_kernel().thread
+        thread = current_kernel().running_thread
         if thread is not None:
             # ``block`` returns at once for 0 s, so give up the turn explicitly.
-            thread.call(trio.lowlevel.checkpoint)
+            thread.await_on_trio(trio.lowlevel.checkpoint)
     # ``with_slack`` lengthens a very short sleep to Linux's timer slack of 50 µs.
     block("time.sleep", NEVER_READY, with_slack(seconds))

@@ -218,7 +218,7 @@ def _new_socket_at(descriptor: int, family: int, kind: int, protocol: int) -> So
     """Create a simulated socket whose descriptor has the given number, as ``socket`` and ``dup2`` would."""
     kernel = current_kernel()
     temporary_descriptor = Socket(family, kind, protocol).detach()
-    kernel.install(descriptor, kernel.find(temporary_descriptor))
+    kernel.install_descriptor(descriptor, kernel.find(temporary_descriptor))
     kernel.close(temporary_descriptor)
     return Socket(family, kind, protocol, fileno=descriptor)
 
@@ -516,7 +516,7 @@ def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...])
 
     A handler may raise an exception, which could not pass through libpq's C code to the program.
     """
-    thread = current_kernel().thread
+    thread = current_kernel().running_thread
     if thread is None:  # the caller is a Trio task, in which no handler runs
         return stand_in(*args)
     was_alive = thread.process.alive

@@ -337,5 +337,5 @@ def _start_server(kernel: Kernel, server: RealServer, library: Path, cleanup: Ex
     relay = Relay(server)
     cleanup.callback(relay.close)
     # The test's summary lists these as not simulated.
-    kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
+    kernel.untested_assumptions.add(f"the disk and scheduler of {server.kind.title}")
     return relay

@@ -461,7 +461,7 @@ def test_trusted_sqlite_is_reported_waits_in_virtual_time_and_cannot_attach(tmp_
         for statement in ("attach '{}' as other", "vacuum into '{}'"):
             with pytest.raises(sqlite3.DatabaseError, match="authoriz"):
                 db.execute(statement.format(tmp_path / "real"))
-        return keys(db), current_kernel().trusted
+        return keys(db), current_kernel().untested_assumptions
 
     assert run(program)[0] == ([7], {"SQLite"})
     assert os.listdir(tmp_path) == []
