@@ -217,7 +217,7 @@ def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
 def test_user_code_that_keeps_ending_its_member_is_reported(
     place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for mistakes in ("_EXITS", "_MISTAKES"):
+    for mistakes in ("_FATAL_MISTAKES", "_NONFATAL_MISTAKES"):
         monkeypatch.setattr(failures, mistakes, [(place, "exit")])
     outcome, _ = run_workload("machine-failures", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
@@ -259,13 +259,13 @@ def test_machines_workload_finds_a_missing_last_observation(monkeypatch: pytest.
 
 
 def test_lifecycle_workload_finds_a_missing_last_item(monkeypatch: pytest.MonkeyPatch) -> None:
-    inspect_all = vars(lifecycle)["inspect_all"]
+    inspect_all_pages = vars(lifecycle)["inspect_all_pages"]
 
     async def without_last_item(feature: FeatureClient, elements: str, **fields: Any) -> Any:
-        inspected = await inspect_all(feature, elements, **fields)
+        inspected = await inspect_all_pages(feature, elements, **fields)
         return inspected[:-1] if elements == "items" else inspected
 
-    monkeypatch.setattr(lifecycle, "inspect_all", without_last_item)
+    monkeypatch.setattr(lifecycle, "inspect_all_pages", without_last_item)
     outcomes = (run_workload("machine-lifecycle", seed=seed, nodes=1)[0] for seed in range(3, 7))
     assert any("stored items instead of" in outcome.reason for outcome in outcomes)
 

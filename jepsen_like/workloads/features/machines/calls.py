@@ -13,25 +13,25 @@ from ..base import FeatureClient
 from .events import Feed, check_subscriptions
 from .rejections import check_invalid_requests, check_permissions
 from .requests import weighted_choice
-from .retries import Gate, check_fencing, check_keys, check_session
+from .retries import Gate, check_fencing, check_idempotency_keys, check_session
 from .timers import Bell, check_timers
 
 __all__ = ["run_calls"]
 
 #: The checks, each with its relative probability.
-_WEIGHTS: Final = {
+_CHECK_WEIGHTS: Final = {
     check_session: 3,
-    check_keys: 3,
+    check_idempotency_keys: 3,
     check_fencing: 3,
     check_subscriptions: 5,
     check_timers: 3,
     check_invalid_requests: 2,
 }
 #: A key of ``Recorder.shared``, which exists once the check of permissions has begun.
-_PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
+_PERMISSIONS_CHECKED_KEY: Final = "g/machine-calls/permissions"
 
 
-def _choices(knob: str) -> tuple[int, ...]:
+def _values_for_knob(knob: str) -> tuple[int, ...]:
     """Return the values from which a run draws one of Tercet's limits, each with the same probability.
 
     Args:
@@ -59,24 +59,21 @@ def _choices(knob: str) -> tuple[int, ...]:
     options={"machines": tuple(map(definition_of, (Gate, Feed, Bell)))},
     # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
     knobs={
-        **{knob: _choices(knob) for knob in VISIBLE_KNOBS},
+        **{knob: _values_for_knob(knob) for knob in VISIBLE_KNOBS},
         "net.statemachine.evaluator.ENTRY_BYTES": (20, 20, 300, 256 << 10),
         "net.statemachine.idempotency._STEP_KEYS": (1, 1, 2, 500),
     },
 )
 async def run_calls(feature: FeatureClient) -> None:
     """Run one iteration of the workload, which is usually one randomly chosen check."""
-    # Check permissions as soon as another workload has enabled authentication, which shows in the token in
-    # the client's metadata. Do so only once per run, because each change of a role disturbs the other
-    # workloads.
-    has_auth_token = bool(feature.client.metadata)
-    if has_auth_token and _PERMISSIONS_CHECKED not in feature.recorder.shared:
-        feature.recorder.shared[_PERMISSIONS_CHECKED] = True
+    has_auth_token = bool(feature.client.metadata)  # another workload has enabled authentication
+    # Check permissions only once per run, because each change of a role disturbs the other workloads.
+    if has_auth_token and _PERMISSIONS_CHECKED_KEY not in feature.recorder.shared:
+        feature.recorder.shared[_PERMISSIONS_CHECKED_KEY] = True
         await check_permissions(feature)
         return
-    # A run has too few iterations to draw every check. Fencing is cheap to check, so every run begins with
-    # it, in the variant in which the fenced call is likely to be applied before its lock is deleted.
     if feature.iterations == 0:
+        # A run has too few iterations to draw every check. This one is cheap, so every run begins with it.
         await check_fencing(feature, late_deletion_probability=1.0)
-    check = weighted_choice(feature.rng, _WEIGHTS)
+    check = weighted_choice(feature.rng, _CHECK_WEIGHTS)
     await check(feature)

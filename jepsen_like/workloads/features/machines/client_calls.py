@@ -38,16 +38,16 @@ from ..client_group import ClientGroup, expect_usage_error, open_group
 from .client_subscriptions import check_named_subscription, check_subscription
 from .journal import Journal, MissingJournal, OutdatedJournal, Receipt, Refused
 from .requests import AuthStatus, auth_status, call, expect_ok, unique_number, weighted_choice
-from .retry_limits import check_unless_user_changed, is_reachable, may_have_expired
+from .retry_limits import check_unless_user_changed, is_lowered_in_this_run, may_have_expired
 
 __all__ = ["run_machine_client"]
 
-_TIMEOUT_SECONDS: Final = 1.0
-_BURSTS: Final = 4
+_REQUEST_TIMEOUT_SECONDS: Final = 1.0
+_BURSTS_PER_ITERATION: Final = 4
 #: Calls without a delay share a batch. The others wait for a request that is in flight.
-_DELAYS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
+_START_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
 #: The times after which a call is cancelled; None: never.
-_CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
+_CANCEL_AFTER_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
 #: A call may wait 5 ms for its batch, or 50 ms for a retry. These ticks together are longer than both.
 _TICK_SECONDS: Final = 0.04
 _IDLE_TICKS: Final = 3
@@ -55,8 +55,8 @@ _IDLE_TICKS: Final = 3
 _NEVER_RAN: Final = (0,)
 _RAN_ONCE: Final = (1,)
 _MAY_HAVE_RUN: Final = (0, 1)
-#: The ways to make a call, with their weights.
-_WAYS: Final = {
+#: The variants of a call, each with its relative probability.
+_VARIANT_WEIGHTS: Final = {
     "credit": 10,
     "debit": 5,
     "refuse": 2,  # the command raises a declared error
@@ -66,8 +66,8 @@ _WAYS: Final = {
     "with a key": 1,  # with an idempotency key
     "fenced": 1,  # with a lock that has been released
 }
-#: The ways in which a call must be rejected without running.
-_FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
+#: The variants that the cluster must reject without applying them.
+_REJECTED_VARIANTS: Final = ("refuse", "removed", "missing", "fenced")
 
 
 @feature_workload(
@@ -95,16 +95,15 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 )
 async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
-    # ``count`` is the number of client hosts. A restarted client gets its former number plus ``count``, so
-    # the remainder identifies its host across restarts.
-    host = feature.context.number % feature.context.count
+    host_count = feature.context.count
+    host = feature.context.number % host_count  # each restart adds ``host_count`` to a client's number
     # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
     subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)
     if host == subscribing_host:
         await check_named_subscription(feature)
         await check_subscription(feature)
     else:
-        async with open_group(feature, size=1, request_timeout=_TIMEOUT_SECONDS) as group:
+        async with open_group(feature, size=1, request_timeout=_REQUEST_TIMEOUT_SECONDS) as group:
             await _CallModel(group).run()
 
 
@@ -123,9 +122,9 @@ class _CallModel:
         self.client = group.participants[0].client  # the client under test
         self.proxy = group.participants[0].proxy  # sees its requests, and injects its faults
         self.db = group.participants[0].db  # its public interface
-        self.possible_runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
-        self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
-        self.has_expired = False  # a call has raised ``SessionExpired``
+        self.possible_run_counts: dict[int, tuple[int, ...]] = {}  # by token
+        self.unfinished_tokens: set[int] = set()
+        self.has_session_expired = False  # a call has raised ``SessionExpired``
         self.released_lock: LockHandle  # a lock with which fenced calls must fail; ``run`` sets it
 
     async def run(self) -> None:
@@ -138,22 +137,22 @@ class _CallModel:
         await self._check_usage_errors()
 
         # Note the user and the time, which may later explain why a session has expired.
-        auth = await auth_status(feature)
+        auth_before = await auth_status(feature)
         began_at = await call(feature, Journal.time)
         self.released_lock = await self._create_released_lock()
         # The next iteration begins by checking the counts again, even if this one ends early.
-        feature.deferred_check = self._check_runs
-        self.group.start(self._detect_delays)
+        feature.deferred_check = self._check_run_counts
+        self.group.start(self._monitor_for_stuck_calls)
 
-        for _ in range(_BURSTS):
-            await self._burst()
+        for _ in range(_BURSTS_PER_ITERATION):
+            await self._run_burst_of_calls()
             await self.group.pause()
 
-        await self._check_runs_through_proxy()
+        await self._check_run_counts_through_proxy()
         await self._check_query_with_outdated_class()
         await self._check_command_with_outdated_class()
-        if self.has_expired:
-            await self._check_expiry_is_justified(auth, began_at)
+        if self.has_session_expired:
+            await self._check_expiry_is_justified(auth_before, began_at)
 
     async def _create_released_lock(self) -> LockHandle:
         """Take and release a new lock, and return its handle, with which a fenced call must fail."""
@@ -164,13 +163,13 @@ class _CallModel:
         await feature.expect_ok("delete", partial(feature.db.delete, handle.key))
         return handle
 
-    async def _check_expiry_is_justified(self, auth: AuthStatus, began_at: float) -> None:
+    async def _check_expiry_is_justified(self, auth_before: AuthStatus, began_at: float) -> None:
         """Check that the cluster had a reason to make a call raise ``SessionExpired``.
 
         The valid reasons are a limit on sessions, a long idle time, and a change of the user.
 
         Args:
-            auth: The state of authentication before the first call.
+            auth_before: The state of authentication before the first call.
             began_at: The replicated time before the first call.
         """
         limits = (
@@ -179,41 +178,41 @@ class _CallModel:
             sessions.ROW_BYTES_MAX,
             sessions.RESULT_BYTES_MAX,
         )
-        # If this run has lowered one of these limits so far that its calls can reach it, any expiry is legal.
-        if any(is_reachable(limit) for limit in limits):
-            return
+        if any(is_lowered_in_this_run(limit) for limit in limits):
+            return  # the calls may have reached that limit, so any expiry is legal
         now = await call(self.feature, Journal.time)
         was_idle = may_have_expired(self.feature, age=now - began_at, lifetime=sessions.IDLE_SECONDS)
         text = "a call got SessionExpired below all limits"
-        await check_unless_user_changed(self.feature, was_idle, text, auth_before=auth)
+        await check_unless_user_changed(self.feature, was_idle, text, auth_before=auth_before)
 
-    async def _burst(self) -> None:
+    async def _run_burst_of_calls(self) -> None:
         """Let several callers make two calls each, while the proxy injects one random kind of fault.
 
         This tests that calls that share a batch each get their own outcome, and run at most once.
         """
-        # The group has a deadline for each step of a check. Restart it, with a text for the error that says
-        # what the client was waiting for.
-        self.group.begin_step("the outcome of a state machine call")
+        self.group.begin_step("the outcome of a state machine call")  # restarts the deadline for progress
         fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
         caller_count = self.rng.choice((3, 4, 6, 8))
+        self._configure_proxy(fault)
 
-        self.proxy.losses_left = 0
-        self.proxy.ignored_method = ""
-        cancellations: Sequence[float | None] = _CANCEL_SECONDS
-        if fault == "lost responses":
-            self.proxy.losses_left = 3  # an arbitrary limit on the responses that the proxy loses
-        elif fault == "no response":
-            # The next batch gets no response. Each of its calls is either never cancelled (None), or
-            # cancelled after 50 ms, which is well after the batch was sent.
-            self.proxy.ignored_method = "CallMany"
-            cancellations = (None, 0.05)
-
-        callers = [partial(self._call_twice, cancellations) for _ in range(caller_count)]
+        timeouts: Sequence[float | None] = _CANCEL_AFTER_SECONDS
+        if fault == "no response":
+            # Each call either waits without a limit, or is cancelled well after its batch was sent.
+            timeouts = (None, 0.05)
+        callers = [partial(self._make_two_calls, timeouts) for _ in range(caller_count)]
         if fault == "outage":
             await self.feature.concurrently(*callers, self._go_offline_briefly)
         else:
             await self.feature.concurrently(*callers)
+
+    def _configure_proxy(self, fault: str) -> None:
+        """End the proxy's earlier faults, and start this one if it affects responses."""
+        self.proxy.losses_left = 0
+        self.proxy.ignored_method = ""
+        if fault == "lost responses":
+            self.proxy.losses_left = 3  # the proxy may lose up to this many responses
+        elif fault == "no response":
+            self.proxy.ignored_method = "CallMany"  # the proxy drops the response to the next batch
 
     async def _go_offline_briefly(self) -> None:
         """Cut the client off while a batch waits for its response, so that it must retry those calls.
@@ -227,7 +226,7 @@ class _CallModel:
         with self.proxy.offline():
             # If no batch was sent in time, the proxy must not drop the response to a later one.
             self.proxy.ignored_method = ""
-            if is_reachable(sessions.SESSIONS_MAX):
+            if is_lowered_in_this_run(sessions.SESSIONS_MAX):
                 # The cluster keeps only the most recently used sessions, so opening enough new ones expires
                 # that of the client under test. Its retries must then fail, and not run the calls again.
                 await self._evict_all_sessions()
@@ -238,33 +237,34 @@ class _CallModel:
         for _ in range(sessions.SESSIONS_MAX):
             await expect_ok(self.feature, "OpenSession", request)
 
-    async def _detect_delays(self) -> None:
+    async def _monitor_for_stuck_calls(self) -> None:
         """Check periodically that no call waits for its batch while the connection is idle."""
         while True:
             await self.feature.clock.sleep(_TICK_SECONDS)
-            await self._check_waiting_calls()
+            await self._check_no_call_is_stuck()
 
-    async def _check_waiting_calls(self) -> None:
+    async def _check_no_call_is_stuck(self) -> None:
         """Check that no call is stuck in the client, waiting for a batch that is never sent.
 
         A call may wait for an earlier request. So it is stuck only if it has not been sent although the
         connection has been idle for longer than any legal wait.
         """
-        waiting = set(self.in_flight)
+        waiting = set(self.unfinished_tokens)
         request_count = len(self.proxy.requests)
-        # A fault can pause this host while the clock goes on. One long sleep could then end before the
-        # client's tasks have run at all. Several short sleeps let those tasks run in between.
+        # Observe the connection for longer than any legal wait. Use several short sleeps, because a fault
+        # can pause this host. One long sleep could then end before the client's tasks have run at all.
         for _ in range(_IDLE_TICKS):
             if not waiting or not self._has_stayed_idle(request_count):
                 return
             await self.feature.clock.sleep(_TICK_SECONDS)
-            waiting &= self.in_flight  # forgets the calls that have ended
+            waiting &= self.unfinished_tokens  # forgets the calls that have ended
+
         unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
         is_stuck = bool(unsent) and self._has_stayed_idle(request_count)
         self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
 
     def _has_stayed_idle(self, request_count: int) -> bool:
-        """Return whether the client is connected and idle, and has sent no more than ``request_count``."""
+        """Return whether the client is connected and idle, and has sent only ``request_count`` requests."""
         is_connected = self.client.current_connection is not None
         return is_connected and self.proxy.is_idle and len(self.proxy.requests) == request_count
 
@@ -272,88 +272,93 @@ class _CallModel:
         """Return whether the token of a call occurs in any request that the proxy has seen."""
         return any(b"%d" % token in request for request in self.proxy.requests)
 
-    async def _call_twice(self, cancellations: Sequence[float | None]) -> None:
-        """Make two calls, each with a timeout from ``cancellations``. The second joins the next batch."""
-        await self.feature.clock.sleep(self.rng.choice(_DELAYS))
+    async def _make_two_calls(self, timeouts: Sequence[float | None]) -> None:
+        """After a random delay, make two calls in sequence, each with a random one of the ``timeouts``."""
+        await self.feature.clock.sleep(self.rng.choice(_START_DELAYS_SECONDS))
         for _ in range(2):
-            await self._call_with_timeout(cancellations)
+            await self._call_with_timeout(timeouts)
 
-    async def _call_with_timeout(self, cancellations: Sequence[float | None]) -> None:
+    async def _call_with_timeout(self, timeouts: Sequence[float | None]) -> None:
         """Make a new call, and cancel it after a random time unless it has ended by then.
 
         This tests that a call runs at most once, and never if it is cancelled before it is sent.
 
         Args:
-            cancellations: The seconds from which that time is drawn. None means that it is never cancelled.
+            timeouts: The choices for that time, in seconds. With None, the call is never cancelled.
         """
         token = unique_number(self.feature)
-        self.possible_runs[token] = _MAY_HAVE_RUN
-        seconds = self.rng.choice(cancellations)
-        self.in_flight.add(token)
+        self.possible_run_counts[token] = _MAY_HAVE_RUN
+        seconds = self.rng.choice(timeouts)
+        self.unfinished_tokens.add(token)
         # A scope without a deadline never cancels the call.
         timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
         with timeout as scope:
-            await self._call(token)
-        self.in_flight.remove(token)
+            await self._call_and_check_outcome(token)
+        self.unfinished_tokens.remove(token)
         if scope.cancelled_caught and self._is_certainly_unsent(token):
             # The call was cancelled while it still waited for its batch. The client must drop such a call,
             # and not send it later with the rest of the batch, so it may never run.
-            self.possible_runs[token] = _NEVER_RAN
+            self.possible_run_counts[token] = _NEVER_RAN
 
     def _is_certainly_unsent(self, token: int) -> bool:
-        """Return whether no request has this call, not even the part of one that the proxy has yet to see."""
+        """Return whether the client has certainly not sent the call with this token.
+
+        While the proxy is in the middle of a request, the rest of that request could contain the call.
+        """
         return not self.proxy.is_sending and not self._was_sent(token)
 
-    async def _call(self, token: int) -> None:
-        """Make a call in one of the ``_WAYS``, check its outcome, and record how often it can have run."""
-        way = weighted_choice(self.rng, _WAYS)
+    async def _call_and_check_outcome(self, token: int) -> None:
+        """Make a call of a random variant, check its outcome, and record how often it can have run."""
+        variant = weighted_choice(self.rng, _VARIANT_WEIGHTS)
         # The padding makes some calls and results exceed the size limits that a run may have lowered.
         padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
         try:
-            receipt = await self._send(way, token, padding)
+            receipt = await self._send_variant(variant, token, padding)
         except OutcomeUnknown as error:
-            self._on_unknown_outcome(way, token, error)
+            self._on_unknown_outcome(variant, token, error)
         except Rejected as error:
-            self._on_rejection(way, token, error)
+            self._on_rejection(variant, token, error)
         else:
-            self._on_result(way, token, padding, receipt)
+            self._on_result(variant, token, padding, receipt)
 
-    def _on_unknown_outcome(self, way: str, token: int, error: OutcomeUnknown) -> None:
+    def _on_unknown_outcome(self, variant: str, token: int, error: OutcomeUnknown) -> None:
         """Record a call that has ended without a result or a rejection."""
         if isinstance(error, SessionExpired):
-            self.has_expired = True
-        if way in _FAILING_WAYS:  # it cannot have run, even if its rejection was lost
-            self.possible_runs[token] = _NEVER_RAN
-        self.feature.record("unknown", key=way, value=token)
+            self.has_session_expired = True
+        if variant in _REJECTED_VARIANTS:  # it cannot have run, even if its rejection was lost
+            self.possible_run_counts[token] = _NEVER_RAN
+        self.feature.record("unknown", key=variant, value=token)
 
-    def _on_rejection(self, way: str, token: int, error: Rejected) -> None:
+    def _on_rejection(self, variant: str, token: int, error: Rejected) -> None:
         """Record that a call has not run, and check that a call of this kind may get this error."""
-        self.possible_runs[token] = _NEVER_RAN
-        self.feature.record("rejected", key=way, value=token)
-        self.feature.check(_is_justified(way, token, error), f"call {token} ({way}) raised {error!r}")
+        self.possible_run_counts[token] = _NEVER_RAN
+        self.feature.record("rejected", key=variant, value=token)
+        self.feature.check(
+            _is_rejection_justified(variant, token, error), f"call {token} ({variant}) raised {error!r}"
+        )
 
-    def _on_result(self, way: str, token: int, padding: str, receipt: Receipt) -> None:
+    def _on_result(self, variant: str, token: int, padding: str, receipt: Receipt) -> None:
         """Record that a call has run. Check that it got its own result, not another one of its batch."""
         feature = self.feature
-        self.possible_runs[token] = _RAN_ONCE
-        feature.record("applied", key=way, value=token)
-        what = f"call {token} ({way})"
-        feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
+        self.possible_run_counts[token] = _RAN_ONCE
+        feature.record("applied", key=variant, value=token)
+        what = f"call {token} ({variant})"
+        feature.check(variant not in _REJECTED_VARIANTS, f"{what} returned {receipt}")
         feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
-        method = "debit" if way == "debit" else "credit"  # all other successful ways call ``credit``
+        method = "debit" if variant == "debit" else "credit"  # all other successful variants call ``credit``
         expected = Receipt(method, token, runs=1, padding=padding)
         feature.check_equal(f"the result of {what}", receipt, expected)
 
-    async def _send(self, way: str, token: int, padding: str) -> Receipt:
+    async def _send_variant(self, variant: str, token: int, padding: str) -> Receipt:
         """Call a command with the client under test, and return its result.
 
         Args:
-            way: A key of ``_WAYS``, which selects the command and the form of the call.
+            variant: A key of ``_VARIANT_WEIGHTS``, which selects the command and the form of the call.
             token: The first argument of every command, which identifies the call.
             padding: The second argument, which the result repeats.
         """
         db = self.db
-        match way:
+        match variant:
             case "by name":
                 if self.rng.random() < 0.5:
                     fields = await db.call("journal.credit", token, padding)
@@ -373,16 +378,16 @@ class _CallModel:
                 # This class has the name of ``Journal``, and a method that ``Journal`` lacks.
                 return await db.call(OutdatedJournal.removed, token, padding)
             case _:  # "credit", "debit" and "refuse" are the names of commands
-                receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
+                receipt: Receipt = await db.call(getattr(Journal, variant), token, padding=padding)
                 return receipt
 
-    async def _check_runs(self) -> None:
+    async def _check_run_counts(self) -> None:
         """Query the numbers of runs with the workload's own client, and check them."""
-        tokens = list(self.possible_runs)
+        tokens = list(self.possible_run_counts)
         counts = await call(self.feature, Journal.count, tokens)
-        self._compare_runs(tokens, counts, may_be_stale=False)
+        self._compare_run_counts(tokens, counts, may_be_stale=False)
 
-    async def _check_runs_through_proxy(self) -> None:
+    async def _check_run_counts_through_proxy(self) -> None:
         """Query how often each call has run, using the client under test, and check the counts.
 
         The query randomly names its method by object or by string, and is sometimes only serializable.
@@ -390,21 +395,22 @@ class _CallModel:
         # A query is sent as the RPC "Call". In a third of the cases, the proxy drops the next response to
         # that RPC, so that the client must retry the query. With "", it drops none.
         self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
-        tokens = list(self.possible_runs)
+        tokens = list(self.possible_run_counts)
         is_serializable = self.rng.random() < 0.3
         method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
         counts = await self.db.call(method_or_name, tokens, serializable=is_serializable)
-        self._compare_runs(tokens, counts, may_be_stale=is_serializable)
+        self._compare_run_counts(tokens, counts, may_be_stale=is_serializable)
 
-    def _compare_runs(self, tokens: list[int], counts: list[int], *, may_be_stale: bool) -> None:
+    def _compare_run_counts(self, tokens: list[int], counts: list[int], *, may_be_stale: bool) -> None:
         """Check that each call has run as often as its outcome allows.
 
         Args:
             may_be_stale: The counts may come from a member that has not applied the calls yet.
         """
         for token, count in zip(tokens, counts, strict=True):
-            is_allowed = count in self.possible_runs[token] or (may_be_stale and count == 0)
-            text = f"call {token} ran {count} times, but its outcome allows only {self.possible_runs[token]}"
+            possible = self.possible_run_counts[token]
+            is_allowed = count in possible or (may_be_stale and count == 0)
+            text = f"call {token} ran {count} times, but its outcome allows only {possible}"
             self.feature.check(is_allowed, text, violates="exactly-once")
 
     async def _check_query_with_outdated_class(self) -> None:
@@ -446,13 +452,13 @@ class _CallModel:
             await expect_usage_error(self.feature, expected, what, misuse)
 
 
-def _is_justified(way: str, token: int, error: TercetError) -> bool:
-    """Return whether a call made in this way, a key of ``_WAYS``, may be rejected with this error."""
+def _is_rejection_justified(variant: str, token: int, error: TercetError) -> bool:
+    """Return whether the call with this variant and token may be rejected with this error."""
     if isinstance(error, Refused):  # only the command ``refuse`` raises it, with the token of its own call
-        return way == "refuse" and error.args == (token,)
+        return variant == "refuse" and error.args == (token,)
     if isinstance(error, Conflict):  # the call's lock is not held
-        return way == "fenced"
+        return variant == "fenced"
     if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:  # no such method or state machine
-        return way in ("removed", "missing")
+        return variant in ("removed", "missing")
     # Any call may get an error that is caused by the cluster's condition, not by the call.
     return is_inconclusive(error)

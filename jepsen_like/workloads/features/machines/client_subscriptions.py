@@ -36,24 +36,24 @@ from ..client_group import (
     open_group,
 )
 from .journal import Comment, Journal, Story, is_story
-from .requests import call, expect_ok, retry
+from .requests import call, expect_ok, retry_if_unknown
 
 __all__ = ["check_named_subscription", "check_subscription"]
 
-_NAME: Final = "reader"  # of the named subscription
-_TTL: Final = 4  # seconds, of the lease of a consumer's lock
-_TIMEOUT_SECONDS: Final = 1.0
+_SUBSCRIPTION_NAME: Final = "reader"
+_LOCK_TTL_SECONDS: Final = 4
+_REQUEST_TIMEOUT_SECONDS: Final = 1.0
 #: The events that exist when the named subscription is created. Each retention is longer.
-_FIRST_EVENTS: Final = 6
+_INITIAL_EVENT_COUNT: Final = 6
 #: At most this many events are unacknowledged, which is below the smallest ``UNACKNOWLEDGED_MAX``.
 _BACKLOG_MAX: Final = 30
-_IDLE_SECONDS: Final = 0.1  # a consumer that has caught up may wait this long before it acknowledges
-_ROUNDS: Final = 3  # of emitting events under faults, per iteration
+_READ_ON_SECONDS: Final = 0.1  # how long a consumer keeps reading without acknowledging
+_ROUNDS_PER_ITERATION: Final = 3  # of emitting events under faults
 #: It has the name of ``Story``, so a subscription selects those events, but it cannot decode them.
 _INCOMPATIBLE_STORY: Final = make_dataclass("Story", [("title", str)])
 
 
-def _next_story(position: int) -> int:
+def _first_story_after(position: int) -> int:
     """Return the number of the first ``Story`` event after ``position``."""
     number = position + 1
     while not is_story(number):
@@ -65,20 +65,20 @@ def _next_story(position: int) -> int:
 class _Progress:
     """How far the events and the named subscription have advanced. It outlives iterations and clients."""
 
-    creation_since: int | None  # the ``since`` argument with which a consumer creates the subscription
-    acknowledged: int  # the highest event whose acknowledgment is known to have succeeded
-    attempted: int  # the highest event that a consumer has tried to acknowledge
+    since_at_creation: int | None  # the ``since`` argument with which a consumer creates the subscription
+    highest_acknowledged: int  # the last event whose acknowledgment is known to have succeeded
+    highest_ack_attempt: int  # the last event that a consumer has tried to acknowledge
     last_event: int = 0  # the last event that is known to exist
-    is_created: bool = False  # a consumer has opened the subscription
+    subscription_exists: bool = False  # a consumer has opened the subscription
 
 
 def _draw_initial_progress(rng: Random) -> _Progress:
     """Choose where the named subscription will start. The events up to there count as acknowledged."""
-    position = rng.choice((None, 0, 2, _FIRST_EVENTS))
+    position = rng.choice((None, 0, 2, _INITIAL_EVENT_COUNT))
     if position is None:
         # Without ``since``, a named subscription starts before the first event.
-        return _Progress(creation_since=None, acknowledged=0, attempted=0)
-    return _Progress(creation_since=position, acknowledged=position, attempted=position)
+        return _Progress(since_at_creation=None, highest_acknowledged=0, highest_ack_attempt=0)
+    return _Progress(since_at_creation=position, highest_acknowledged=position, highest_ack_attempt=position)
 
 
 def _shared_progress(feature: FeatureClient) -> _Progress:
@@ -88,10 +88,13 @@ def _shared_progress(feature: FeatureClient) -> _Progress:
     return progress
 
 
-async def _post(feature: FeatureClient, progress: _Progress, count: int) -> None:
-    """Emit ``count`` more events, or fewer if more than ``_BACKLOG_MAX`` would be unacknowledged."""
-    last = min(progress.last_event + count, progress.acknowledged + _BACKLOG_MAX)
-    progress.last_event = await retry(partial(call, feature, Journal.post, last))
+async def _emit_events(feature: FeatureClient, progress: _Progress, count: int) -> None:
+    """Emit up to ``count`` more events, and update ``progress.last_event``, even if ``count`` is 0.
+
+    Emit fewer if more than ``_BACKLOG_MAX`` events would be unacknowledged.
+    """
+    last = min(progress.last_event + count, progress.highest_acknowledged + _BACKLOG_MAX)
+    progress.last_event = await retry_if_unknown(partial(call, feature, Journal.post, last))
 
 
 # -- named subscriptions --------------------------------------------------------------------------
@@ -102,11 +105,11 @@ async def check_named_subscription(feature: FeatureClient) -> None:
 
     Two consumers take turns. Each may stop or be evicted before it has acknowledged its events.
     """
-    async with open_group(feature, size=2, request_timeout=_TIMEOUT_SECONDS) as group:
-        await _NamedModel(group).run()
+    async with open_group(feature, size=2, request_timeout=_REQUEST_TIMEOUT_SECONDS) as group:
+        await _CompetingConsumers(group).run()
 
 
-class _NamedModel:
+class _CompetingConsumers:
     """Runs two consumers that compete for one named subscription, and checks what each of them receives.
 
     A consumer's turn lasts while it holds the subscription's lock. The consumers subscribe only to the events
@@ -120,41 +123,40 @@ class _NamedModel:
         self.rng = group.feature.rng
         self.progress = _shared_progress(self.feature)
         self.abandonments_left = 3  # the number of turns that may still end without an acknowledgment
-        self.has_begun = False  # a consumer has had its turn
+        self.has_any_consumer_begun = False
 
     async def run(self) -> None:
-        """Emit events while the consumers suffer faults, and wait until they have acknowledged them."""
+        """Emit events while the consumers suffer faults, and wait until they have acknowledged them.
+
+        Before that, check the errors for misuses of ``subscribe``.
+        """
         await self._check_usage_errors()
         await self._start_consumers()
-        for _ in range(_ROUNDS):
-            # The consumers may be offline or lose responses while these events are emitted. ``disturbing``
-            # would by default also compact the history of the keys, which does not affect the events of a
-            # state machine.
+        for _ in range(_ROUNDS_PER_ITERATION):
+            # The consumers may be offline or lose responses while these events are emitted.
             async with self.group.disturbing(*self.group.participants, compacts=False):
-                await _post(self.feature, self.progress, count=self.rng.choice((1, 3, 6, 13)))
+                await _emit_events(self.feature, self.progress, count=self.rng.choice((1, 3, 6, 13)))
             await self.group.pause()
         await self._wait_for_acknowledgments()
         await self._check_skipped_events_are_acknowledged()
 
     async def _start_consumers(self) -> None:
-        """Start a consumer for each client, and wait until one of them has its turn."""
+        """Start a consumer for each client, and wait until one of them holds the subscription's lock."""
         progress = self.progress
-        # A consumer creates the subscription at a position of up to ``_FIRST_EVENTS``, and the cluster
-        # rejects a position beyond the last event. So emit those events first. Even with a count of 0,
-        # ``_post`` updates ``progress.last_event``.
-        missing_events = 0 if progress.is_created else _FIRST_EVENTS - progress.last_event
-        await _post(self.feature, progress, count=missing_events)
+        # A new subscription may start after any of the initial events, so these must exist first.
+        missing_events = 0 if progress.subscription_exists else _INITIAL_EVENT_COUNT - progress.last_event
+        await _emit_events(self.feature, progress, count=missing_events)
         for participant in self.group.participants:
-            self.group.start(self._consume, participant)
-        await self.group.until("the turn of a consumer", lambda: self.has_begun)
+            self.group.start(self._consume_forever, participant)
+        await self.group.until("the turn of a consumer", lambda: self.has_any_consumer_begun)
 
     async def _check_skipped_events_are_acknowledged(self) -> None:
-        """Check that the stored position also advances past a last event that the consumers skip, a comment.
+        """Make the last event a comment, and check that the stored position advances past it.
 
-        The consumers never receive a comment, so their clients must acknowledge it for them.
+        The consumers subscribe only to stories, so their client library must acknowledge the comment.
         """
         while is_story(self.progress.last_event):
-            await _post(self.feature, self.progress, count=1)
+            await _emit_events(self.feature, self.progress, count=1)
         await self._wait_for_acknowledgments()
         await self.group.read_until("the acknowledgment of skipped events", self._check_stored_position)
 
@@ -163,75 +165,77 @@ class _NamedModel:
         progress = self.progress
         await self.group.until(
             f"the acknowledgment of the events up to {progress.last_event}",
-            lambda: _next_story(progress.acknowledged) > progress.last_event,
+            lambda: _first_story_after(progress.highest_acknowledged) > progress.last_event,
         )
 
     async def _check_stored_position(self) -> bool:
         """Check that the stored position has skipped no story. Return whether it is at the last event."""
         summary = await expect_ok(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
-        attempted = self.progress.attempted
-        # ``attempted`` is the highest event that a consumer has tried to acknowledge. The client library also
-        # acknowledges the comments that it skips, so the stored position may be higher, but it must stay
-        # below the next story.
-        first_unacknowledged_story = _next_story(attempted)
+        attempted = self.progress.highest_ack_attempt
+        # The client library also acknowledges the comments that it skips. So the stored position may exceed
+        # the consumers' own acknowledgments, but it must stay below the next story.
+        first_unacknowledged_story = _first_story_after(attempted)
         text = f"the stored position is {stored.position}, but only {attempted} was acknowledged"
         self.feature.check(stored.position < first_unacknowledged_story, text)
         return bool(stored.position >= self.progress.last_event)
 
     def _subscribe(self, participant: Participant) -> NamedSubscription[Story]:
-        """Return a new handle. Once the subscription exists, the client must ignore ``since``."""
-        if self.progress.is_created:
+        """Return a new handle of the named subscription for this participant.
+
+        Once the subscription exists, the client must ignore ``since``, so this passes an arbitrary value.
+        """
+        if self.progress.subscription_exists:
             since = self.rng.choice((None, 0, self.progress.last_event))
         else:
-            since = self.progress.creation_since
-        return participant.db.subscribe(Journal, Story, name=_NAME, since=since, ttl=_TTL)
+            since = self.progress.since_at_creation
+        return participant.db.subscribe(
+            Journal, Story, name=_SUBSCRIPTION_NAME, since=since, ttl=_LOCK_TTL_SECONDS
+        )
 
-    async def _consume(self, participant: Participant) -> None:
-        """Take turns forever. Each uses either the previous handle of the subscription, or a new one."""
+    async def _consume_forever(self, participant: Participant) -> None:
+        """Compete for the subscription's lock again and again, sometimes with a new handle."""
         events = self._subscribe(participant)
         while True:
             # These errors mean that the consumer has lost its lock, which faults can cause.
             with suppress(LeaseLost, Conflict):
-                await self._take_turn(events)
+                await self._consume_while_holding_lock(events)
             if self.rng.random() < 0.4:
                 events = self._subscribe(participant)
 
-    async def _take_turn(self, events: NamedSubscription[Story]) -> None:
-        """Wait for the subscription's lock, and receive stories until this consumer's turn ends.
+    async def _consume_while_holding_lock(self, events: NamedSubscription[Story]) -> None:
+        """Wait for the subscription's lock, and receive stories until this consumer leaves or loses it.
 
-        This tests that a turn does not begin before the last acknowledged event.
+        This tests that a consumer does not begin before the last acknowledged event.
         """
         async with events:
-            acknowledged_before = self.progress.acknowledged
+            acknowledged_before = self.progress.highest_acknowledged
             start = events.position
-            self.progress.is_created = True
-            self.has_begun = True
+            self.progress.subscription_exists = True
+            self.has_any_consumer_begun = True
             # Entering a subscription that is already open must fail.
             await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
             await self._receive_stories(events)
-        # A turn must not deliver acknowledged events again. But if this consumer lost its lock right after it
-        # had learned ``start``, the other one may have acknowledged more before ``acknowledged_before`` was
-        # read. A lost lock makes the block above raise, so this check is skipped in that case.
+        # This check is valid only if the consumer has kept its lock, because otherwise the other one may have
+        # acknowledged more in the meantime. So it follows the block, which raises if the lock was lost.
         text = f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
         self.feature.check(start is not None and start >= acknowledged_before, text)
 
     async def _receive_stories(self, events: NamedSubscription[Story]) -> None:
-        """Receive stories in order and acknowledge some, until this consumer abandons or loses its turn."""
+        """Receive stories in order and acknowledge some, until this consumer leaves or loses its lock."""
         position = events.position or 0  # never None, because the caller has entered the subscription
-        self._record_start(position)
+        self._check_and_record_start(position)
         while True:
             try:
                 position = await self._receive_story(events, after=position)
             except EventsLost:
                 # The cluster retains unacknowledged events. So this is legal only if the other consumer has
                 # taken over and acknowledged them, before this one has noticed the loss of its lock.
-                await self._check_turn_was_lost(events, "unacknowledged events were dropped")
-                return
-            is_last_story = _next_story(position) > self.progress.last_event
+                await self._check_lock_was_lost(events, "unacknowledged events were dropped")
+            is_last_story = _first_story_after(position) > self.progress.last_event
             if self._wants_to_abandon(is_last_story):
                 self.abandonments_left -= 1
-                await self._abandon(events, position)
+                await self._act_before_abandoning(events, position)
                 return
             # The last story is always acknowledged, because ``run`` waits for that.
             if is_last_story or self.rng.random() < 0.3:
@@ -245,20 +249,24 @@ class _NamedModel:
         probability = 0.4 if is_last_story else 0.15
         return self.rng.random() < probability
 
-    def _record_start(self, position: int) -> None:
-        """Check that a turn's first position skips no unacknowledged story, and count it as acknowledged."""
+    def _check_and_record_start(self, position: int) -> None:
+        """Check that a consumer that begins after the event ``position`` skips no unacknowledged story.
+
+        Then record that the events up to ``position`` are acknowledged.
+        """
         progress = self.progress
-        text = f"a consumer began after event {position}, but only {progress.attempted} was acknowledged"
-        self.feature.check(position < _next_story(progress.attempted), text, violates="at-least-once")
-        # The previous consumer may have lost its turn before it got the response to an acknowledgment.
-        progress.acknowledged = max(progress.acknowledged, position)
+        attempted = progress.highest_ack_attempt
+        text = f"a consumer began after event {position}, but only {attempted} was acknowledged"
+        self.feature.check(position < _first_story_after(attempted), text, violates="at-least-once")
+        # The previous consumer may have lost its lock before it got the response to an acknowledgment.
+        progress.highest_acknowledged = max(progress.highest_acknowledged, position)
 
     async def _receive_story(self, events: NamedSubscription[Story], after: int) -> int:
         """Receive an event, check that it is the first story after ``after``, and return its number."""
         feature = self.feature
         number, story = await next_despite_cancellations(feature, events)
-        feature.record("receive", key=_NAME, value=number)
-        expected = _next_story(after)
+        feature.record("receive", key=_SUBSCRIPTION_NAME, value=number)
+        expected = _first_story_after(after)
         feature.check_equal(f"the event after {after}", (number, story), (expected, Story(expected)))
         return expected
 
@@ -271,52 +279,60 @@ class _NamedModel:
 
     async def _acknowledge(self, events: NamedSubscription[Story], number: int) -> None:
         """Acknowledge an event, and record first the attempt and then its success."""
-        self.progress.attempted = max(self.progress.attempted, number)
+        self.progress.highest_ack_attempt = max(self.progress.highest_ack_attempt, number)
         await events.acknowledge(number)
-        self.progress.acknowledged = max(self.progress.acknowledged, number)
-        self.feature.record("acknowledge", key=_NAME, value=number)
+        self.progress.highest_acknowledged = max(self.progress.highest_acknowledged, number)
+        self.feature.record("acknowledge", key=_SUBSCRIPTION_NAME, value=number)
 
-    async def _abandon(self, events: NamedSubscription[Story], position: int) -> None:
-        """Prepare to end a turn in a random way, without acknowledging the story at ``position``.
+    async def _act_before_abandoning(self, events: NamedSubscription[Story], position: int) -> None:
+        """Take a random last action before a consumer leaves the story at ``position`` unacknowledged.
 
-        This tests that the next turn delivers that story again.
+        Whatever the action, the next consumer must receive that story again.
         """
         match self.rng.choice(("evict", "read on", "read on", "leave at once")):
             case "evict":
-                await self._evict_and_acknowledge(events, position)
+                await self._check_evicted_consumer_cannot_acknowledge(events, position)
             case "read on":
                 await self._read_without_acknowledging(events)
+            case "leave at once":
+                pass
 
-    async def _evict_and_acknowledge(self, events: NamedSubscription[Story], position: int) -> NoReturn:
+    async def _check_evicted_consumer_cannot_acknowledge(
+        self, events: NamedSubscription[Story], position: int
+    ) -> NoReturn:
         """Delete the consumer's lock, and check that its acknowledgment then fails.
 
         Raises:
-            LeaseLost, Conflict: The check has passed. ``_consume`` catches these, and begins a new turn.
+            LeaseLost, Conflict: The check has passed. ``_consume_forever`` catches these.
         """
         feature = self.feature
         # The keys of the subscription's lock are below this prefix, so deleting them evicts the consumer.
-        lock_prefix = f"machine/journal/{pseudo_method_name(_NAME)}/"
+        lock_prefix = f"machine/journal/{pseudo_method_name(_SUBSCRIPTION_NAME)}/"
         await feature.expect_ok("delete", partial(feature.db.delete, prefix=lock_prefix), key=lock_prefix)
         await events.acknowledge(position)
         raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
 
     async def _read_without_acknowledging(self, events: NamedSubscription[Story]) -> None:
-        """Receive stories for a while. The next turn shows if the client has wrongly acknowledged any."""
+        """Receive stories for a while. If the client wrongly acknowledges one, the next consumer notices."""
         # Events may be lost if the other consumer has taken over meanwhile.
-        with self.feature.clock.timeout(_IDLE_SECONDS), suppress(EventsLost):
+        with self.feature.clock.timeout(_READ_ON_SECONDS), suppress(EventsLost):
             async for _ in events:
                 pass
 
-    async def _check_turn_was_lost(self, events: NamedSubscription[Story], problem: str) -> None:
-        """Check that a consumer has lost its turn, which excuses ``problem``: acknowledging must raise."""
-        # If the turn was lost, this raises an error that ``_consume`` expects. Event 0 moves no position.
-        await events.acknowledge(0)
-        raise Anomaly(f"the consumer of {_NAME!r} still has its turn, but {problem}")
+    async def _check_lock_was_lost(self, events: NamedSubscription[Story], problem: str) -> NoReturn:
+        """Check that a consumer has lost the subscription's lock, which is the only excuse for ``problem``.
+
+        Raises:
+            LeaseLost, Conflict: The check has passed. ``_consume_forever`` catches these.
+            Anomaly: The consumer still holds the lock.
+        """
+        await events.acknowledge(0)  # needs the lock, but never moves the position
+        raise Anomaly(f"the consumer of {_SUBSCRIPTION_NAME!r} still has its turn, but {problem}")
 
     async def _check_usage_errors(self) -> None:
         """Check that each misuse of ``subscribe`` raises the documented exception."""
         subscribe: Any = self.feature.db.subscribe
-        unopened = subscribe(Journal, Story, name=_NAME)
+        unopened = subscribe(Journal, Story, name=_SUBSCRIPTION_NAME)
         misuses: dict[str, tuple[type[Exception], Any]] = {
             "a number as an event class": (TypeError, partial(subscribe, Journal, 0)),
             "an event class as the machine": (TypeError, partial(subscribe, Story, Story)),
@@ -334,7 +350,7 @@ class _NamedModel:
 async def check_subscription(feature: FeatureClient) -> None:
     """Check that subscriptions without a name deliver every event, and that an impossible one raises."""
     progress = _shared_progress(feature)
-    async with open_group(feature, size=1, request_timeout=_TIMEOUT_SECONDS) as group:
+    async with open_group(feature, size=1, request_timeout=_REQUEST_TIMEOUT_SECONDS) as group:
         await _check_delivery(group, progress)
         # Restart the deadline for progress, and check one kind of subscription that must fail.
         group.begin_step("the error of a subscription")
@@ -349,18 +365,17 @@ async def _check_delivery(group: ClientGroup, progress: _Progress) -> None:
     participant.proxy.losses_left = 4  # the proxy may lose this many responses
 
     past_event = feature.rng.randint(0, progress.last_event)
-    reader_of_new_events = _Reader(group, progress, since=None)
-    reader_of_past_events = _Reader(group, progress, since=past_event)
+    reader_of_new_events = _EventReader(group, progress, since=None)
+    reader_of_past_events = _EventReader(group, progress, since=past_event)
     readers = (reader_of_new_events, reader_of_past_events)
     for reader in readers:
         group.start(reader.run)  # checks each event that it receives
     await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
 
-    for _ in range(_ROUNDS):
-        # The client may be offline or lose responses while these events are emitted. ``disturbing`` would by
-        # default also compact the history of the keys, which does not affect the events of a state machine.
+    for _ in range(_ROUNDS_PER_ITERATION):
+        # The client may be offline or lose responses while these events are emitted.
         async with group.disturbing(participant, compacts=False):
-            await _post(feature, progress, count=feature.rng.choice((1, 3, 6)))
+            await _emit_events(feature, progress, count=feature.rng.choice((1, 3, 6)))
         await group.pause()
     await group.until(
         f"the events up to {progress.last_event}",
@@ -368,7 +383,7 @@ async def _check_delivery(group: ClientGroup, progress: _Progress) -> None:
     )
 
 
-class _Reader:
+class _EventReader:
     """Checks the events of a subscription, which it sometimes resumes as a restarted program would."""
 
     def __init__(self, group: ClientGroup, progress: _Progress, since: int | None) -> None:
@@ -382,25 +397,27 @@ class _Reader:
 
     def _next_event_number(self) -> int:
         """Return the number of the next event that this reader must receive."""
-        return self.position + 1 if self.wants_comments else _next_story(self.position)
+        return self.position + 1 if self.wants_comments else _first_story_after(self.position)
 
     def has_caught_up(self) -> bool:
+        """Return whether this reader has received all of its events that are known to exist."""
         return self._next_event_number() > self.progress.last_event
 
     def _subscribe(self, since: int | None) -> Subscription[Any]:
         """Return a new subscription, which names the state machine by its class or by its name."""
         machine = self.feature.rng.choice((Journal, "journal"))
-        others = [Comment] if self.wants_comments else []
-        return self.db.subscribe(machine, Story, *others, since=since)
+        if self.wants_comments:
+            return self.db.subscribe(machine, Story, Comment, since=since)
+        return self.db.subscribe(machine, Story, since=since)
 
     async def run(self) -> None:
         """Receive events forever. A gap is legal only if this reader is further behind than the retention."""
-        events = await self._begin()
+        events = await self._open_first_subscription()
         while True:
             try:
-                await self._receive(events)
+                await self._receive_and_check(events)
             except EventsLost as gap:
-                await self._check_gap_is_justified(gap)
+                await self._check_lag_exceeds_retention(gap)
                 # Continue with the oldest event that the cluster still has.
                 self.position = gap.first - 1
                 events = self._subscribe(self.position)
@@ -408,8 +425,8 @@ class _Reader:
             if self.feature.rng.random() < 0.15:
                 events = self._subscribe(events.position)
 
-    async def _begin(self) -> Subscription[Any]:
-        """Return the first subscription, after checking that it does not start too early."""
+    async def _open_first_subscription(self) -> Subscription[Any]:
+        """Open and return a subscription, record its starting position, and check that it is not too low."""
         # Without ``since``, a subscription that has no name starts after the newest event.
         earliest_start = self.progress.last_event if self.since is None else self.since
         # Entering determines the starting position. The subscription remains usable after the block.
@@ -421,14 +438,14 @@ class _Reader:
             self.has_begun = True
         return events
 
-    async def _check_gap_is_justified(self, gap: EventsLost) -> None:
+    async def _check_lag_exceeds_retention(self, gap: EventsLost) -> None:
         """Check that this reader is further behind than the number of events that the cluster retains."""
         # ``post(0)`` emits nothing, and returns the number of the last event.
         last_event = await call(self.feature, Journal.post, 0)
         lag = last_event - self.position
         self.feature.check(lag > layout.EVENTS_MAX, f"{gap}, but the last one is {last_event}")
 
-    async def _receive(self, events: Subscription[Any]) -> None:
+    async def _receive_and_check(self, events: Subscription[Any]) -> None:
         """Receive one event and check its number and content. A transient error must not reach the reader."""
         try:
             number, event = await next_despite_cancellations(self.feature, events)
@@ -442,7 +459,10 @@ class _Reader:
 
 
 async def _check_future_start(group: ClientGroup) -> None:
-    """Check that a subscription from beyond the last event raises ``EventsLost``, as after a restore."""
+    """Check that a subscription from beyond the last event raises ``EventsLost``.
+
+    A real subscriber can be that far ahead after the cluster was restored from a backup.
+    """
     (participant,) = group.participants
     future_event = 1 << 40
     with suppress(EventsLost):
@@ -464,7 +484,9 @@ async def _check_incompatible_class(group: ClientGroup) -> None:
     except Rejected:
         # The subscription skips comments, so its position may have passed those before the story.
         position = events.position or 0
-        feature.check(position < _next_story(since), f"an undecodable event was skipped up to {position}")
+        feature.check(
+            position < _first_story_after(since), f"an undecodable event was skipped up to {position}"
+        )
     else:
         raise Anomaly(f"a subscription decoded {event} with an incompatible class")
 

@@ -33,16 +33,16 @@ from tercet.net.statemachine.table import Table
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
-from .requests import call, time_out, unique_number, was_time_reset
+from .requests import call, raise_timeout, unique_number, was_time_reset
 
 __all__ = ["Meter", "run_exactly_once"]
 
 _CALLERS_MAX: Final = 3
-_CALLS: Final = 4  # per caller and iteration; 1 as a part of another workload
-_PAUSE_MS: Final = 150  # the bound of the random pause after a call
-_DELAYS: Final = (0.0, 0.01, 0.1, 0.5)  # of a timer, in seconds
-_TICKETS: Final = 8  # in the pool
-_WAIT_SECONDS: Final = 3.0  # for events, and in the final iteration for timers
+_CALLS_PER_CALLER: Final = 4  # in each iteration
+_PAUSE_MS_MAX: Final = 150  # after a call
+_TIMER_DELAYS_SECONDS: Final = (0.0, 0.01, 0.1, 0.5)
+_TICKET_POOL_SIZE: Final = 8
+_EVENT_TIMEOUT_SECONDS: Final = 3.0
 
 
 @dataclass
@@ -74,14 +74,14 @@ class Meter(StateMachine):
         """Increment the counter and set a timer. Return the count and a ticket, which is random."""
         count = self.counts.get(client, 0) + 1
         self.counts[client] = count
-        # Refill the pool and pop from the set, so that running this call again would return another ticket.
-        missing_tickets = _TICKETS - len(self.tickets)
+        # Draw the ticket at random, so that a second run of the same call would return a different result.
+        missing_tickets = _TICKET_POOL_SIZE - len(self.tickets)
         self.tickets |= {random.getrandbits(32) for _ in range(missing_tickets)}
         ticket = self.tickets.pop()
         due = self.now() + delay
         self.set_timer(f"{client}/{token}", delay, self.fire, client, token, due)
         self.emit(Change("added", client, token, self.now(), due, count, ticket))
-        if undo:
+        if undo:  # the cluster must discard all of the above
             raise Undone(token)
         return count, ticket
 
@@ -94,6 +94,7 @@ class Meter(StateMachine):
     @command
     def fire(self, client: int, token: int, due: float) -> None:
         """Report a timer. Every second one needs space, so it must wait while the database is full."""
+        # Alternate between shrinking and growing the state. A full database rejects only the growth.
         self.padding = "" if self.padding else "x" * 200
         self.emit(Change("fired", client, token, self.now(), due))
 
@@ -124,8 +125,8 @@ class Meter(StateMachine):
 async def run_exactly_once(feature: FeatureClient) -> None:
     """Increment this client's counter from concurrent tasks, and then check all its calls so far."""
     model = await _current_model(feature)
-    # The workload ``machines`` also runs this function, with fewer calls.
-    calls_per_caller = _CALLS if feature.kind == "exactly-once" else 1
+    is_part_of_other_workload = feature.kind != "exactly-once"
+    calls_per_caller = 1 if is_part_of_other_workload else _CALLS_PER_CALLER
     caller_count = feature.rng.randint(1, _CALLERS_MAX)
     callers = [partial(model.call_repeatedly, calls_per_caller) for _ in range(caller_count)]
     await feature.concurrently(*callers)
@@ -135,15 +136,15 @@ async def run_exactly_once(feature: FeatureClient) -> None:
         await model.wait_for_timers()
 
 
-async def _current_model(feature: FeatureClient) -> _Model:
+async def _current_model(feature: FeatureClient) -> _MeterModel:
     """Return the model of the previous iteration, or a new one after a restart or a gap in the events."""
     key = f"g/{feature.kind}/meter/{feature.context.number}"
-    model: _Model | None = feature.recorder.shared.get(key)
+    model: _MeterModel | None = feature.recorder.shared.get(key)
     # The shared dict outlives a restart of this client, but the restarted client has a new ``feature``.
     if model is not None and model.feature is feature and not model.has_lost_events:
         return model
     last_event = await _read_last_event(feature)
-    model = _Model(feature, last_event)
+    model = _MeterModel(feature, last_event)
     feature.recorder.shared[key] = model
     return model
 
@@ -155,7 +156,7 @@ async def _read_last_event(feature: FeatureClient) -> int:
     return last_event
 
 
-class _Model:
+class _MeterModel:
     """The calls of one client, and the events of all clients.
 
     Each call of ``Meter.add`` has a sequential number, its token. It increments this client's counter, sets a
@@ -166,16 +167,20 @@ class _Model:
     def __init__(self, feature: FeatureClient, last_event: int) -> None:
         self.feature = feature
         self.rng = feature.rng
-        self.client = unique_number(feature)  # selects the counter; a restarted client gets a new one
-        self.has_lost_events = False  # events have expired unread, so this model must be replaced
-        self.last_token = 0  # the token of the latest call
-        self.results: dict[int, tuple[int, int]] = {}  # each successful call's count and ticket, by token
-        self.unknown: set[int] = set()  # the tokens of the calls with an unknown outcome
-        self.invoked_at: dict[int, int] = {}  # the invocation times in the history, by token
-        self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
-        self.timers: dict[tuple[int, int], float] = {}  # the due times of set timers, by client and token
+        self.client_id = unique_number(feature)  # selects the counter; a restarted client gets a new one
+
+        # This client's calls, each identified by its token.
+        self.last_token = 0
+        self.invoked_at: dict[int, int] = {}  # the time of each call in the history
+        self.returned_results: dict[int, tuple[int, int]] = {}  # the count and ticket of each successful call
+        self.tokens_with_unknown_outcome: set[int] = set()
+
+        # What the events have shown so far.
+        self.results_in_events: dict[int, tuple[int, int]] = {}  # the count and ticket of each applied call
+        self.due_times: dict[tuple[int, int], float] = {}  # of all set timers, by client ID and token
         self.last_event = last_event  # the number of the last event received
         self.last_event_time = 0.0  # its replicated time
+        self.has_lost_events = False  # events have expired unread, so this model must be replaced
         self.events = feature.db.subscribe(Meter, Change, since=last_event)  # those of all clients
 
     async def call_repeatedly(self, count: int) -> None:
@@ -189,8 +194,8 @@ class _Model:
             # An unknown outcome does not end the check, because ``verify`` allows for both possibilities.
             with suppress(Indeterminate):
                 await self._add_with_random_arguments(token)
-                await self._follow_up(token)
-            pause_ms = self.rng.randrange(_PAUSE_MS)
+                await self._take_random_follow_up_action(token)
+            pause_ms = self.rng.randrange(_PAUSE_MS_MAX)
             await self.feature.clock.sleep(pause_ms / 1000)
 
     async def _add_with_random_arguments(self, token: int) -> None:
@@ -198,58 +203,64 @@ class _Model:
 
         The race tests that a query never sees a write that is not committed yet.
         """
-        timer_delay = self.rng.choice(_DELAYS)
+        timer_delay = self.rng.choice(_TIMER_DELAYS_SECONDS)
         # With ``undo``, the command raises after its writes, and the cluster must discard them.
         undo = self.rng.random() < 0.1
-        add = partial(self._record_add, token, timer_delay, undo)
+        add = partial(self._add_with_history_entry, token, timer_delay, undo)
         races_with_query = self.rng.choice((False, False, True))
         if races_with_query:
-            await self.feature.concurrently(add, self._read_soon)
+            await self.feature.concurrently(add, self._read_after_short_delay)
         else:
             await self.feature.concurrently(add)
 
-    async def _follow_up(self, token: int) -> None:
+    async def _take_random_follow_up_action(self, token: int) -> None:
         """After a call, cancel its timer, set that timer again, read the counter, or do nothing.
 
         The outcomes are not checked here. The model learns what has become of a timer from the events.
         """
         match self.rng.choice(("cancel", "move", "move", "read", "nothing")):
             case "cancel":
-                cancel = partial(self.feature.db.call, Meter.cancel, self.client, token)
+                cancel = partial(self.feature.db.call, Meter.cancel, self.client_id, token)
                 await self.feature.request("cancel", cancel, value=token)
             case "move":
-                delay = self.rng.choice(_DELAYS)
-                move = partial(self.feature.db.call, Meter.move, self.client, token, delay)
+                delay = self.rng.choice(_TIMER_DELAYS_SECONDS)
+                move = partial(self.feature.db.call, Meter.move, self.client_id, token, delay)
                 await self.feature.request("move", move, value=token)
             case "read":
-                await self._read()
+                await self._read_and_check_linearizable()
 
-    async def _record_add(self, token: int, delay: float, undo: bool) -> None:
-        """Make a call as an operation of the history, and remember when it was invoked."""
-        add = partial(self._add, self.client, token, delay, undo)  # a report shows these arguments
+    async def _add_with_history_entry(self, token: int, delay: float, undo: bool) -> None:
+        """Call ``Meter.add`` as an operation of the history, and remember when it was invoked."""
+        # The report of a failure shows the arguments of this ``partial``.
+        add = partial(self._add_and_record_outcome, self.client_id, token, delay, undo)
         await self.feature.request("meter.add", add, value=token)
         self.invoked_at[token] = self.feature.last_call
 
-    async def _read_soon(self) -> None:
+    async def _read_after_short_delay(self) -> None:
         """Check that a query sees no uncommitted write, by reading while a call is likely to be in flight."""
         await self.feature.clock.sleep(self.rng.choice((0.0, 0.0005, 0.002, 0.01)))
-        await self._read()
+        await self._read_and_check_linearizable()
 
-    async def _read(self) -> tuple[int, int]:
-        """Query the counter and the number of the last event, and check that the query is linearizable.
+    async def _read_and_check_linearizable(self) -> tuple[int, int]:
+        """Query and return the counter and the number of the last event.
 
-        Other calls may be in flight. The query must see all that have returned, and none that is uncommitted.
+        The query must see each call that has returned, and none that is still in flight and uncommitted.
         """
         feature = self.feature
-        highest_returned = max((count for count, _ticket in self.results.values()), default=0)
-        count, last_event = await feature.expect_ok("read", partial(feature.db.call, Meter.read, self.client))
+        highest_returned = max((count for count, _ticket in self.returned_results.values()), default=0)
+        count, last_event = await feature.expect_ok(
+            "read", partial(feature.db.call, Meter.read, self.client_id)
+        )
         text = f"a query read {count} after a call had returned {highest_returned}"
         feature.check(count >= highest_returned, text, violates="fresh read")
         await self._check_event_is_committed(last_event)
         return count, last_event
 
     async def _check_event_is_committed(self, number: int) -> None:
-        """Check that ``Events``, which serves only committed events, has one that a query has seen."""
+        """Check that the event with this number, which a query has seen, is committed.
+
+        The RPC ``Events`` serves only committed events, so its last event must not be an earlier one.
+        """
         feature = self.feature
         request = rpc.EventsRequest(machine="meter", only_last=True)
         read_events = partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
@@ -257,7 +268,9 @@ class _Model:
         text = f"a query saw event {number}, but afterwards the last one was {committed.last}"
         feature.check(committed.last >= number, text, violates="committed read")
 
-    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
+    async def _add_and_record_outcome(
+        self, client: int, token: int, delay: float, undo: bool
+    ) -> tuple[int, int] | Undone:
         """Call ``Meter.add``, and record in the model whether it has succeeded or has an unknown outcome.
 
         Args:
@@ -269,71 +282,68 @@ class _Model:
             The new count and the ticket, or the ``Undone`` that the call has raised.
         """
         arguments = (client, token, delay, undo)
-        # ``_add_twice`` sends raw requests and expects a result, so it cannot make a call that raises.
-        sends_twice = not undo and self.rng.random() < 0.25
+        # The concurrent retry uses raw requests, and does not support a call that raises.
+        sends_concurrent_retry = not undo and self.rng.random() < 0.25
         try:
-            if sends_twice:
-                result = await self._add_twice(token, json.dumps(arguments))
+            if sends_concurrent_retry:
+                result = await self._add_with_concurrent_retry(token, json.dumps(arguments))
             else:
                 result = await self.feature.db.call(Meter.add, *arguments)
         except Undone as undone:
             self.feature.check_equal(f"the error of call {token}", undone.args, (token,))
             return undone
         except OutcomeUnknown:
-            self.unknown.add(token)
+            self.tokens_with_unknown_outcome.add(token)
             raise
-        self.results[token] = result
+        self.returned_results[token] = result
         return result
 
-    async def _add_twice(self, token: int, arguments: str) -> tuple[int, int]:
-        """Send a call and its retry at the same time, as a client with a very short timeout would.
+    async def _add_with_concurrent_retry(self, token: int, arguments_json: str) -> tuple[int, int]:
+        """Send a call of ``Meter.add`` and its retry at the same time, and return the count and the ticket.
 
         The cluster must apply only one of them. Otherwise there are two events, which ``verify`` detects.
-
-        Args:
-            arguments: Those of ``Meter.add``, as JSON.
-
-        Returns:
-            The new count and the ticket.
         """
-        client = self.feature.client
-        request = rpc.CallRequest(machine="meter", method="add", arguments=arguments)
-        # The request that opens a session names the first method to be called, so ``request`` serves for
-        # both. The client may retry the opening (``idempotent``), because a spare session does no harm.
-        opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
-        # Both attempts have the same sequence number in a new session, which marks them as the same call.
-        request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
+        request = await self._add_request_in_new_session(arguments_json)
         results: list[tuple[int, int]] = []
 
-        async def send() -> None:
-            # One successful attempt is enough. If both fail, the outcome is unknown.
-            with suppress(TercetError):
-                response = await client.call(CALL, request, rpc.CallResponse.FromString)
+        async def attempt() -> None:
+            with suppress(TercetError):  # one successful attempt is enough
+                response = await self.feature.client.call(CALL, request, rpc.CallResponse.FromString)
                 count, ticket = json.loads(response.result)
                 results.append((count, ticket))
 
-        await self.feature.concurrently(send, send)
+        await self.feature.concurrently(attempt, attempt)
         if not results:
             raise OutcomeUnknown(f"both attempts of call {token} have failed")
-        # If both attempts have succeeded, either result will do. ``verify`` compares it with the call's
-        # event.
-        return results[-1]
+        return results[-1]  # either will do; ``verify`` compares it with the call's event
+
+    async def _add_request_in_new_session(self, arguments_json: str) -> rpc.CallRequest:
+        """Open a session, and return a request for ``Meter.add`` as the first call of that session.
+
+        By its session and sequence number, the cluster recognizes each copy of the request as the same call.
+        """
+        client = self.feature.client
+        request = rpc.CallRequest(machine="meter", method="add", arguments=arguments_json)
+        # ``OpenSession`` takes the request of the first call. A retry only leaves a spare session.
+        opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
+        request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
+        return request
 
     async def verify(self) -> None:
         """Check that the counter, the results of the calls and the events agree. No call may be in flight."""
-        count, last_event = await self._read()
+        count, last_event = await self._read_and_check_linearizable()
         self._check_count_matches_outcomes(count)
         if self.rng.random() < 0.3:
             # Continue in a new subscription, as a restarted program would. No event may be lost or repeated.
             self.events = self.feature.db.subscribe(Meter, Change, since=self.events.position)
         while self.last_event < last_event:
-            await self._receive()
+            await self._receive_and_apply_event()
         self._check_events_match_calls(count, last_event)
 
     def _check_count_matches_outcomes(self, count: int) -> None:
         """Check that each successful call has counted once, and each with an unknown outcome at most once."""
-        succeeded = len(self.results)
-        unknown = len(self.unknown)
+        succeeded = len(self.returned_results)
+        unknown = len(self.tokens_with_unknown_outcome)
         text = (
             f"the counter is {count} after {succeeded} calls that succeeded and {unknown} with an unknown "
             "outcome"
@@ -348,34 +358,41 @@ class _Model:
             last_event: The last event that this query has seen. The model has received it.
         """
         check = self.feature.check
+        event_count = len(self.results_in_events)
         # Events after ``last_event`` may belong to increments that the query has not seen.
         has_later_events = self.last_event > last_event
-        check(has_later_events or count == len(self.added), f"{count} calls have {len(self.added)} events")
-        for token, result in self.results.items():
-            check(self.added.get(token) == result, f"call {token} returned {result}, unlike its event")
+        check(has_later_events or count == event_count, f"{count} calls have {event_count} events")
+        for token, returned in self.returned_results.items():
+            in_event = self.results_in_events.get(token)
+            check(in_event == returned, f"call {token} returned {returned}, unlike its event")
 
     async def wait_for_timers(self) -> None:
         """Receive events, to check that each timer of this client eventually fires or is cancelled."""
-        # No timer fires while the cluster has an alarm, such as NOSPACE for a full database, so the wait
-        # below would be in vain. An alarm also fails every command. So first cancel a timer that does not
-        # exist: during an alarm, that call raises and ends this iteration.
-        unused_token = 0  # the tokens of calls start at 1
-        cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, unused_token)
-        await self.feature.expect_ok("cancel", cancel_nothing)
-        while any(client == self.client for client, _token in self.timers):
-            await self._receive()
+        await self._end_iteration_if_alarm_is_active()  # no timer fires during an alarm
+        while any(client_id == self.client_id for client_id, _token in self.due_times):
+            await self._receive_and_apply_event()
 
-    async def _receive(self) -> None:
+    async def _end_iteration_if_alarm_is_active(self) -> None:
+        """End the iteration by raising if the cluster has an alarm, such as NOSPACE for a full database.
+
+        An alarm fails every command, so this calls one that has no effect.
+        """
+        unused_token = 0  # the tokens of calls start at 1
+        cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client_id, unused_token)
+        await self.feature.expect_ok("cancel", cancel_nothing)
+
+    async def _receive_and_apply_event(self) -> None:
         """Receive the next event of any client, check it, and apply it to the model."""
         number, change = await self._next_event()
         self._check_order(number, change)
         self.last_event = number
         self.last_event_time = change.time
-        if change.kind in ("added", "moved"):
-            self.timers[change.client, change.token] = change.due
+        sets_timer = change.kind in ("added", "moved")
+        if sets_timer:
+            self.due_times[change.client, change.token] = change.due
         else:  # the timer has fired or was cancelled
-            self._end_timer(change)
-        if change.kind == "added" and change.client == self.client:
+            self._record_end_of_timer(change)
+        if change.kind == "added" and change.client == self.client_id:
             self._record_applied_call(change)
 
     async def _next_event(self) -> tuple[int, Change]:
@@ -386,20 +403,20 @@ class _Model:
         """
         feature = self.feature
         # ``timeout_scale`` lengthens the wait on slow real hosts.
-        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
+        with feature.clock.timeout(_EVENT_TIMEOUT_SECONDS * feature.timeout_scale) as scope:
             try:
                 event = await anext(self.events)
             except EventsLost as gap:
-                await self._check_gap_is_justified(gap)
+                await self._check_lag_exceeds_retention(gap)
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
-            next_event = f"event {self.last_event + 1}; {len(self.timers)} timers are set"
-            await time_out(feature, waiting_for=next_event)  # always raises ``Indeterminate``
+            next_event = f"event {self.last_event + 1}; {len(self.due_times)} timers are set"
+            await raise_timeout(feature, waiting_for=next_event)
         return event
 
-    async def _check_gap_is_justified(self, gap: EventsLost) -> None:
-        """Check that the subscription is further behind than the retention, which a run may shorten."""
+    async def _check_lag_exceeds_retention(self, gap: EventsLost) -> None:
+        """Check that a gap is legal: the subscription must lag by more events than the cluster retains."""
         newest_event = await _read_last_event(self.feature)
         lag = newest_event - self.last_event
         self.feature.check(lag > layout.EVENTS_MAX, str(gap))
@@ -414,27 +431,31 @@ class _Model:
             feature.check(change.time >= self.last_event_time, text)
 
     def _record_applied_call(self, change: Change) -> None:
-        """Record the event of one of this client's calls. It must be the first, and of no rejected call."""
+        """Record the event that shows that the cluster has applied one of this client's calls.
+
+        Check that the call has no earlier event, and that the cluster has not rejected it.
+        """
         check = self.feature.check
         token = change.token
         result = (change.count, change.ticket)
-        text = f"call {token} was applied twice: it returned {self.added.get(token)} and {result}"
+        earlier_result = self.results_in_events.get(token)
+        text = f"call {token} was applied twice: it returned {earlier_result} and {result}"
         invoked_at = self.invoked_at.get(token, 0)  # lets the report show the call
-        check(token not in self.added, text, invoked_at, violates="exactly-once")
+        check(earlier_result is None, text, invoked_at, violates="exactly-once")
         # Events are received only while this client has no call in flight. So a call that has neither
         # succeeded nor had an unknown outcome was rejected.
-        may_have_been_applied = token in self.results or token in self.unknown
+        may_have_been_applied = token in self.returned_results or token in self.tokens_with_unknown_outcome
         check(may_have_been_applied, f"rejected call {token} was applied")
-        self.added[token] = result
+        self.results_in_events[token] = result
 
-    def _end_timer(self, change: Change) -> None:
+    def _record_end_of_timer(self, change: Change) -> None:
         """Remove a timer that has fired or was cancelled from the model, and check that it was still set."""
         timer = (change.client, change.token)
-        if change.client != self.client and timer not in self.timers:
+        if change.client != self.client_id and timer not in self.due_times:
             return  # another client may have set it before this subscription began
         text = f"timer {timer} {change.kind} after it had fired or was cancelled"
-        self.feature.check(timer in self.timers, text)
-        due = self.timers.pop(timer)
+        self.feature.check(timer in self.due_times, text)
+        due = self.due_times.pop(timer)
         # Times are comparable only if no workload has set the replicated time back.
         if change.kind == "fired" and not was_time_reset(self.feature):
             self._check_firing_time(change, due)
@@ -446,5 +467,5 @@ class _Model:
         # The event repeats the due time that the timer was set with, so a replaced timer shows here.
         check(fired.due == due, f"timer {timer} fired as it was set for {fired.due}, not for {due}")
         check(fired.time >= due, f"timer {timer} fired at {fired.time}, before {due}")
-        skipped = [other for other, other_due in self.timers.items() if other_due < due]
+        skipped = [other for other, other_due in self.due_times.items() if other_due < due]
         check(not skipped, f"timers {skipped} were due before {timer}, but have not fired")

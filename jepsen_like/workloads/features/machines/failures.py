@@ -1,8 +1,9 @@
 """Commands, timers, upgrades and conversions that fail, exceed their time limit, or end their member.
 
 Such code must leave no write, and must not keep other values from being converted. A *check* is one numbered
-test of one such mistake. If ``_does_harm`` returns True, the simulator treats the running code as interrupted
-once it returns, so the member must discard its writes. ``sim.checkers.driver_rules`` counts members' exits.
+test of one such mistake. If ``_try_to_harm_member`` returns True, the simulator treats the running code as
+interrupted once it returns, so the member must discard its writes. ``sim.checkers.driver_rules`` counts the
+exits of members.
 """
 
 from __future__ import annotations
@@ -30,19 +31,29 @@ from tercet.sim.world.user_code import HARMS, simulate_harm
 
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
-from .operations import finish, import_request, random_operation_id
-from .requests import END_OF_ITERATION, Step, call, expect_ok, export, polling_rounds, run_steps, send
+from .operations import complete_operation, import_request, random_operation_id
+from .requests import (
+    END_OF_ITERATION,
+    Step,
+    call,
+    expect_ok,
+    export,
+    poll_until_timeout,
+    run_resumable_steps,
+    send_allowing_rejection,
+)
 
 __all__ = ["run_failures"]
 
-_JOBS: Final = 3  # table items and events per check; only the first of each can have a mistake
-_LEAKED: Final = -1  # written only by code that does not return
-_ELECTIONS_SECONDS: Final = 3.0  # enough for code to end one leader after another, until it is given up
+_JOBS_PER_CHECK: Final = 3  # as table items and as events; only the first of each can have a mistake
+_MUST_BE_DISCARDED: Final = -1  # the count that faulty code writes; it must never reach the state
+#: Enough for faulty code to end one leader after another, until the cluster stops running it.
+_SETTLE_SECONDS_AFTER_EXIT: Final = 3.0
 # The timeout of a call that the leader may hold for seconds.
-_CALL_SECONDS: Final = 6.0
+_LONG_CALL_TIMEOUT_SECONDS: Final = 6.0
 # For the stalled caller: the limit on the requests that a member queues, and the size of a large result.
-_QUEUED_BYTES: Final = 30_000
-_RESULT_BYTES: Final = 3_000
+_QUEUED_BYTES_MAX: Final = 30_000
+_LARGE_RESULT_BYTES: Final = 3_000
 
 
 @dataclass
@@ -61,8 +72,13 @@ class Prepared:
     check: int
 
 
-def _does_harm(job: Job) -> bool:
-    """Simulate a job's mistake if it harms the member, as a timeout or exit does. Return whether it did."""
+def _try_to_harm_member(job: Job) -> bool:
+    """Simulate the job's mistake if it is one that harms the member, such as a timeout or an exit.
+
+    Returns:
+        Whether the simulator has let the harm happen. If so, it treats the calling code as interrupted once
+        that returns, and the member must discard the code's writes.
+    """
     return job.mistake in HARMS and simulate_harm(job.mistake, job.check)
 
 
@@ -80,8 +96,8 @@ class _Fragile(StateMachine):
         """Count a run, unless it belongs to an earlier check."""
         if job.check != self.check:
             return
-        if _does_harm(job):
-            self.runs = _LEAKED  # the member must discard this write
+        if _try_to_harm_member(job):
+            self.runs = _MUST_BE_DISCARDED
         else:
             self.runs += 1
 
@@ -99,22 +115,34 @@ class FragileA(_Fragile):
     @command
     def prepare(self, check: int, place: str, mistake: str) -> int:
         """Replace the state, and return the number of the last event."""
+        # ``place`` names the code that must make the mistake: "command", "timer", "upgrade", or the
+        # conversion of an "item" or an "event". For "command", the caller passes it to ``run`` later.
         if check <= self.check:  # a retry, or a late call of an earlier check
             return self.last_event()
-        faulty = Job(check, mistake)
         self.check = check
         self.runs = 0
         self.upgrade_mistake = mistake if place == "upgrade" else ""
+        faulty = Job(check, mistake)
+        self._replace_jobs(place, faulty)
+        self._replace_timers(place, faulty)
+        return self.last_event()
+
+    def _replace_jobs(self, place: str, faulty: Job) -> None:
+        """Store and emit new jobs. The first item or event is ``faulty`` if ``place`` names it."""
         self.jobs.clear()
-        self.emit(Prepared(check))
-        for number in range(_JOBS):  # only the first item or the first event has the mistake
-            self.jobs[number] = faulty if place == "item" and number == 0 else Job(check)
-            self.emit(faulty if place == "event" and number == 0 else Job(check))
+        self.emit(Prepared(self.check))
+        for number in range(_JOBS_PER_CHECK):
+            is_first = number == 0
+            self.jobs[number] = faulty if is_first and place == "item" else Job(self.check)
+            self.emit(faulty if is_first and place == "event" else Job(self.check))
+
+    def _replace_timers(self, place: str, faulty: Job) -> None:
+        """Set a harmless timer and, if ``place`` is "timer", one that runs the ``faulty`` job."""
+        # The second release may inherit this timer, although it lacks the timer's command.
         self.set_timer("removed", 0.3, self.removed)
-        self.cancel_timer("run")
+        self.cancel_timer("run")  # that of an earlier check
         if place == "timer":
             self.set_timer("run", 0.05, self.run, faulty)
-        return self.last_event()
 
     @command
     def removed(self) -> None:
@@ -132,23 +160,31 @@ class FragileB(_Fragile, version=2):
     added: int = 0
 
     def upgrade(self, version: int) -> None:
-        """Count a run, and move a field."""
+        """Count a run and move the removed field ``former`` to ``added``, or make the planted mistake."""
         job = Job(self.check, self.upgrade_mistake)
-        # The member must discard ``_LEAKED``, together with the rest of an upgrade that does harm.
-        self.runs = _LEAKED if _does_harm(job) else self.runs + 1
-        # It is a mistake to ignore the removed field ``former``, and to read a field that never existed.
-        if job.mistake != "ignored field":
-            self.added = self.former_value("missing" if job.mistake == "missing field" else "former")
+        if _try_to_harm_member(job):
+            self.runs = _MUST_BE_DISCARDED
+        else:
+            self.runs += 1
+
+        if job.mistake == "ignored field":
+            pass  # an upgrade fails unless it reads each removed field
+        elif job.mistake == "missing field":
+            self.added = self.former_value("missing")  # fails, because no such field has ever existed
+        else:
+            self.added = self.former_value("former")
 
     @convert(Job, to_version=2)
     @staticmethod
     def count_conversion(old: dict[str, Any]) -> dict[str, Any]:
-        """Count a conversion."""
-        # The member must discard each result that has ``_LEAKED``.
+        """Convert a job by incrementing its count of conversions, or make the mistake that it names."""
         job = Job(**old)
         if job.mistake == "too large":
-            return {**old, "mistake": "x" * (MemberConfig().max_request_bytes + 1), "conversions": _LEAKED}
-        return {**old, "conversions": _LEAKED if _does_harm(job) else job.conversions + 1}
+            oversized_text = "x" * (MemberConfig().max_request_bytes + 1)
+            return {**old, "mistake": oversized_text, "conversions": _MUST_BE_DISCARDED}
+        if _try_to_harm_member(job):
+            return {**old, "conversions": _MUST_BE_DISCARDED}
+        return {**old, "conversions": job.conversions + 1}
 
 
 @feature_workload(
@@ -166,7 +202,7 @@ class FragileB(_Fragile, version=2):
         **{knob: (value,) for knob, value in SMALL_RESPONSE_MEMORY.items()},
         "election_timeout_ms": (500,),
         "net.server.machines.rollout.RETRY_SECONDS": (1,),
-        "net.statemachine.requests.QUEUED_BYTES_MAX": (_QUEUED_BYTES,),
+        "net.statemachine.requests.QUEUED_BYTES_MAX": (_QUEUED_BYTES_MAX,),
         "net.statemachine.rewrite._COUNTED_BATCHES": (16,),  # the default; fewer would not bound the exits
     },
 )
@@ -175,18 +211,17 @@ async def run_failures(feature: FeatureClient) -> None:
 
     Some iterations also check that a caller that never reads its responses does not block other callers.
     """
-    # ``run_steps`` remembers the current step, so an interrupted check continues in the next iteration.
-    await run_steps(feature, _all_steps)
+    await run_resumable_steps(feature, _all_steps)
     if feature.rng.random() < 0.4:
         await _check_stalled_caller(feature)
 
 
 _SETTLE_SECONDS: Final = 0.3  # enough for a mistake that ends no member to have its effects
 #: The mistakes that fail an upgrade in every run. The others need the simulator's fault ``harmful-calls``.
-_CERTAIN_UPGRADE_FAILURES: Final = ("missing field", "ignored field")
+_MISTAKES_THAT_ALWAYS_FAIL_UPGRADES: Final = ("missing field", "ignored field")
 #: Pairs of the code that makes a mistake, and the mistake. "item" and "event" stand for the conversion of a
-#: table item and of an event. Ending members takes seconds, so only a run's first check uses ``_EXITS``.
-_EXITS: Final = (
+#: table item and of an event. A fatal mistake ends the member's process.
+_FATAL_MISTAKES: Final = (
     ("command", "exit"),
     ("command", "exit"),
     ("timer", "exit"),
@@ -194,7 +229,7 @@ _EXITS: Final = (
     ("upgrade", "exit"),
     ("item", "exit"),
 )
-_MISTAKES: Final = (
+_NONFATAL_MISTAKES: Final = (
     ("command", "timeout"),
     ("timer", "timeout"),
     ("upgrade", "timeout"),
@@ -211,107 +246,113 @@ _MISTAKES: Final = (
 
 
 def _all_steps(rng: Random) -> Iterator[Step | None]:
-    """Yield the steps of an endless series of checks for ``run_steps``, with one check per iteration.
+    """Yield the steps of an endless series of checks, with one check per iteration.
 
     A check plants one mistake, such as a timeout, in one place of the state machine's code, such as a timer.
     It then makes that code run, and verifies what it has left behind.
     """
     for number in count(1):
         # A mistake that ends the members' processes takes seconds, so only the first check may choose one.
-        ends_members = number == 1 and rng.random() < 0.7
-        place, mistake = rng.choice(_EXITS if ends_members else _MISTAKES)
-        check = _Check(number, place, mistake)
+        is_fatal = number == 1 and rng.random() < 0.7
+        place, mistake = rng.choice(_FATAL_MISTAKES if is_fatal else _NONFATAL_MISTAKES)
+        check = _MistakeCheck(number, place, mistake)
         yield check.plant_mistake
         if place == "command":
             yield check.call_faulty_command
             yield check.verify_run_count
         elif place == "timer":
-            yield check.wait_until_settled  # the timer fires by itself
+            yield check.wait_for_mistake_to_take_effect  # the timer fires by itself
             yield check.verify_run_count
-        else:
-            # Importing the state into the second release runs its upgrade and its conversions. This
-            # generator resumes only after a step has completed, so ``exported`` is set by the next line.
-            yield check.export_first_release
-            request = import_request(check.exported, "fragile_b", random_operation_id(rng))
-            yield partial(finish, request=request, rows=check.exported.rows)
-            yield check.verify_upgrade if place == "upgrade" else check.verify_conversions
+        elif place == "upgrade":
+            yield from _steps_to_activate_second_release(check, rng)
+            yield check.verify_upgrade
+        else:  # the conversion of an "item" or an "event"
+            yield from _steps_to_activate_second_release(check, rng)
+            yield check.verify_conversions
         yield END_OF_ITERATION
 
 
-class _Check:
+def _steps_to_activate_second_release(check: _MistakeCheck, rng: Random) -> Iterator[Step]:
+    """Yield the steps that import the state into the second release, so that it is upgraded and converted."""
+    yield check.export_first_release
+    # The caller resumes this generator only after that step has completed, so ``exported`` is set now.
+    request = import_request(check.exported, "fragile_b", random_operation_id(rng))
+    yield partial(complete_operation, request=request, rows=check.exported.rows)
+
+
+class _MistakeCheck:
     """The steps that check one mistake. A step is repeated if its outcome is unknown.
 
     ``FragileA`` and ``FragileB`` are two releases of a state machine, whose code makes the mistake that its
-    state names. The code counts its runs and conversions in the state. If it fails, it writes ``_LEAKED`` as
-    that count, which the cluster must discard. The mistake "exit" ends the member's process. A timeout or an
-    exit is simulated only while the fault ``harmful-calls`` is active, so such code may also succeed.
-    As in ``machine-lifecycle``, an import of the first release's state activates the second release.
+    state names. The code counts its runs and conversions in the state, and faulty code writes
+    ``_MUST_BE_DISCARDED`` as that count. The mistake "exit" ends the member's process. A timeout or an exit
+    is simulated only while the fault ``harmful-calls`` is active, so such code may also succeed.
     """
 
     def __init__(self, number: int, place: str, mistake: str) -> None:
         self.number = number  # the number of this check; a run's first check is 1
-        self.place = place  # the code that makes the mistake; see ``_MISTAKES``
+        self.place = place  # the code that makes the mistake; for example, "timer"
         self.mistake = mistake
         self.exported = rpc.ExportResponse()  # the first release's state, after ``export_first_release``
         self._last_event = 0  # the number of the last event that ``plant_mistake`` has emitted
-        self._possible_runs: tuple[int, ...] = (0, 1)  # how often the command or timer may have run
-        self._has_called = False  # the faulty command has been sent
-        self._settled_at = 0.0  # the time by which the mistake should have had its effects
+        self._possible_run_counts: tuple[int, ...] = (0, 1)  # of the faulty command or timer
+        self._has_sent_command = False
+        self._effects_expected_by = 0.0  # in virtual seconds
 
     async def plant_mistake(self, feature: FeatureClient) -> None:
         """Reset the state of the first release, and store in it which code must make which mistake."""
         self._last_event = await call(feature, FragileA.prepare, self.number, self.place, self.mistake)
-        settle_seconds = _ELECTIONS_SECONDS if self.mistake == "exit" else _SETTLE_SECONDS
-        self._settled_at = feature.now + settle_seconds
+        settle_seconds = _SETTLE_SECONDS_AFTER_EXIT if self.mistake == "exit" else _SETTLE_SECONDS
+        self._effects_expected_by = feature.now + settle_seconds
 
     async def export_first_release(self, feature: FeatureClient) -> None:
         """Read the state of the first release into ``exported``."""
         self.exported = await export(feature, "fragile_a")
 
-    async def wait_until_settled(self, feature: FeatureClient) -> None:
+    async def wait_for_mistake_to_take_effect(self, feature: FeatureClient) -> None:
         """Sleep until the mistake has had enough time to take effect."""
-        await feature.clock.sleep(max(0.0, self._settled_at - feature.now))
+        await feature.clock.sleep(max(0.0, self._effects_expected_by - feature.now))
 
     async def call_faulty_command(self, feature: FeatureClient) -> None:
         """Call the command that makes the mistake, and learn from its outcome whether it has run.
 
         This prepares ``verify_run_count``, which tests that a failed command leaves no write.
         """
-        if self._has_called:
+        if self._has_sent_command:
             # This step is being repeated after an unknown outcome. The command is not idempotent, so it must
-            # not be sent again, and both 0 and 1 runs remain possible.
+            # not be sent again.
             return
-        self._has_called = True
+        self._has_sent_command = True
         # The leader may hold the call for seconds, so this needs a client with a long timeout.
-        async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+        async with feature.context.client(request_timeout=_LONG_CALL_TIMEOUT_SECONDS, login=LOGIN) as client:
             attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
-            # ``feature.request`` makes the call and records it in the history. It returns the result, or the
-            # ``RpcError`` of a definite rejection. If the outcome is unknown, it raises ``Indeterminate``,
-            # and ``_possible_runs`` stays (0, 1).
+            # If the outcome is unknown, this raises, and both 0 and 1 runs remain possible.
             outcome = await feature.request("run", attempt, key=self.mistake, client=client)
         was_rejected = isinstance(outcome, RpcError)
-        self._possible_runs = (0,) if was_rejected else (1,)
+        self._possible_run_counts = (0,) if was_rejected else (1,)
 
     async def verify_run_count(self, feature: FeatureClient) -> None:
         """Check that a failed command or timer has left no write, and a successful one exactly one."""
         runs = await call(feature, FragileA.read)
         text = f"a {self.place} ({self.mistake}) has left the count {runs}"
-        feature.check(runs in self._possible_runs, text)
+        feature.check(runs in self._possible_run_counts, text)
 
     async def verify_upgrade(self, feature: FeatureClient) -> None:
-        """Check that the faulty upgrade is atomic: it has either run completely, or has changed nothing.
+        """Check that the faulty upgrade is atomic, and how the cluster answers requests after it."""
+        await self.wait_for_mistake_to_take_effect(feature)
+        # Listing the state machines must work, even if the upgrade of one of them fails.
+        await expect_ok(feature, "List", rpc.ListMachinesRequest())
+        # The other mistakes, a timeout and an exit, happen only while the simulator injects them.
+        must_fail = self.mistake in _MISTAKES_THAT_ALWAYS_FAIL_UPGRADES
+        if must_fail and feature.rng.random() < 0.5:
+            await _check_query_is_rejected(feature)
+        await self._check_upgrade_is_atomic(feature, must_fail=must_fail)
+
+    async def _check_upgrade_is_atomic(self, feature: FeatureClient, *, must_fail: bool) -> None:
+        """Check that the upgrade has changed nothing or, unless it ``must_fail``, has run completely.
 
         The imported state has version 1 and a count of 0 runs. A complete upgrade makes these 2 and 1.
         """
-        await self.wait_until_settled(feature)
-        # Listing the state machines must work, even if the upgrade of one of them fails.
-        await expect_ok(feature, "List", rpc.ListMachinesRequest())
-        # A timeout or an exit happens only while a fault is active, but some mistakes fail every upgrade. The
-        # new class then never becomes active, so it must also reject queries.
-        must_fail = self.mistake in _CERTAIN_UPGRADE_FAILURES
-        if must_fail and feature.rng.random() < 0.5:
-            await _check_query_is_rejected(feature)
-
         # Unlike a query, ``Inspect`` can read a state whose upgrade fails.
         state = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
         runs_json = state.fields[0].value
@@ -323,11 +364,11 @@ class _Check:
     async def verify_conversions(self, feature: FeatureClient) -> None:
         """Check that a value whose conversion fails does not keep the other values from being converted.
 
-        There are ``_JOBS`` values, of which only the first has the mistake. Each counts its conversions. The
-        count is 0 before the leader converts the value in the background, and must be 1 afterwards.
+        Only the first value has the mistake. Each value counts its conversions. The count is 0 before the
+        leader converts the value in the background, and must be 1 afterwards.
         """
-        await self.wait_until_settled(feature)
-        async for _ in polling_rounds(feature, waiting_for="the conversion of the other values"):
+        await self.wait_for_mistake_to_take_effect(feature)
+        async for _ in poll_until_timeout(feature, waiting_for="the conversion of the other values"):
             counts = await self._conversion_counts(feature)
             text = f"a conversion ({self.mistake}) has left the counts {counts}"
             feature.check(set(counts) <= {0, 1}, text)
@@ -336,7 +377,8 @@ class _Check:
                 # until the code changes. The other values may then never be converted.
                 return
             counts_without_mistake = counts[1:]
-            if counts_without_mistake == [1] * (_JOBS - 1):
+            each_converted_once = [1] * (_JOBS_PER_CHECK - 1)
+            if counts_without_mistake == each_converted_once:
                 return
 
     async def _conversion_counts(self, feature: FeatureClient) -> list[int]:
@@ -345,8 +387,8 @@ class _Check:
             state = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
             jobs = [item.value for item in state.items]
         else:
-            # The events of this check are the last ``_JOBS`` that ``plant_mistake`` has emitted.
-            request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
+            # The jobs are the last events that ``plant_mistake`` has emitted.
+            request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS_PER_CHECK)
             response = await expect_ok(feature, "Events", request)
             jobs = [event.data for event in response.events]
         # For a value whose conversion fails, the response has an empty string instead of JSON. Such a value
@@ -359,8 +401,8 @@ async def _check_query_is_rejected(feature: FeatureClient) -> None:
     request = rpc.CallRequest(machine="fragile_b", method="read")
     # While a class is not active, the leader keeps its calls waiting for some seconds before it rejects them.
     # So this needs a client with a long timeout.
-    async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-        response = await send(feature, "Call", request, client)
+    async with feature.context.client(request_timeout=_LONG_CALL_TIMEOUT_SECONDS, login=LOGIN) as client:
+        response = await send_allowing_rejection(feature, "Call", request, client)
     is_rejected = isinstance(response, RpcError) and response.code == Status.FAILED_PRECONDITION
     feature.check(is_rejected, f"after a failed upgrade, a query returned {response}")
 
@@ -378,11 +420,10 @@ async def _check_stalled_caller(feature: FeatureClient) -> None:
 
 
 async def _connect_stalled_caller(feature: FeatureClient, open_connections: ExitStack) -> None:
-    """Make a random member hold responses for a caller that never reads them.
+    """Connect to a random member, and send it requests whose responses this caller never reads.
 
-    The responses need more space than the member may buffer for one connection. A member that shared its
-    memory or its queues unfairly would then stop serving other callers, which ``_check_stalled_caller``
-    tests next. The connection must stay open for that, so it is closed only when ``open_connections`` exits.
+    The responses need more space than the member may buffer for one connection. The connection stays open
+    until ``open_connections`` exits, so the member must hold them while it serves other callers.
     """
     writes = _stalled_caller_writes(feature)
     # Faults may keep this caller from connecting or sending. The other callers must succeed either way.
@@ -398,8 +439,10 @@ async def _connect_stalled_caller(feature: FeatureClient, open_connections: Exit
 
 async def _check_large_result(feature: FeatureClient, letter: str) -> None:
     """Check that a query gets its complete, large result while a stalled caller occupies memory."""
-    result = await call(feature, FragileA.repeat, letter, _RESULT_BYTES)
-    feature.check(result == letter * _RESULT_BYTES, f"the query for {letter!r} returned {result[:20]!r}")
+    result = await call(feature, FragileA.repeat, letter, _LARGE_RESULT_BYTES)
+    feature.check(
+        result == letter * _LARGE_RESULT_BYTES, f"the query for {letter!r} returned {result[:20]!r}"
+    )
 
 
 def _encode_call(method: str, **arguments: object) -> bytes:
@@ -413,25 +456,30 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
 
     Returns:
         Two consecutive parts. The first has reads whose responses fill the memory that a member allows one
-        connection. The second has the requests that the member must handle in that state.
+        connection. The second has two calls that the member must handle in that state.
     """
-    # This workload lowers the memory for the responses of one connection to 12,000 bytes. The eight queries
-    # alone return twice that, so the exact counts do not matter. The exports add responses that the member
-    # streams.
-    export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
-    large_query = _encode_call("repeat", text="x", times=_RESULT_BYTES)
-    reads = [("/tercetpb.Machines/Export", export_request)] * 5
-    reads += [(CALL, large_query)] * 8
-
     small_command = _encode_call("removed")  # the command with this name does nothing
-    # A member has one queue for queries and one for commands. This request alone is too large for either.
-    query_or_command = feature.rng.choice(("repeat", "removed"))
-    oversized_call = _encode_call(query_or_command, text="x" * _QUEUED_BYTES, times=0)
-    later_calls = [(CALL, small_command), (CALL, oversized_call)]
+    later_calls = [(CALL, small_command), (CALL, _call_too_large_to_queue(feature.rng))]
+    data = grpc_without_window(_reads_that_fill_response_memory() + later_calls, feature.client.metadata)
+    # Cut just before the message of the first later call, so that neither call can run without part two.
+    cut = data.index(small_command)
+    return data[:cut], data[cut:]
 
-    # The client announces an HTTP/2 flow-control window of 0, so the member must keep all response data.
-    data = grpc_without_window(reads + later_calls, feature.client.metadata)
-    # This splits the data between the headers and the message of the first later call. The member cannot run
-    # a call without its message, so both later calls still wait for the second part.
-    start_of_later_calls = data.index(small_command)
-    return data[:start_of_later_calls], data[start_of_later_calls:]
+
+def _reads_that_fill_response_memory() -> list[tuple[str, bytes]]:
+    """Return the RPC path and the request of reads whose responses exceed the memory of one connection.
+
+    This workload lowers that memory to 12,000 bytes. The queries alone return twice as much, so the exact
+    counts do not matter. The exports add responses that the member streams.
+    """
+    export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
+    large_query = _encode_call("repeat", text="x", times=_LARGE_RESULT_BYTES)
+    exports = [("/tercetpb.Machines/Export", export_request)] * 5
+    queries = [(CALL, large_query)] * 8
+    return exports + queries
+
+
+def _call_too_large_to_queue(rng: Random) -> bytes:
+    """Return an encoded call that alone exceeds a member's queue for queries, or its queue for commands."""
+    query_or_command = rng.choice(("repeat", "removed"))
+    return _encode_call(query_or_command, text="x" * _QUEUED_BYTES_MAX, times=0)

@@ -28,13 +28,13 @@ from tercet.net.statemachine.layout import OPERATIONS
 from tercet.net.statemachine.table import Table
 
 __all__ = [
-    "KEYS",
+    "KEYS_BY_TABLE",
     "MISTAKES",
-    "NOTES",
+    "NOTES_BY_INSPECTED_TEXT",
     "Ledger",
     "Report",
     "RolledBack",
-    "contents",
+    "observe_tables",
     "plain_state",
     "run_program",
 ]
@@ -68,8 +68,8 @@ class Side(int, Enum):
 _TEXTS: Final = ("", "\0", "a", "a\0", "a\0\0b", "a\1", "ab", "ößi", "\U0001f600")
 _NOON: Final = datetime(2020, 2, 29, 12, tzinfo=UTC)
 _TIMES: Final = (_NOON, _NOON + timedelta(microseconds=1), _NOON.replace(year=1904))
-#: The keys that programs use, by table.
-KEYS: Final[dict[str, tuple[Any, ...]]] = {
+#: The keys that programs use.
+KEYS_BY_TABLE: Final[dict[str, tuple[Any, ...]]] = {
     "accounts": _TEXTS,
     "numbers": (-(1 << 63), *range(-12, 12), 255, 256, (1 << 64) - 1),
     "rates": (-1e300, -2.5, -1.0, -5e-324, 0.0, 5e-324, 1.0, 2.5),
@@ -81,21 +81,21 @@ KEYS: Final[dict[str, tuple[Any, ...]]] = {
         product((date.min, _NOON.date()), (UUID(int=1), UUID(int=1 << 127)), (datetime.min, datetime.max))
     ),
 }
-_MIXED: Final = {"a": [b"b", float("inf"), _TIMES[2]]}
-#: The values of the field ``note``, by what ``Inspect`` shows.
-NOTES: Final[dict[str, Any]] = {
+_NOTE_WITH_NON_JSON_VALUES: Final = {"a": [b"b", float("inf"), _TIMES[2]]}
+#: Values for the field ``note`` that are hard to store faithfully.
+NOTES_BY_INSPECTED_TEXT: Final[dict[str, Any]] = {
     "null": None,
     "1": 1,
     "1.0": 1.0,
     "true": True,
     f'"{OPERATIONS}"': OPERATIONS,  # members search each entry for this name
-    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': _MIXED,
+    '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': _NOTE_WITH_NON_JSON_VALUES,
     '[[1,0],["1",[[0.5,0]]]]': {1: 0, "1": {0.5: 0}},
     "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),  # too deep to be shown in full
 }
 
 
-def _with_attribute() -> Account:
+def _account_with_undeclared_attribute() -> Account:
     """Return an account with an attribute that its class does not declare."""
     account = Account()
     vars(account)["undeclared"] = 1
@@ -118,7 +118,7 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "field type": lambda self: setattr(self, "marks", [100]),
     "table type": lambda self: setattr(self, "numbers", []),
     "undeclared field": lambda self: setattr(self, "undeclared", 1),
-    "undeclared attribute": lambda self: self.accounts.update(a=_with_attribute()),
+    "undeclared attribute": lambda self: self.accounts.update(a=_account_with_undeclared_attribute()),
     "deleted field": lambda self: delattr(self, "marks"),
     "deleted attribute": lambda self: delattr(self, "undeclared"),
     "stale derived attribute": lambda self: self.statement.amounts.append(1),
@@ -142,7 +142,7 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
 }
 _NOON_IN_OTHER_ZONE: Final[datetime] = _NOON.astimezone(timezone(timedelta(hours=2)))
 #: Keys for lookups in any table. Some equal a stored key of another type or time zone.
-_FOREIGN_KEYS: Final = (
+_KEYS_OF_OTHER_TYPES: Final = (
     None,
     1,
     1.0,
@@ -196,6 +196,8 @@ class Ledger(StateMachine):
     @command
     def run(self, seed: int, since: int, ending: str) -> Report:
         """Run a program. ``ending`` is "commit", "roll back" or a key of ``MISTAKES``."""
+        # ``seeds`` logs the committed programs in order. The caller knows the first ``since`` of them, and
+        # needs the others to bring its model to the state in which this program runs.
         earlier_seeds = list(self.seeds.values(start=since))
         report = Report(earlier_seeds, run_program(self, seed))
         self.seeds[len(self.seeds)] = seed
@@ -209,23 +211,24 @@ class Ledger(StateMachine):
     @query
     def read(self, seed: int, since: int) -> Report:
         """Observe the whole state, and run a program, whose changes must be discarded."""
+        # ``seeds`` logs the committed programs in order. The caller already knows the first ``since``.
         earlier_seeds = list(self.seeds.values(start=since))
-        observations = contents(self)
+        observations = observe_tables(self)
         observations += run_program(self, seed)
         return Report(earlier_seeds, observations)
 
 
 def plain_state() -> SimpleNamespace:
     """Return the initial state of the model."""
-    tables: dict[str, dict[Any, Any]] = {name: {} for name in KEYS}
+    tables: dict[str, dict[Any, Any]] = {name: {} for name in KEYS_BY_TABLE}
     return SimpleNamespace(**tables, marks=set(), statement=Statement(), note=None)
 
 
-def contents(state: Any) -> list[str]:
-    """Return an observation of each table of a ``Ledger`` or of the model."""
+def observe_tables(state: Any) -> list[str]:
+    """Return a text for the items of each table. ``state`` is a ``Ledger`` or the model."""
     observations = []
-    for name in KEYS:
-        items = list(_view(getattr(state, name), "items"))
+    for name in KEYS_BY_TABLE:
+        items = list(_ordered_view(getattr(state, name), "items"))
         observations.append(_observation(name, items))
     return observations
 
@@ -238,17 +241,17 @@ def run_program(state: Any, seed: int) -> list[str]:
             must return the same observations, and leave equal contents again.
     """
     rng = Random(seed)
-    observations = _change_fields(state, seed, rng)
-    observations += _change_shared_items(state, rng)
-    # Every program changes one of two tables, so that consecutive commands often meet in the same one.
+    observations = _read_and_change_fields(state, seed, rng)
+    observations += _read_and_change_contended_items(state, rng)
+    # Every program changes one of two tables, so that consecutive commands often conflict.
     common_table = rng.choice(("accounts", "numbers"))
-    any_table = rng.choice(list(KEYS))
-    observations += _change_table(state, common_table, rng)
-    observations += _change_table(state, any_table, rng)
+    any_table = rng.choice(list(KEYS_BY_TABLE))
+    observations += _run_operations_on_table(state, common_table, rng)
+    observations += _run_operations_on_table(state, any_table, rng)
     return observations
 
 
-def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
+def _read_and_change_fields(state: Any, seed: int, rng: Random) -> list[str]:
     """Observe the fields that are not tables, and then write arbitrary values for the next program."""
     observations = [
         _observation("fields", (sorted(state.marks), state.note)),
@@ -257,14 +260,13 @@ def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
     state.statement = Statement(amounts=[seed % 7, 1])
     toggled_mark = rng.randrange(4)
     state.marks ^= {toggled_mark}
-    # The note keeps its value, or gets one that is hard to store faithfully: one of ``NOTES``, such as 1.0
-    # after 1, or ``_MIXED``, which nests values that JSON lacks, such as bytes.
-    other_notes = rng.sample(list(NOTES.values()), k=2)
-    state.note = rng.choice((state.note, _MIXED, *other_notes))
+    # The note keeps its value, or gets one that is hard to store faithfully, such as 1.0 after 1.
+    other_notes = rng.sample(list(NOTES_BY_INSPECTED_TEXT.values()), k=2)
+    state.note = rng.choice((state.note, _NOTE_WITH_NON_JSON_VALUES, *other_notes))
     return observations
 
 
-def _change_shared_items(state: Any, rng: Random) -> list[str]:
+def _read_and_change_contended_items(state: Any, rng: Random) -> list[str]:
     """Observe and delete the same three items in every program, and write about half of them again.
 
     One entry of the Raft log can hold several commands. These collisions check that each of them sees the
@@ -279,18 +281,18 @@ def _change_shared_items(state: Any, rng: Random) -> list[str]:
     return observations
 
 
-def _change_table(state: Any, name: str, rng: Random) -> list[str]:
+def _run_operations_on_table(state: Any, table_name: str, rng: Random) -> list[str]:
     """Run random operations on a table. Observe the results of each, and the table's length after it."""
     observations = []
     operation_count = rng.choice((1, 3, 12))
-    for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=operation_count):
+    for operation in _draw_operations(rng, _OPERATION_WEIGHTS, operation_count):
         try:
-            results = list(_operate(state, name, operation, rng))
+            results = list(_run_operation(state, table_name, operation, rng))
         except KeyError:
             # A missing key is a result like any other: the table and the dict must both raise.
             results = ["KeyError"]
-        length = len(getattr(state, name))
-        observations.append(_observation(f"{name} {operation}", (length, results)))
+        length = len(getattr(state, table_name))
+        observations.append(_observation(f"{table_name} {operation}", (length, results)))
     return observations
 
 
@@ -302,7 +304,7 @@ def _observation(what: str, value: object) -> str:
 
 
 #: The operations on a table, each with its relative probability.
-_WEIGHTS: Final = {
+_OPERATION_WEIGHTS: Final = {
     "put": 5,
     "fill": 3,
     "delete": 4,
@@ -315,59 +317,63 @@ _WEIGHTS: Final = {
     "assign": 1,
 }
 #: The same for the operations in the body of a loop over that table.
-_WEIGHTS_IN_LOOP: Final = {"put": 8, "delete": 8, "range": 1, "clear": 1, "none": 8}
+_OPERATION_WEIGHTS_IN_LOOP: Final = {"put": 8, "delete": 8, "range": 1, "clear": 1, "none": 8}
 _ACCOUNT_TABLES: Final = ("accounts", "rates")  # the values of all other tables are ints
 
 
-def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[object]:
+def _draw_operations(rng: Random, weights: dict[str, int], count: int) -> list[str]:
+    """Return ``count`` random keys of ``weights``, each with a probability in proportion to its value."""
+    return rng.choices(list(weights), list(weights.values()), k=count)
+
+
+def _run_operation(state: Any, table_name: str, operation: str, rng: Random) -> Iterator[object]:
     """Run one operation, with random keys and values, on a table. Yield whatever the operation reads.
 
     Args:
         state: A ``Ledger``, whose tables are ``Table`` objects, or the model, whose tables are dicts.
-        name: The table's attribute in ``state``.
-        operation: A key of ``_WEIGHTS``, or "none" to do nothing.
+        operation: A key of ``_OPERATION_WEIGHTS``, or "none" to do nothing.
 
     Raises:
         KeyError: The operation needs an item that the table lacks.
     """
-    table = getattr(state, name)
-    keys = KEYS[name]
-    # Half of the operations use one of only two keys, so that they often meet on the same item.
+    table = getattr(state, table_name)
+    keys = KEYS_BY_TABLE[table_name]
+    # Half of the operations use one of only two keys, so that they often touch the same item.
     candidate_keys = rng.choice((keys, keys[:2]))
     key = rng.choice(candidate_keys)
     match operation:
         case "put":
-            table[key] = _table_value(name, rng.randrange(3))
+            table[key] = _table_value(table_name, rng.randrange(3))
         case "fill":
             half_of_keys = rng.sample(keys, len(keys) // 2)
-            table.update({new_key: _table_value(name, rng.randrange(99)) for new_key in half_of_keys})
+            table.update({new_key: _table_value(table_name, rng.randrange(99)) for new_key in half_of_keys})
         case "delete":
             del table[key]
-        case "change" if name in _ACCOUNT_TABLES:
+        case "change" if table_name in _ACCOUNT_TABLES:
             _add_note_in_place(table.setdefault(key, Account()), rng)
         case "change":
             table[key] += 1
         case "get":
             # Also look up keys of other types, for which a ``Table`` must behave like a dict.
-            yield [(wanted in table, table.get(wanted)) for wanted in (key, *_FOREIGN_KEYS)]
+            yield [(wanted in table, table.get(wanted)) for wanted in (key, *_KEYS_OF_OTHER_TYPES)]
         case "popitem":
             yield _pop_highest(table)
         case "range":
             yield from _read_range(table, keys, rng)
         case "loop":
-            yield from _change_during_loop(state, name, table, rng)
+            yield from _change_during_loop(state, table_name, table, rng)
         case "clear":
             table.clear()
         case "assign":
             # Replace the whole table with a changed copy of itself.
             replacement = deepcopy(table)
             replacement.pop(key, None)
-            setattr(state, name, replacement)
+            setattr(state, table_name, replacement)
 
 
-def _table_value(name: str, number: int) -> Account | int:
-    """Return a value for the table ``name`` that holds this number."""
-    return Account(balance=number) if name in _ACCOUNT_TABLES else number
+def _table_value(table_name: str, number: int) -> Account | int:
+    """Return a value that holds this number, of the type that the table stores."""
+    return Account(balance=number) if table_name in _ACCOUNT_TABLES else number
 
 
 def _add_note_in_place(account: Account, rng: Random) -> None:
@@ -393,38 +399,38 @@ def _read_range(table: Any, keys: tuple[Any, ...], rng: Random) -> Iterator[obje
     kind = rng.choice(("keys", "values", "items"))
     start = _random_bound(keys, rng)
     stop = _random_bound(keys, rng)
-    view = _view(table, kind, start, stop, reverse=rng.random() < 0.5)
+    view = _ordered_view(table, kind, start, stop, reverse=rng.random() < 0.5)
     yield list(view), list(reversed(view)), len(view), bool(view)
     # Test ``in`` with each element of the whole table, including those outside the range.
-    whole_table = _view(table, kind)
+    whole_table = _ordered_view(table, kind)
     yield [element in view for element in whole_table]
 
 
-def _change_during_loop(state: Any, name: str, table: Any, rng: Random) -> Iterator[object]:
+def _change_during_loop(state: Any, table_name: str, table: Any, rng: Random) -> Iterator[object]:
     """Iterate over a table, and run a random operation on that same table after each item.
 
-    Yield each item that the loop sees, and whatever the operations read. ``table`` is the attribute ``name``
-    of ``state``.
+    Yield each item that the loop sees, and whatever the operations read.
     """
-    for key, value in _live_items(table, reverse=rng.random() < 0.5):
+    for key, value in _items_tolerating_changes(table, reverse=rng.random() < 0.5):
         yield repr((key, value))
-        if name in _ACCOUNT_TABLES:
+        if table_name in _ACCOUNT_TABLES:
             # A change in place to the value that the loop has yielded must be stored too.
             value.balance += 1
-        (operation,) = rng.choices(list(_WEIGHTS_IN_LOOP), list(_WEIGHTS_IN_LOOP.values()))
-        # The operation raises ``KeyError`` if it needs a missing key. The loop then yields no results for it
-        # and goes on, in the same way on a ``Table`` and on the model's dict.
-        with suppress(KeyError):
-            results = list(_operate(state, name, operation, rng))
+        (operation,) = _draw_operations(rng, _OPERATION_WEIGHTS_IN_LOOP, count=1)
+        with suppress(KeyError):  # the operation may pick a key that the table lacks
+            results = list(_run_operation(state, table_name, operation, rng))
             yield repr(results)
 
 
-def _live_items(table: Any, *, reverse: bool) -> Any:
-    """Return the items of a ``Table`` or a dict in the order of their keys, for a loop that changes them."""
-    items = _view(table, "items", reverse=reverse)
+def _items_tolerating_changes(table: Any, *, reverse: bool) -> Any:
+    """Return the items of a ``Table`` or a dict in key order, for a loop that changes the table meanwhile.
+
+    The loop skips the items that it has deleted, and sees the current value of the others.
+    """
+    items = _ordered_view(table, "items", reverse=reverse)
     if isinstance(table, Table):
-        return items
-    # Like a ``Table``, skip the items that the loop has deleted, and see the current value of the others.
+        return items  # a ``Table`` behaves like this by itself
+    # For a dict, ``items`` is a copy, so each key must be looked up again when the loop reaches it.
     return ((key, table[key]) for key, _ in items if key in table)
 
 
@@ -437,11 +443,17 @@ def _random_bound(keys: tuple[Any, ...], rng: Random) -> Any:
     return key
 
 
-def _view(table: Any, kind: str, start: Any = None, stop: Any = None, reverse: bool = False) -> Any:
-    """Return the "keys", "values" or "items" of a range: a view of a ``Table``, or a list for a dict."""
+def _ordered_view(table: Any, kind: str, start: Any = None, stop: Any = None, reverse: bool = False) -> Any:
+    """Return the keys, values or items of a ``Table`` or of the model's dict, in the order of the keys.
+
+    Args:
+        kind: The method to use: "keys", "values" or "items".
+        start: The lowest key to include, or None for no bound.
+        stop: The lowest key to exclude, or None for no bound.
+    """
     if isinstance(table, Table):
         return getattr(table, kind)(start=start, stop=stop, reverse=reverse)
-    # Imitate a ``Table``, which is ordered by key. The range includes ``start`` and excludes ``stop``.
+    # A dict has no order by key and no ranges, so build the equivalent list.
     keys = sorted(table, reverse=reverse)
     if start is not None:
         keys = [key for key in keys if start <= key]

@@ -4,11 +4,9 @@ Every step is idempotent, and is repeated until it completes, also by a restarte
 that may have started also finishes, and the cluster recognizes a late duplicate by its ID.
 
 A release is a class of the state machine (see ``releases``). Its state has items, and an event and a timer
-that contain a copy of an item. The conversion to version 2 fails for an item whose price is in ``BROKEN``.
+that contain a copy of an item. The conversion to version 2 fails for an item with one of ``BROKEN_PRICES``.
 Some releases give the parts of an item a color, which the others hide but must preserve. The rewrite is the
 leader's background work that converts the stored rows after a change of release.
-
-A loop over ``polling_rounds`` repeats at growing intervals, and times out unless its body leaves it.
 """
 
 from __future__ import annotations
@@ -30,8 +28,8 @@ from tercet.net.statemachine.definition import definition_of
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
-from .operations import Manage, check_operations, finish, import_request, random_operation_id
-from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
+from .operations import Manage, check_operations, complete_operation, import_request, random_operation_id
+from .releases import BROKEN_PRICES, SUCCESSORS, ItemModel, Review, Shelf, StockA
 from .requests import (
     END_OF_ITERATION,
     Step,
@@ -39,27 +37,27 @@ from .requests import (
     expect_ok,
     expect_status,
     export,
-    inspect_all,
-    polling_rounds,
-    run_steps,
+    inspect_all_pages,
+    poll_until_timeout,
+    run_resumable_steps,
     was_time_reset,
 )
 
 __all__ = ["run_lifecycle"]
 
-_KEY: Final = "g/machine-lifecycle"
-_TIMERS: Final = 4  # each of the first items has one
+_SHARED_MODEL_KEY: Final = "g/machine-lifecycle"
+_TIMER_COUNT: Final = 4  # each of the first items has one
 _ITEMS_MAX: Final = 7
 _EDITS_PER_MOVE: Final = 3
-_NEVER: Final = 1e9  # seconds
-_TIMER_DELAYS: Final = (0.05, 0.2, 1.0, _NEVER)
-_SHORT_DELAY_LIMIT: Final = 1.0  # the checks wait only for timers with a shorter delay
+_NEVER_SECONDS: Final = 1e9
+_TIMER_DELAYS_SECONDS: Final = (0.05, 0.2, 1.0, _NEVER_SECONDS)
+_SHORT_DELAY_LIMIT_SECONDS: Final = 1.0  # the checks wait only for timers with a shorter delay
 
-# ``StockA._reset_fields`` stores arbitrary values. These are what the later releases must read.
-_GRADE: Final = "good!"  # the conversion ``to_grade`` appends "!" to "good"
-_LABEL: Final = "5/6"  # the upgrade joins the old label, 5, with the value in the removed table, 6
+# ``StockA._store_known_values`` stores arbitrary values. These are what the later releases must read.
+_EXPECTED_GRADE: Final = "good!"  # the conversion ``to_grade`` appends "!" to "good"
+_EXPECTED_LABEL: Final = "5/6"  # the upgrade joins the old label, 5, with the value in the removed table, 6
 #: The conversion ``to_review`` appends "!" to the title "top". The number of stars is the default.
-_SHELVES: Final = [(Shelf(place=(1, 2)), Review(text="top!", stars=3))]
+_EXPECTED_SHELVES: Final = [(Shelf(place=(1, 2)), Review(text="top!", stars=3))]
 _BEST_ITEM: Final = ItemModel(price=20)
 _GROWING_ITEMS: Final = {1: ItemModel(price=21)}  # a dict that becomes a table
 _SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dict
@@ -91,116 +89,128 @@ async def run_lifecycle(feature: FeatureClient) -> None:
     This tests that a move preserves the state, and converts each item, event and timer exactly once.
     """
     # The model lasts for the whole run, even if this client is restarted.
-    model: _Model = feature.recorder.shared.setdefault(_KEY, _Model())
-    await run_steps(feature, model.all_steps)
+    model: _StockModel = feature.recorder.shared.setdefault(_SHARED_MODEL_KEY, _StockModel())
+    await run_resumable_steps(feature, model.all_steps)
     # The next iteration begins with this comparison, after members may have crashed.
-    feature.deferred_check = partial(model.compare, feature)
+    feature.deferred_check = partial(model.compare_queried_fields, feature)
     # Sometimes also try valid and invalid operations on a copy of the state.
     if feature.rng.random() < 0.25:
         await check_operations(feature, model.exported)
 
 
-class _Model:
+class _StockModel:
     """The expected state, and the steps that lead to it.
 
     ``StockA.fill`` stores one item per key and emits a copy of each as an event. For each of the first keys,
     it sets a timer that is named after the key and has a copy of the item as an argument. An item is broken
-    if its price is in ``BROKEN``: its conversion to version 2 fails.
+    if its price is in ``BROKEN_PRICES``: its conversion to version 2 fails.
     """
 
     def __init__(self) -> None:
-        self.step = 0  # the number of the latest command, by which the state machine recognizes a duplicate
+        self.command_number = 0  # of the latest command; lets the state machine ignore a duplicate
         self.last_event = 0  # the number of the last event that ``StockA.fill`` has emitted
-        self.fired: set[int] = set()  # the keys of the timers that had fired at the last ``compare``
+        self.fired_timer_keys: set[int] = set()  # as of the latest query
         self.exported = rpc.ExportResponse()  # the state before the latest move
-        # ``all_steps`` sets the other attributes.
+        # ``all_steps`` sets the other attributes. The index of each list is the key of an item.
         self.rng: Random
         self.release: Any  # the class that has the state now
-        self.prices: list[int]  # by key, the initial price of each item, and of its event and timer
-        self.items: list[ItemModel]  # by key, the current items
-        self.delays: list[float]  # by key, the delay of each timer in seconds
+        self.initial_prices: list[int]  # events and timers keep these, even if their item is edited
+        self.items: list[ItemModel]
+        self.timer_delays: list[float]  # in seconds
         self.edit_count: int  # the value of the field ``edits``, which only the releases with colors have
 
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
-        """Yield the endless steps for ``run_steps``. Each iteration moves the state to another release.
+        """Yield endless steps. Each iteration moves the state to another release, edits it and compares it.
 
         The state begins in the first release, and ``SUCCESSORS`` lists the releases to which it can move from
         each. Once it has reached the last release, which has no successors, a new state begins.
         """
         self.rng = rng
-        comparisons = (self.compare, self._compare_events, self._compare_stored)
+        comparisons = (self.compare_queried_fields, self._compare_events, self._compare_stored_rows)
         while True:
             self._plan_first_state()
-            yield self._fill
+            yield self._store_first_state
             while SUCCESSORS[self.release]:
                 next_release = rng.choice(SUCCESSORS[self.release])
-                yield from self._move(next_release)
-                edits = self._plan_edits()
-                yield partial(self._edit, edits=edits)
+                yield from self._steps_to_move(next_release)
+                edits = self._apply_random_edits_to_model()
+                yield partial(self._send_edits, edits=edits)
                 # Each iteration makes two of the three comparisons, in a random order.
                 yield from rng.sample(comparisons, k=2)
                 yield END_OF_ITERATION
 
     def _plan_first_state(self) -> None:
-        """Reset the model to a random state of the first release. The step ``_fill`` then stores it."""
+        """Reset the model to a random state of the first release. This does not change the cluster."""
         rng = self.rng
         self.release = StockA
-        item_count = rng.randint(_TIMERS, _ITEMS_MAX)  # each timer needs an item
+        item_count = rng.randint(_TIMER_COUNT, _ITEMS_MAX)  # each timer needs an item
         # The price of an item is its key, except that up to two items are broken.
-        self.prices = list(range(item_count))
+        self.initial_prices = list(range(item_count))
         broken_count = rng.choice((0, 0, 1, 2))
         for key in rng.sample(range(item_count), broken_count):
-            self.prices[key] = rng.choice(BROKEN)
-        self.items = [ItemModel(price) for price in self.prices]
-        self.delays = [rng.choice(_TIMER_DELAYS) for _ in range(_TIMERS)]
+            self.initial_prices[key] = rng.choice(BROKEN_PRICES)
+        self.items = [ItemModel(price) for price in self.initial_prices]
+        self.timer_delays = [rng.choice(_TIMER_DELAYS_SECONDS) for _ in range(_TIMER_COUNT)]
         self.edit_count = 0
-        self.step += 1  # otherwise the state machine would ignore ``fill`` as a duplicate
+        self.command_number += 1  # otherwise the state machine would ignore ``fill`` as a duplicate
 
-    def _move(self, release: Any) -> Iterator[Step]:
-        """Yield the steps that move the state to the name of another release, which activates that class."""
-        # An import needs the export. A renaming does not, but ``run_lifecycle`` also uses the export to check
-        # other operations. This generator resumes only after a step has completed, so ``exported`` is current
-        # below.
-        yield self._export
+    def _steps_to_move(self, release: Any) -> Iterator[Step]:
+        """Yield the steps that move the state to another release, by an import or by a renaming.
+
+        Each release runs under its own name, so storing the state under that name activates its class.
+        """
+        # Export even before a renaming, because ``run_lifecycle`` checks other operations with the result.
+        yield self._export_state
+        # The caller resumes this generator only after that step has completed, so ``exported`` is current.
         if self.rng.random() < 0.6:
             request = import_request(self.exported, release.machine_name, random_operation_id(self.rng))
-            yield partial(finish, request=request, rows=self.exported.rows)
+            yield partial(complete_operation, request=request, rows=self.exported.rows)
         else:
-            yield from self._rename(old_name=self.name, new_name=release.machine_name)
+            yield from self._steps_to_rename(old_name=self.machine_name, new_name=release.machine_name)
         self.release = release
 
-    def _rename(self, old_name: str, new_name: str) -> Iterator[Step]:
-        """Yield the steps that rename the state machine, check that its old name fails, and delete that."""
+    def _steps_to_rename(self, old_name: str, new_name: str) -> Iterator[Step]:
+        """Yield the steps that rename the state machine, check that the old name fails, and delete it."""
         renaming_id = random_operation_id(self.rng)
         # The new name may still have an earlier state, which ``replace`` deletes first.
         renaming = Manage(kind=Manage.RENAME, id=renaming_id, machine=new_name, source=old_name, replace=True)
-        yield partial(finish, request=renaming)
+        yield partial(complete_operation, request=renaming)
         call_of_old_name = rpc.CallRequest(machine=old_name, method="read")
         yield partial(expect_status, method="Call", request=call_of_old_name, status=Status.NOT_FOUND)
         # The old name keeps a record of the renaming until it is deleted.
         deletion = Manage(kind=Manage.DELETE, id=random_operation_id(self.rng), machine=old_name)
-        yield partial(finish, request=deletion)
+        yield partial(complete_operation, request=deletion)
 
     @property
-    def name(self) -> str:
-        """The name that has the state now."""
+    def machine_name(self) -> str:
+        """The name under which the cluster stores the state now: that of the current release."""
         return str(self.release.machine_name)
 
-    async def _fill(self, feature: FeatureClient) -> None:
-        self.last_event = await call(feature, StockA.fill, self.step, self.prices, self.delays)
+    @property
+    def _has_had_colors(self) -> bool:
+        """Whether a release with colors has edited the state. Only those releases count their edits."""
+        return self.edit_count > 0
 
-    async def _export(self, feature: FeatureClient) -> None:
-        self.exported = await export(feature, self.name)
+    async def _store_first_state(self, feature: FeatureClient) -> None:
+        """Replace the state of the first release with the model's items, and their events and timers."""
+        self.last_event = await call(
+            feature, StockA.fill, self.command_number, self.initial_prices, self.timer_delays
+        )
 
-    async def _edit(self, feature: FeatureClient, edits: list[tuple[int, str]]) -> None:
-        await call(feature, self.release.edit, self.step, edits)
+    async def _export_state(self, feature: FeatureClient) -> None:
+        """Read the state of the current release into ``exported``."""
+        self.exported = await export(feature, self.machine_name)
 
-    def _plan_edits(self) -> list[tuple[int, str]]:
-        """Edit random items of the model. Return each key and action, for ``_edit`` to repeat on the cluster.
+    async def _send_edits(self, feature: FeatureClient, edits: list[tuple[int, str]]) -> None:
+        """Repeat on the cluster the edits that the model already has, each a key and an action."""
+        await call(feature, self.release.edit, self.command_number, edits)
+
+    def _apply_random_edits_to_model(self) -> list[tuple[int, str]]:
+        """Edit random items of the model, and return the key and the action of each edit.
 
         An action is "replace", "reverse" or, in a release whose parts have colors, "blue".
         """
-        self.step += 1  # otherwise the state machine would ignore ``edit`` as a duplicate
+        self.command_number += 1  # otherwise the state machine would ignore ``edit`` as a duplicate
         actions = ["replace", "reverse"]
         if self.release.has_color:
             self.edit_count += 1
@@ -208,13 +218,13 @@ class _Model:
         edits = []
         for key in self.rng.sample(range(len(self.items)), _EDITS_PER_MOVE):
             action = self.rng.choice(actions)
-            if self.items[key].price in BROKEN:  # the other actions would have to read the item
+            if self.items[key].price in BROKEN_PRICES:  # the other actions would have to read the item
                 action = "replace"
-            self._edit_item(key, action)
+            self._edit_item_in_model(key, action)
             edits.append((key, action))
         return edits
 
-    def _edit_item(self, key: int, action: str) -> None:
+    def _edit_item_in_model(self, key: int, action: str) -> None:
         """Change an item of the model as the command ``edit`` does. Every item has two parts."""
         item = self.items[key]
         first, second = item.parts
@@ -223,32 +233,38 @@ class _Model:
         elif action == "blue":
             item.parts = (first._replace(color="blue"), second)
         else:  # "replace"
-            new_item = ItemModel(price=key)
-            if not self.release.has_color:
-                # This release cannot see the colors. Tercet keeps such hidden attributes when a record is
-                # replaced, so each new part inherits the color of the old part at its position.
-                new_first, new_second = new_item.parts
-                new_first = new_first._replace(color=first.color)
-                new_second = new_second._replace(color=second.color)
-                new_item.parts = (new_first, new_second)
-            self.items[key] = new_item
+            self.items[key] = self._replacement_for(item, price=key)
 
-    def _read_json(self, item: ItemModel) -> Any:
+    def _replacement_for(self, old_item: ItemModel, price: int) -> ItemModel:
+        """Return the item that the cluster stores when the current release overwrites ``old_item``.
+
+        A release without colors cannot see them. Tercet keeps such hidden attributes when a record is
+        replaced, so each new part then inherits the color of the old part at its position.
+        """
+        new_item = ItemModel(price)
+        if not self.release.has_color:
+            new_item.parts = tuple(
+                new_part._replace(color=old_part.color)
+                for new_part, old_part in zip(new_item.parts, old_item.parts, strict=True)
+            )
+        return new_item
+
+    def _queried_json(self, item: ItemModel) -> Any:
         """Return the JSON value that a query reads for an item: None if its conversion fails."""
-        if item.price in BROKEN:
+        if item.price in BROKEN_PRICES:
             return None
-        return item.plain(self.release.machine_version, self.release.has_color)
+        return item.to_json(self.release.machine_version, self.release.has_color)
 
     def _stored_json(self, item: ItemModel) -> Any:
-        """Return the JSON value of an item's row after the rewrite. A broken item stays in version 1."""
-        if item.price in BROKEN:
-            return item.plain(version=1, has_color=False)
+        """Return the JSON value of an item's row after its conversion. A broken item stays in version 1."""
+        if item.price in BROKEN_PRICES:
+            return item.to_json(version=1, has_color=False)
         # Once a release with colors has had the state, the rows keep them, even while they are hidden.
-        return item.plain(self.release.machine_version, has_color=self.edit_count > 0)
+        return item.to_json(self.release.machine_version, has_color=self._has_had_colors)
 
-    def _read_json_by_key(self, items: dict[int, ItemModel]) -> dict[str, Any]:
+    def _queried_json_by_key(self, items: dict[int, ItemModel]) -> dict[str, Any]:
         """Return the JSON object that a query reads for a table or a dict of items."""
-        return {str(key): self._read_json(item) for key, item in items.items()}
+        return {str(key): self._queried_json(item) for key, item in items.items()}
 
     def _expected_fields(self) -> dict[str, Any]:
         """Return the JSON value that a query of the current release must read for each field.
@@ -257,93 +273,94 @@ class _Model:
         """
         version = self.release.machine_version
         return {
-            "step": self.step,
-            "grade": _GRADE,
-            "label": _LABEL,
+            "step": self.command_number,
+            "grade": _EXPECTED_GRADE,
+            "label": _EXPECTED_LABEL,
             "upgrades": list(range(2, version + 1)),  # ``upgrade`` runs once for each version after the first
             "edits": self.edit_count if self.release.has_color else None,  # the others lack this field
-            "best": self._read_json(_BEST_ITEM),
-            "growing": self._read_json_by_key(_GROWING_ITEMS),
-            "shrinking": self._read_json_by_key(_SHRINKING_ITEMS),
-            "items": self._read_json_by_key(dict(enumerate(self.items))),
+            "best": self._queried_json(_BEST_ITEM),
+            "growing": self._queried_json_by_key(_GROWING_ITEMS),
+            "shrinking": self._queried_json_by_key(_SHRINKING_ITEMS),
+            "items": self._queried_json_by_key(dict(enumerate(self.items))),
         }
 
-    async def compare(self, feature: FeatureClient) -> None:
-        """Query all fields, and compare them with the model. This also updates ``fired``."""
+    async def compare_queried_fields(self, feature: FeatureClient) -> None:
+        """Query all fields and compare them with the model. Also update ``fired_timer_keys``."""
         # ``shelves`` is returned separately, because its keys are records, which JSON does not allow.
         fields_json, shelves = await call(feature, self.release.read)
-        feature.check_equal(f"{self.name}.shelves", shelves, _SHELVES)
+        feature.check_equal(f"{self.machine_name}.shelves", shelves, _EXPECTED_SHELVES)
         fields = json.loads(fields_json)
         for field, expected in self._expected_fields().items():
-            feature.check_equal(f"{self.name}.{field}", fields[field], expected)
+            feature.check_equal(f"{self.machine_name}.{field}", fields[field], expected)
         # Each timer that fires appends an entry to the field ``shipped``.
         self._compare_fired_timers(feature, fields["shipped"])
 
     def _compare_fired_timers(self, feature: FeatureClient, shipped: list[list[Any]]) -> None:
-        """Check that each timer that has fired could be due, has fired only once, and had the right item.
+        """Check the timers that have fired, and record them in ``fired_timer_keys``.
+
+        Each must have fired only once, with the right item, and must not be one that is never due.
 
         Args:
-            shipped: The state machine's log of fired timers. Each element is the timer's key, and whether
-                its argument was an item whose price is that key.
+            shipped: The state machine's log of fired timers, as pairs of the timer's key and whether its
+                argument was an intact item.
         """
-        fired = {key for key, _had_right_item in shipped}
-        # Expect one element per key, and none for a timer that is never due.
-        expected = []
-        for key in sorted(fired):
-            if self.delays[key] != _NEVER:
-                # A broken item's price is not its key. Its timer can have fired only under the first release,
-                # because the later ones cannot convert its argument.
-                had_right_item = self.prices[key] not in BROKEN
-                expected.append([key, had_right_item])
-        feature.check_equal(f"the fired timers of {self.name}", sorted(shipped), expected)
-        self.fired = fired
+        fired_keys = {key for key, _had_intact_item in shipped}
+        legal_keys = [key for key in sorted(fired_keys) if self.timer_delays[key] != _NEVER_SECONDS]
+        expected = [[key, not self._was_created_broken(key)] for key in legal_keys]
+        feature.check_equal(f"the fired timers of {self.machine_name}", sorted(shipped), expected)
+        self.fired_timer_keys = fired_keys
 
-    def _compare_copy(self, feature: FeatureClient, what: str, item_json: Any, price: int) -> None:
-        """Compare the copy of an item in an event or in a timer's arguments with the model.
+    def _was_created_broken(self, key: int) -> bool:
+        """Return whether the event and the timer for this key contain an item whose conversion fails."""
+        return self.initial_prices[key] in BROKEN_PRICES
 
-        Tercet converts such a copy, but adds the defaults of new attributes only when it decodes it. So its
-        JSON lacks the two attributes that later releases have added: the colors, and the height of a box.
+    def _compare_copy_of_item(self, feature: FeatureClient, what: str, item_json: Any, price: int) -> None:
+        """Check that an item within an event or a timer is the converted item with this initial price.
+
+        Tercet converts such a copy, but does not store the defaults of new attributes in it. So it must lack
+        the two attributes that later releases have added: the color of a part, and the height of a box.
         """
-        expected = ItemModel(price).plain(self.release.machine_version, has_color=False)
-        # Copies are compared only from version 2 on, where the box in the model is a width and a height.
+        expected = ItemModel(price).to_json(self.release.machine_version, has_color=False)
+        # Remove the height from the box of the item and from that of its nested item.
         for item in (expected, expected["inner"]):
             width, _height = item["box"]
             item["box"] = [width]
-        feature.check_equal(f"{what} of {self.name}", item_json, expected)
+        feature.check_equal(f"{what} of {self.machine_name}", item_json, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
-        """Check that the event for each item is converted, unless that item is broken."""
+        """Check that each item's event is converted, and that a subscription stops at a broken one."""
         # ``fill`` has emitted one event per item, and no event has followed them.
-        first_event = self.last_event - len(self.prices) + 1
+        first_event = self.last_event - len(self.initial_prices) + 1
         await self._wait_for_converted_events(feature, first_event)
-        broken_keys = [key for key, price in enumerate(self.prices) if price in BROKEN]
+        broken_keys = [key for key in range(len(self.initial_prices)) if self._was_created_broken(key)]
         if broken_keys:
             await self._check_subscription_stops(feature, broken_event=first_event + broken_keys[0])
 
     async def _wait_for_converted_events(self, feature: FeatureClient, first_event: int) -> None:
-        """Check that the event of each item is converted, by reading repeatedly until a response has all.
+        """Read the events until one response has them all, and compare each with the model.
 
         Args:
             first_event: The number of the event for the item with key 0. The events for the other items
-                follow it in the order of their keys, so the n-th event of a response matches ``prices[n]``.
+                follow it in the order of their keys.
         """
-        request = rpc.EventsRequest(machine=self.name, after=first_event - 1)
-        async for _ in polling_rounds(feature, waiting_for="the converted events"):
+        request = rpc.EventsRequest(machine=self.machine_name, after=first_event - 1)
+        async for _ in poll_until_timeout(feature, waiting_for="the converted events"):
             response = await expect_ok(feature, "Events", request)
-            feature.check_equal(f"the last event of {self.name}", response.last, self.last_event)
+            feature.check_equal(f"the last event of {self.machine_name}", response.last, self.last_event)
             # The response ends early if the later events are not converted yet.
-            for price, event in zip(self.prices, response.events, strict=False):
+            for price, event in zip(self.initial_prices, response.events, strict=False):
                 self._compare_event(feature, event, price)
-            if len(response.events) == len(self.prices):
+            if len(response.events) == len(self.initial_prices):
                 return
 
     def _compare_event(self, feature: FeatureClient, event: Any, price: int) -> None:
         """Check that the event for the item with this price has that item, or an error if it is broken."""
-        feature.check(bool(event.error) == (price in BROKEN), f"the event for {price} is {event}")
+        is_broken = price in BROKEN_PRICES
+        feature.check(bool(event.error) == is_broken, f"the event for {price} is {event}")
         if not event.error:
             data = json.loads(event.data)
             item = data.get("item", data)  # the event contains an item, or is one
-            self._compare_copy(feature, "an event", item, price)
+            self._compare_copy_of_item(feature, "an event", item, price)
 
     async def _check_subscription_stops(self, feature: FeatureClient, broken_event: int) -> None:
         """Subscribe just before an event that cannot be converted, and check that the subscription stops.
@@ -351,43 +368,52 @@ class _Model:
         It must neither deliver nor skip the event with the number ``broken_event``, but raise ``Rejected``.
         """
         start = broken_event - 1
-        # A subscription selects its events by the name of their class, so look that name up first. Unlike a
-        # subscription, the raw request also returns a broken event, with an error instead of its data.
-        response = await expect_ok(feature, "Events", rpc.EventsRequest(machine=self.name, after=start))
-        if not response.events:  # a short retention has dropped the event
+        class_name = await self._read_event_class_name(feature, broken_event)
+        if class_name is None:
             return
-        # The class needs no fields, because the subscription must never decode an event.
-        event_class = make_dataclass(response.events[0].type, fields=[])
+        # A subscription selects events by the name of their class. The fields do not matter here.
+        event_class = make_dataclass(class_name, fields=[])
 
-        events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=start)
+        events: Subscription[Any] = feature.db.subscribe(self.machine_name, event_class, since=start)
         # Faults may cause a timeout instead of the rejection. The position must not move in either case.
         with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
             event = await anext(events)
             raise Anomaly(f"a subscription delivered {event}, but event {broken_event} is broken")
         feature.check_equal("the position before a broken event", events.position, start)
 
-    async def _compare_stored(self, feature: FeatureClient) -> None:
+    async def _read_event_class_name(self, feature: FeatureClient, number: int) -> str | None:
+        """Return the class name of an event, even a broken one, or None if the cluster has dropped it."""
+        request = rpc.EventsRequest(machine=self.machine_name, after=number - 1)
+        response = await expect_ok(feature, "Events", request)
+        if not response.events:
+            return None
+        return str(response.events[0].type)
+
+    async def _compare_stored_rows(self, feature: FeatureClient) -> None:
         """Check that the leader's background rewrite converts the stored items and timers.
 
         A query would convert a value as it reads it. So this uses ``Inspect``, which shows the stored one.
         """
-        await self._wait_for_rewrite(feature)
-        stored_items = await inspect_all(feature, "items", page_size=100, machine=self.name, field="items")
+        await self._wait_for_background_conversion(feature)
+        stored_items = await inspect_all_pages(
+            feature, "items", page_size=100, machine=self.machine_name, field="items"
+        )
         if len(stored_items) != len(self.items):
-            raise Anomaly(f"{self.name} has {len(stored_items)} stored items instead of {len(self.items)}")
+            counts = f"{len(stored_items)} stored items instead of {len(self.items)}"
+            raise Anomaly(f"{self.machine_name} has {counts}")
         for stored, item in zip(stored_items, self.items, strict=True):
-            what = f"the stored item {stored.key} of {self.name}"
+            what = f"the stored item {stored.key} of {self.machine_name}"
             feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
         await self._compare_timers(feature)
 
-    async def _wait_for_rewrite(self, feature: FeatureClient) -> None:
-        """Wait until the rewrite has converted every row that it can. Meanwhile, check the hidden fields."""
+    async def _wait_for_background_conversion(self, feature: FeatureClient) -> None:
+        """Wait until the leader has converted every row that it can. Meanwhile, check the hidden fields."""
         await feature.clock.sleep(0.1)  # it is unlikely to be complete earlier
-        async for _ in polling_rounds(feature, waiting_for="the rewrite"):
-            summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine=self.name))
+        async for _ in poll_until_timeout(feature, waiting_for="the rewrite"):
+            summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine=self.machine_name))
             self._compare_hidden_fields(feature, summary.fields)
-            # A complete rewrite disappears from the list. One with a broken row stays there for good, so it
-            # counts as done once it has visited all rows.
+            # ``rewrites`` lists the unfinished conversions, so it is normally empty in the end. But one that
+            # has failed for a row stays listed forever. It counts as done once it has visited all rows.
             if all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites):
                 return
 
@@ -398,14 +424,13 @@ class _Model:
         without colors, that field must be hidden. No other field ever is.
         """
         hidden = [field.name for field in fields if field.is_hidden]
-        has_had_colors = self.edit_count > 0
-        is_rolled_back = has_had_colors and not self.release.has_color
+        is_rolled_back = self._has_had_colors and not self.release.has_color
         feature.check_equal("the hidden fields", hidden, ["edits"] if is_rolled_back else [])
 
     async def _compare_timers(self, feature: FeatureClient) -> None:
         """Check that no timer was lost: each is still stored, with converted arguments, or has fired."""
-        timers = await inspect_all(
-            feature, "timers", page_size=100, machine=self.name, part=rpc.InspectRequest.TIMERS
+        timers = await inspect_all_pages(
+            feature, "timers", page_size=100, machine=self.machine_name, part=rpc.InspectRequest.TIMERS
         )
         for timer in timers:
             self._compare_timer(feature, timer)
@@ -414,44 +439,46 @@ class _Model:
         # A timer that is due soon and has not failed must fire under this release, so wait for it.
         if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
             await self._wait_for_due_timers(feature)
-        # ``compare`` reads the keys of the fired timers into ``fired``. It must run after the ``Inspect``
-        # above. In the opposite order, a timer that fires between the two would be in neither set.
-        await self.compare(feature)
-        all_keys = set(range(_TIMERS))
-        feature.check_equal("the timers that are set or have fired", stored_keys | self.fired, all_keys)
+        # Update ``fired_timer_keys`` only after reading the stored timers. In the opposite order, a timer
+        # that fires between the two reads would be in neither set.
+        await self.compare_queried_fields(feature)
+        all_keys = set(range(_TIMER_COUNT))
+        feature.check_equal(
+            "the timers that are set or have fired", stored_keys | self.fired_timer_keys, all_keys
+        )
 
     def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
         """Check that a stored timer has not failed and has the right item, unless that item is broken."""
         key = int(timer.name)
-        price = self.prices[key]
-        if price in BROKEN:
+        price = self.initial_prices[key]
+        if price in BROKEN_PRICES:
             return
-        feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
-        if any(other_price in BROKEN for other_price in self.prices):
-            # This timer may legally be unconverted. With a broken item, the background conversion may never
-            # complete, so the caller has waited only until it had visited as many rows as are stored. When a
-            # timer fires after its visit, its row is deleted but still counts as visited. The two numbers can
-            # therefore be equal although some rows have not been visited.
+        feature.check(not timer.failures, f"a timer of {self.machine_name} has failed: {timer.error}")
+        if any(other_price in BROKEN_PRICES for other_price in self.initial_prices):
+            # With a broken item, the background conversion never completes, and its reported progress can be
+            # too high because it counts timers that have fired since. So this one may be unconverted.
             return
         # The timer's command is ``ship(key, item)``. Some timers pass these by name, others by position.
         arguments = json.loads(timer.arguments)
         item = arguments["item"] if isinstance(arguments, dict) else arguments[1]
-        self._compare_copy(feature, "a timer", item, price)
+        self._compare_copy_of_item(feature, "a timer", item, price)
 
     def _is_due_soon(self, key: int) -> bool:
         """Return whether the timer with this key has a delay that is short enough to wait for."""
-        return self.delays[key] < _SHORT_DELAY_LIMIT
+        return self.timer_delays[key] < _SHORT_DELAY_LIMIT_SECONDS
 
     async def _wait_for_due_timers(self, feature: FeatureClient) -> None:
         """Wait until all timers have fired that have a short delay and an item that can be converted.
 
         This tests that a timer still fires after its state has moved to another release.
         """
-        due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
+        due = {
+            key for key in range(_TIMER_COUNT) if self._is_due_soon(key) and not self._was_created_broken(key)
+        }
         await feature.clock.sleep(0.2)  # the longest delay for which ``_is_due_soon`` is true
-        async for _ in polling_rounds(feature, waiting_for="the imported timers"):
-            await self.compare(feature)  # updates ``fired``
-            if due.issubset(self.fired):
+        async for _ in poll_until_timeout(feature, waiting_for="the imported timers"):
+            await self.compare_queried_fields(feature)  # updates ``fired_timer_keys``
+            if due.issubset(self.fired_timer_keys):
                 return
             # An import keeps a timer's due time as a Unix time. If another workload has set the replicated
             # time back with ``ResetTime``, that time may now be far in the future, so stop waiting.

@@ -5,7 +5,7 @@ requests, which all carry the operation's ID and may be repeated. An export cons
 and an import sends those rows in several requests, called parts. A row's ``group`` names the table or the
 internal collection, such as the timers, that it belongs to.
 
-``Indeterminate`` means that an outcome is unknown, and ``retry`` repeats an action a few times in that case.
+``Indeterminate`` means that an outcome is unknown.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from .requests import (
     expect_ok,
     expect_status,
     export,
-    polling_rounds,
-    retry,
-    send,
+    poll_until_timeout,
+    retry_if_unknown,
+    send_allowing_rejection,
     unique_number,
     was_time_reset,
 )
 
-__all__ = ["Manage", "check_operations", "finish", "import_request", "random_operation_id"]
+__all__ = ["Manage", "check_operations", "complete_operation", "import_request", "random_operation_id"]
 
 Manage: TypeAlias = rpc.ManageRequest
 _Row: TypeAlias = rpc.MachineRow
@@ -63,7 +63,9 @@ _INVALID_ROWS: Final = (
 )
 
 
-def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape) -> bytes:
+def _variant_of_stock_schema(
+    steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape
+) -> bytes:
     """Return the schema of ``StockC`` with some differences, encoded as in an export.
 
     Args:
@@ -73,10 +75,10 @@ def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None,
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
-    # An import accepts a schema only if it also describes how the rows of each field are stored. Steps are
-    # numbered from 1 by their ``stamp``, and a field has the stamp of its last step, or 0 without steps.
+    last_step_number = len(steps)  # steps are numbered from 1, so 0 stands for none
+    # An import accepts a schema only if it also describes how the rows of each field are stored.
     stored = {
-        name: Stored(row=name, shape=shape, stamp=len(steps), steps=steps)
+        name: Stored(row=name, shape=shape, stamp=last_step_number, steps=steps)
         for name, shape in all_fields.items()
     }
     variant = replace(schema, fields=all_fields, stored=stored)
@@ -85,33 +87,39 @@ def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None,
     return msgpack.encode(variant)
 
 
-_INT: Final = Shape("int")
-_ITEM: Final = shape_of(ItemC)
+_INT_SHAPE: Final = Shape("int")
+_ITEM_SHAPE: Final = shape_of(ItemC)
 #: The schemas of states that ``StockC`` cannot take over. That class has version 2, and declares ``label``
 #: as a str, ``best`` as an optional item, and ``items`` as a table of items with int keys.
-_INCOMPATIBLE: Final = (
-    _schema(label=_INT),
-    _schema(label=table_shape(int, _INT)),
-    _schema(best=_INT),
+_INCOMPATIBLE_SCHEMAS: Final = (
+    _variant_of_stock_schema(label=_INT_SHAPE),
+    _variant_of_stock_schema(label=table_shape(int, _INT_SHAPE)),
+    _variant_of_stock_schema(best=_INT_SHAPE),
     # The stored item has an attribute of another type, lacks a required one, or has one that the class lacks.
-    _schema(best=replace(_ITEM, parts={**_ITEM.parts, "spares": shape_of(dict[str, None])})),
-    _schema(best=Shape("record")),
-    _schema(best=replace(_ITEM, parts={**_ITEM.parts, "required": _INT})),
-    _schema(items=table_shape(str, _ITEM)),
-    _schema(changes={"version": 3}),  # a version cannot be rolled back
-    _schema(changes={"conversions": ()}),  # version 2 is active, so the class's conversions would never run
-    _schema(changes={"formerly": {}}, goods=_INT),  # the class renames ``goods`` to a field that exists too
+    _variant_of_stock_schema(
+        best=replace(_ITEM_SHAPE, parts={**_ITEM_SHAPE.parts, "spares": shape_of(dict[str, None])})
+    ),
+    _variant_of_stock_schema(best=Shape("record")),
+    _variant_of_stock_schema(best=replace(_ITEM_SHAPE, parts={**_ITEM_SHAPE.parts, "required": _INT_SHAPE})),
+    _variant_of_stock_schema(items=table_shape(str, _ITEM_SHAPE)),
+    _variant_of_stock_schema(changes={"version": 3}),  # a version cannot be rolled back
+    # Version 2 is active, so the class's conversions would never run.
+    _variant_of_stock_schema(changes={"conversions": ()}),
+    # The class renames ``goods`` to a field that exists too.
+    _variant_of_stock_schema(changes={"formerly": {}}, goods=_INT_SHAPE),
     # The stored values still need a conversion, named "removed", that the class lacks.
-    _schema(steps=(Step(stamp=1, shape=Shape("int", conversions={2: "removed"})),), hidden=_INT),
+    _variant_of_stock_schema(
+        steps=(Step(stamp=1, shape=Shape("int", conversions={2: "removed"})),), hidden=_INT_SHAPE
+    ),
 )
 
 
-class _Rejection(NamedTuple):
+class _InvalidRequest(NamedTuple):
     """A request to the Machines service, and the status with which it must fail."""
 
     method: str
     request: Any
-    status: Status
+    expected_status: Status
 
 
 def random_operation_id(rng: Random) -> int:
@@ -140,32 +148,39 @@ def import_request(exported: rpc.ExportResponse, machine: str, operation_id: int
     )
 
 
-def _changed(request: Manage, **changes: Any) -> Manage:
+def _copy_with(request: Manage, **changes: Any) -> Manage:
     """Return a copy of a request with other values for some fields."""
     fields = {field.name: value for field, value in request.ListFields()}
     fields.update(changes)
     return Manage(**fields)
 
 
-async def _advance(feature: FeatureClient, request: Manage) -> Any:
-    """Send a request of an operation, and return its progress. Only a full database may reject it."""
-    response = await send(feature, "Manage", request)
+async def _send_and_get_progress(feature: FeatureClient, request: Manage) -> Any:
+    """Send a ``Manage`` request, and return the response, which has the progress of its operation.
+
+    Raises:
+        Indeterminate: The outcome is unknown, or the database is full.
+        Anomaly: The cluster has rejected the request for another reason.
+    """
+    response = await send_allowing_rejection(feature, "Manage", request)
     if isinstance(response, RpcError) and response.code == Status.RESOURCE_EXHAUSTED:
         raise Indeterminate(NO_SPACE.message)
     feature.check(not isinstance(response, RpcError), f"an operation on {request.machine} failed: {response}")
     return response
 
 
-async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] = ()) -> None:
-    """Start or continue an operation until it is done. After ``Indeterminate``, it can be called again.
+async def complete_operation(feature: FeatureClient, request: Manage, rows: Sequence[_Row] = ()) -> None:
+    """Start or continue an import, a renaming or a deletion, and wait until it is done.
+
+    After ``Indeterminate``, it is safe to call this again with the same arguments.
 
     Args:
-        request: The request that starts the import, renaming or deletion.
-        rows: All rows of an import.
+        request: The request that starts the operation.
+        rows: All rows of an import. The other operations have none.
     """
-    async for _ in polling_rounds(feature, waiting_for=f"an operation on {request.machine}"):
+    async for _ in poll_until_timeout(feature, waiting_for=f"an operation on {request.machine}"):
         # The first of these requests starts the operation. The repetitions only ask for its progress.
-        progress = await _advance(feature, request)
+        progress = await _send_and_get_progress(feature, request)
         # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
         while rows and not progress.is_done and not progress.is_deleting:
             progress = await _send_part(feature, request, rows, start=progress.rows_stored)
@@ -183,7 +198,7 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
     """
     part_size = min(lifecycle.ROWS_MAX, _ROWS_PER_PART)
     end = min(len(rows), start + part_size)
-    part = _changed(
+    part = _copy_with(
         request,
         has_started=True,
         schema=b"",  # only the starting request needs it
@@ -194,7 +209,7 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
     # A quarter of the parts are sent twice. The cluster must ignore the duplicate.
     copies = feature.rng.choice((1, 1, 1, 2))
     for _ in range(copies):
-        progress = await retry(partial(_advance, feature, part))
+        progress = await retry_if_unknown(partial(_send_and_get_progress, feature, part))
 
     # The last row completes an import. So an import that is not done must still lack some rows, but must have
     # those of this part.
@@ -221,7 +236,7 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
     await _check_not_listed_as_usable(feature, name)
     if feature.rng.random() < 0.7:  # otherwise the deletion abandons the unfinished import
         await _finish_import(feature, request, state_to_import.rows)
-        await _compare_state(feature, name, expected_state)
+        await _compare_exported_state(feature, name, expected_state)
     await _check_deletion(feature, name, state_to_import.rows)
 
 
@@ -229,61 +244,67 @@ async def _start_import(feature: FeatureClient, new_name: str, state: rpc.Export
     """Start to import a state under an unused name, without sending rows. Return the starting request."""
     request = import_request(state, new_name, operation_id=unique_number(feature))
     # The name is new, so the import must work with and without ``replace``.
-    request = _changed(request, replace=feature.rng.random() < 0.5)
-    await _advance(feature, request)
+    request = _copy_with(request, replace=feature.rng.random() < 0.5)
+    await _send_and_get_progress(feature, request)
     return request
 
 
 async def _check_rejections_during_import(feature: FeatureClient, request: Manage) -> None:
-    """Check that invalid operations and reads are rejected while the import of ``request`` is unfinished."""
-    rng = feature.rng
-    candidates = [*_invalid_operations(feature, request), *_uses_of_unavailable_machine(request.machine)]
-    # The sizes of this sample and of the next are arbitrary. Each request is checked independently.
-    rejections = rng.sample(candidates, k=4)
-    # The members run a class under the name "stock_c", so the cluster must also reject an import to that name
-    # whose schema this class cannot read. ``_changed`` copies a request with other field values.
-    for schema in rng.sample(_INCOMPATIBLE, k=2):
-        incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
-        rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))
+    """Check that some random invalid requests are rejected while the import of ``request`` is unfinished."""
+    candidates = [*_invalid_operations(feature, request), *_invalid_reads(request.machine)]
+    invalid_requests = feature.rng.sample(candidates, k=4)
+    invalid_requests += _incompatible_imports(feature, request, count=2)
     checks = [
-        partial(expect_status, feature, rejection.method, rejection.request, rejection.status)
-        for rejection in rejections
+        partial(expect_status, feature, invalid.method, invalid.request, invalid.expected_status)
+        for invalid in invalid_requests
     ]
     await feature.concurrently(*checks)
 
 
-def _invalid_operations(feature: FeatureClient, request: Manage) -> list[_Rejection]:
+def _incompatible_imports(feature: FeatureClient, template: Manage, count: int) -> list[_InvalidRequest]:
+    """Return imports into "stock_c", each with a random schema that the class of that name cannot read."""
+    imports = []
+    for schema in feature.rng.sample(_INCOMPATIBLE_SCHEMAS, count):
+        request = _copy_with(template, id=unique_number(feature), machine="stock_c", schema=schema)
+        imports.append(_InvalidRequest("Manage", request, Status.FAILED_PRECONDITION))
+    return imports
+
+
+def _invalid_operations(feature: FeatureClient, request: Manage) -> list[_InvalidRequest]:
     """Return ``Manage`` requests that must fail while the import of ``request`` is unfinished."""
     name = request.machine
     other_name = f"{name}-2"
     # A part is a request that carries rows of an import. These two have randomly chosen malformed rows.
-    invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
-    another_invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
+    invalid_part = _copy_with(request, rows=feature.rng.choice(_INVALID_ROWS))
+    another_invalid_part = _copy_with(request, rows=feature.rng.choice(_INVALID_ROWS))
+
     # Each of the following has a new ID, so the cluster cannot take it for a repetition of ``request``.
-    # ``has_started`` claims that the cluster already knows the ID, which is false.
-    part_of_unknown_import = _changed(request, id=unique_number(feature), has_started=True)
+    # This one claims to continue an import, although none has started with its ID.
+    part_of_unknown_import = _copy_with(request, id=unique_number(feature), has_started=True)
     # A new ID may take over the unfinished import only if it has the same checksum.
-    import_of_other_data = _changed(request, id=unique_number(feature), checksum="other")
+    import_of_other_data = _copy_with(request, id=unique_number(feature), checksum="other")
     # A state machine cannot be renamed before its import is complete.
     renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
     # This import announces a size that exceeds the database's quota.
-    oversized_import = _changed(request, id=unique_number(feature), machine=other_name, size=_OVERSIZED_BYTES)
+    oversized_import = _copy_with(
+        request, id=unique_number(feature), machine=other_name, size=_OVERSIZED_BYTES
+    )
     return [
-        _Rejection("Manage", invalid_part, Status.INVALID_ARGUMENT),
-        _Rejection("Manage", another_invalid_part, Status.INVALID_ARGUMENT),
-        _Rejection("Manage", part_of_unknown_import, Status.FAILED_PRECONDITION),
-        _Rejection("Manage", import_of_other_data, Status.FAILED_PRECONDITION),
-        _Rejection("Manage", renaming, Status.FAILED_PRECONDITION),
-        _Rejection("Manage", oversized_import, Status.RESOURCE_EXHAUSTED),
+        _InvalidRequest("Manage", invalid_part, Status.INVALID_ARGUMENT),
+        _InvalidRequest("Manage", another_invalid_part, Status.INVALID_ARGUMENT),
+        _InvalidRequest("Manage", part_of_unknown_import, Status.FAILED_PRECONDITION),
+        _InvalidRequest("Manage", import_of_other_data, Status.FAILED_PRECONDITION),
+        _InvalidRequest("Manage", renaming, Status.FAILED_PRECONDITION),
+        _InvalidRequest("Manage", oversized_import, Status.RESOURCE_EXHAUSTED),
     ]
 
 
-def _uses_of_unavailable_machine(name: str) -> list[_Rejection]:
+def _invalid_reads(name: str) -> list[_InvalidRequest]:
     """Return the reads of a state machine, all of which must fail while it is being imported."""
     return [
-        _Rejection("Inspect", rpc.InspectRequest(machine=name), Status.FAILED_PRECONDITION),
-        _Rejection("Events", rpc.EventsRequest(machine=name), Status.FAILED_PRECONDITION),
-        _Rejection("Call", rpc.CallRequest(machine=name, method="read"), Status.FAILED_PRECONDITION),
+        _InvalidRequest("Inspect", rpc.InspectRequest(machine=name), Status.FAILED_PRECONDITION),
+        _InvalidRequest("Events", rpc.EventsRequest(machine=name), Status.FAILED_PRECONDITION),
+        _InvalidRequest("Call", rpc.CallRequest(machine=name, method="read"), Status.FAILED_PRECONDITION),
     ]
 
 
@@ -296,18 +317,22 @@ async def _check_not_listed_as_usable(feature: FeatureClient, name: str) -> None
 
 async def _finish_import(feature: FeatureClient, request: Manage, rows: Sequence[_Row]) -> None:
     """Finish the import that ``request`` has started, and check that its name is then taken."""
-    # Continue under the same ID, or under a new one, as an operator would who runs the command again.
+    # Continue under the same ID, or under a new one, as when an operator runs the import command again.
     operation_id = feature.rng.choice((request.id, unique_number(feature)))
-    await retry(partial(finish, feature, _changed(request, id=operation_id), rows))
+    await retry_if_unknown(partial(complete_operation, feature, _copy_with(request, id=operation_id), rows))
     # The name now exists, so another import needs ``replace``.
-    second_import = _changed(request, id=unique_number(feature), replace=False)
+    second_import = _copy_with(request, id=unique_number(feature), replace=False)
     await expect_status(feature, "Manage", second_import, Status.ALREADY_EXISTS)
 
 
-async def _compare_state(feature: FeatureClient, name: str, expected: rpc.ExportResponse) -> None:
+async def _compare_exported_state(feature: FeatureClient, name: str, expected: rpc.ExportResponse) -> None:
     """Export a state machine, and check that it has the expected schema and rows."""
     actual = await export(feature, name)
-    feature.check_equal("the schema after an import", _stored_schema(actual), _stored_schema(expected))
+    feature.check_equal(
+        "the schema after an import",
+        _schema_without_row_summary(actual),
+        _schema_without_row_summary(expected),
+    )
     feature.check_equal(
         "the rows after an import", _comparable_rows(feature, actual), _comparable_rows(feature, expected)
     )
@@ -324,14 +349,16 @@ async def _check_deletion(feature: FeatureClient, name: str, rows: Sequence[_Row
     deletion = Manage(kind=Manage.DELETE, id=unique_number(feature), machine=name)
 
     subscribe = partial(_check_no_event_arrives, feature, name, after=last_event)
-    delete = partial(retry, partial(finish, feature, deletion))
+    delete = partial(retry_if_unknown, partial(complete_operation, feature, deletion))
     await feature.concurrently(subscribe, delete)
     await expect_status(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
 
 
 async def _check_no_event_arrives(feature: FeatureClient, name: str, after: int) -> None:
     """Wait briefly for an event of a state machine that is being deleted. Accept an error, but no event."""
-    response = await send(feature, "Events", rpc.EventsRequest(machine=name, after=after, wait_ms=100))
+    response = await send_allowing_rejection(
+        feature, "Events", rpc.EventsRequest(machine=name, after=after, wait_ms=100)
+    )
     feature.check(isinstance(response, RpcError) or not response.events, f"a deletion has emitted {response}")
 
 
@@ -357,15 +384,18 @@ def _with_subscription_and_timer(
     )
 
 
-def _stored_schema(exported: rpc.ExportResponse) -> bytes:
-    """Return an export's schema without its summary of the rows, which adding rows here has made stale."""
+def _schema_without_row_summary(exported: rpc.ExportResponse) -> bytes:
+    """Return an export's encoded schema without ``exported``, its summary of the rows.
+
+    The check adds rows to an export without updating that summary, so the summaries are not comparable.
+    """
     schema = msgpack.decode(exported.schema, type=Schema)
     return msgpack.encode(replace(schema, exported=None))
 
 
 def _comparable_rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
     """Return the group, key and value of each row of an export, as far as an import must preserve them."""
-    # After a reset of the replicated time, an import adjusts the due time in the value of each timer.
+    # After a reset of the replicated time, an import adjusts each timer's due time, so omit those values.
     are_timers_adjusted = was_time_reset(feature)
     rows = []
     for row in exported.rows:

@@ -24,19 +24,19 @@ from tercet.sim.faults.operator import call_unary
 from ..auth.model import READ, WRITE
 from ..base import FeatureClient, Indeterminate
 from .operations import Manage
-from .requests import auth_status, call, expect_ok, expect_status, send, unique_number
+from .requests import auth_status, call, expect_ok, expect_status, send_allowing_rejection, unique_number
 from .retries import Gate
 
 __all__ = ["check_invalid_requests", "check_permissions"]
 
 # Each of these returns a well-formed request. Keyword arguments add or replace fields.
-_call: Final[Any] = partial(rpc.CallRequest, machine="gate", method="time")
-_query: Final[Any] = partial(_call, method="serials", arguments="[[]]")
-_inspect: Final[Any] = partial(rpc.InspectRequest, machine="gate")
-_subscription: Final[Any] = partial(
+_command_request: Final[Any] = partial(rpc.CallRequest, machine="gate", method="time")
+_query_request: Final[Any] = partial(_command_request, method="serials", arguments="[[]]")
+_inspect_request: Final[Any] = partial(rpc.InspectRequest, machine="gate")
+_subscription_request: Final[Any] = partial(
     rpc.SubscriptionRequest, machine="gate", name="s", action=rpc.SubscriptionRequest.REMOVE
 )
-_manage: Final[Any] = partial(Manage, machine="missing", id=1, kind=Manage.DELETE)
+_manage_request: Final[Any] = partial(Manage, machine="missing", id=1, kind=Manage.DELETE)
 
 #: A schema that declares a field, but does not describe how it is stored.
 _INCOMPLETE_SCHEMA: Final = Schema(version=1, fields={"lost": Shape("int")})
@@ -49,74 +49,79 @@ _LOST_LOCK: Final = rpc.Held(key=b"machine/gate/lock", create_revision=1)
 _FUTURE_REVISION: Final = 1 << 40
 
 #: Pairs of a method and a request, by the status that the request must have in any state.
-_STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
+_REQUESTS_BY_STATUS: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
     Status.INVALID_ARGUMENT: (
-        ("Call", _call(serializable=True)),  # only a query can be serializable
-        ("Call", _call(arguments="[1]", idempotency_key="k")),  # ``time`` has no parameter
-        ("Call", _call(arguments="{", idempotency_key="k")),  # not JSON
-        ("Call", _call(idempotency_key="k" * (IDEMPOTENCY_KEY_BYTES_MAX + 1))),
-        ("Call", _call(held=rpc.Held())),  # a lock without a key
-        ("Call", _call(session=rpc.Session(id=2, sequences=[1, 1]))),  # two numbers for one call
-        ("Call", _query(idempotency_key="k")),  # only a command can have a key
+        ("Call", _command_request(serializable=True)),  # only a query can be serializable
+        ("Call", _command_request(arguments="[1]", idempotency_key="k")),  # ``time`` has no parameter
+        ("Call", _command_request(arguments="{", idempotency_key="k")),  # not JSON
+        ("Call", _command_request(idempotency_key="k" * (IDEMPOTENCY_KEY_BYTES_MAX + 1))),
+        ("Call", _command_request(held=rpc.Held())),  # a lock without a key
+        ("Call", _command_request(session=rpc.Session(id=2, sequences=[1, 1]))),  # two numbers for one call
+        ("Call", _query_request(idempotency_key="k")),  # only a command can have a key
         ("CallMany", rpc.CallManyRequest()),  # no calls
         ("ChangeTimers", rpc.ChangeTimersRequest(machine="gate")),  # no timers
-        ("Inspect", _inspect(part="TIMERS", field="runs")),  # both the timers and a field
-        ("Inspect", _inspect(part="TIMERS", after="x")),  # "x" is no page token
-        ("Inspect", _inspect(part="EVENTS", after="x")),
-        ("Inspect", _inspect(field="runs", after="x")),
-        ("Manage", _manage(machine="a.b")),  # a name cannot contain a dot
-        ("Manage", _manage(id=0)),
-        ("Manage", _manage(kind=Manage.RENAME, source="missing")),  # the new name equals the old one
-        ("Manage", _manage(kind=Manage.IMPORT, schema=b"x")),
-        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_INCOMPLETE_SCHEMA))),
-        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_MISNAMED_SCHEMA))),
-        ("Subscription", _subscription(name="-")),  # a name cannot start with a hyphen
-        ("Subscription", _subscription(action=9)),  # no such action
+        ("Inspect", _inspect_request(part="TIMERS", field="runs")),  # both the timers and a field
+        ("Inspect", _inspect_request(part="TIMERS", after="x")),  # "x" is no page token
+        ("Inspect", _inspect_request(part="EVENTS", after="x")),
+        ("Inspect", _inspect_request(field="runs", after="x")),
+        ("Manage", _manage_request(machine="a.b")),  # a name cannot contain a dot
+        ("Manage", _manage_request(id=0)),
+        ("Manage", _manage_request(kind=Manage.RENAME, source="missing")),  # the new name equals the old one
+        ("Manage", _manage_request(kind=Manage.IMPORT, schema=b"x")),
+        ("Manage", _manage_request(kind=Manage.IMPORT, schema=msgpack.encode(_INCOMPLETE_SCHEMA))),
+        ("Manage", _manage_request(kind=Manage.IMPORT, schema=msgpack.encode(_MISNAMED_SCHEMA))),
+        ("Subscription", _subscription_request(name="-")),  # a name cannot start with a hyphen
+        ("Subscription", _subscription_request(action=9)),  # no such action
     ),
     Status.NOT_FOUND: (
-        ("Call", _call(method="missing")),
-        ("Call", _call(machine="missing")),
-        ("OpenSession", _call(method="missing")),
+        ("Call", _command_request(method="missing")),
+        ("Call", _command_request(machine="missing")),
+        ("OpenSession", _command_request(method="missing")),
         ("Events", rpc.EventsRequest(machine="missing")),
-        ("Inspect", _inspect(field="missing")),
-        ("Manage", _manage()),  # deletes "missing"
+        ("Inspect", _inspect_request(field="missing")),
+        ("Manage", _manage_request()),  # deletes "missing"
     ),
     Status.FAILED_PRECONDITION: (
-        ("Call", _call(method="forbidden")),  # this query reads the time, which only commands may do
-        ("Call", _call(held=_LOST_LOCK)),
-        ("Manage", _manage(kind=Manage.IMPORT, machine="gate", schema=msgpack.encode(_NEWER_SCHEMA))),
+        # This query reads the time, which only commands may do.
+        ("Call", _command_request(method="forbidden")),
+        ("Call", _command_request(held=_LOST_LOCK)),
+        ("Manage", _manage_request(kind=Manage.IMPORT, machine="gate", schema=msgpack.encode(_NEWER_SCHEMA))),
         # The class ``Bell`` cannot read the state of ``Gate``.
-        ("Manage", _manage(kind=Manage.RENAME, machine="bell", source="gate", replace=True)),
+        ("Manage", _manage_request(kind=Manage.RENAME, machine="bell", source="gate", replace=True)),
     ),
-    Status.OUT_OF_RANGE: (("Call", _call(held=rpc.Held(key=b"k", create_revision=_FUTURE_REVISION))),),
+    Status.OUT_OF_RANGE: (
+        ("Call", _command_request(held=rpc.Held(key=b"k", create_revision=_FUTURE_REVISION))),
+    ),
     Status.OK: (
         ("Events", rpc.EventsRequest(machine="gate", wait_ms=1)),
-        ("OpenSession", _query()),
-        ("Inspect", _inspect(field="serial")),
+        ("OpenSession", _query_request()),
+        ("Inspect", _inspect_request(field="serial")),
     ),
 }
-_STATUSES_PER_CHECK: Final = 20
+_REQUESTS_PER_CHECK: Final = 20
 
 
-class _Probe(NamedTuple):
+class _PermissionProbe(NamedTuple):
     """A request without effects, which shows whether a user has certain permissions."""
 
     method: str
     request: Any
-    needs: dict[str, int]  # READ or WRITE, by key below ``machine/gate/``
+    required_permissions: dict[str, int]  # READ or WRITE, by key below ``machine/gate/``
 
 
 #: The keys below ``machine/gate/`` for which the user of ``check_permissions`` gets a permission.
 _GRANTED_KEYS: Final = ("time", "lock", "serials", "@events", "@subscriptions/s")
 _CONCURRENT_PROBES: Final = 7
-#: The need "all" stands for a permission that the user never has.
-_PROBES: Final[tuple[_Probe, ...]] = (
-    _Probe("Call", _call(), needs={"time": WRITE}),
-    _Probe("Call", _call(held=_LOST_LOCK), needs={"time": WRITE, "lock": READ}),
-    _Probe("Call", _query(), needs={"serials": READ}),
-    _Probe("Call", _query(is_retry=True), needs={"serials": READ}),
-    _Probe("OpenSession", _call(), needs={"time": WRITE}),
-    _Probe(
+#: The key "all" stands for a permission that the user never has.
+_PROBES: Final[tuple[_PermissionProbe, ...]] = (
+    _PermissionProbe("Call", _command_request(), required_permissions={"time": WRITE}),
+    _PermissionProbe(
+        "Call", _command_request(held=_LOST_LOCK), required_permissions={"time": WRITE, "lock": READ}
+    ),
+    _PermissionProbe("Call", _query_request(), required_permissions={"serials": READ}),
+    _PermissionProbe("Call", _query_request(is_retry=True), required_permissions={"serials": READ}),
+    _PermissionProbe("OpenSession", _command_request(), required_permissions={"time": WRITE}),
+    _PermissionProbe(
         "CallMany",
         # ``sim.checkers.rejections`` identifies a call by its text. The space in the arguments keeps it from
         # taking an effect of these calls for one of a rejected call above.
@@ -125,13 +130,21 @@ _PROBES: Final[tuple[_Probe, ...]] = (
                 rpc.Calls(machine="gate", method=method, arguments=["[ ]"]) for method in ("time", "serials")
             ]
         ),
-        needs={"time": WRITE, "serials": READ},
+        required_permissions={"time": WRITE, "serials": READ},
     ),
-    _Probe("Events", rpc.EventsRequest(machine="gate"), needs={"@events": READ}),
-    _Probe("Subscription", _subscription(), needs={"@subscriptions/s": WRITE, "@events": READ}),
-    _Probe("Inspect", _inspect(), needs={"all": READ}),
-    _Probe("Manage", _manage(), needs={"all": WRITE}),
-    _Probe("ChangeTimers", rpc.ChangeTimersRequest(machine="gate", names=["t"]), needs={"all": WRITE}),
+    _PermissionProbe("Events", rpc.EventsRequest(machine="gate"), required_permissions={"@events": READ}),
+    _PermissionProbe(
+        "Subscription",
+        _subscription_request(),
+        required_permissions={"@subscriptions/s": WRITE, "@events": READ},
+    ),
+    _PermissionProbe("Inspect", _inspect_request(), required_permissions={"all": READ}),
+    _PermissionProbe("Manage", _manage_request(), required_permissions={"all": WRITE}),
+    _PermissionProbe(
+        "ChangeTimers",
+        rpc.ChangeTimersRequest(machine="gate", names=["t"]),
+        required_permissions={"all": WRITE},
+    ),
 )
 
 
@@ -145,17 +158,17 @@ async def check_invalid_requests(feature: FeatureClient) -> None:
 
 
 async def _check_statuses(feature: FeatureClient) -> None:
-    """Send a random sample of the requests in ``_STATUSES``, and check that each gets its status."""
+    """Send a random sample of mostly invalid requests, and check that each gets its expected status."""
     checks = []
-    for status, requests in _STATUSES.items():
+    for status, requests in _REQUESTS_BY_STATUS.items():
         for method, request in requests:
             checks.append(partial(expect_status, feature, method, request, status))
-    await feature.concurrently(*feature.rng.sample(checks, _STATUSES_PER_CHECK))
+    await feature.concurrently(*feature.rng.sample(checks, _REQUESTS_PER_CHECK))
 
 
 async def _check_omitted_attribute_gets_default(feature: FeatureClient) -> None:
-    """Let ``Gate.echo`` return a ``Ticket`` that lacks ``priority``, and check that it has the default, 5."""
-    echoed = await expect_ok(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
+    """Pass a ``Ticket`` without ``priority`` to ``Gate.echo``, and check that it gets the default, 5."""
+    echoed = await expect_ok(feature, "Call", _command_request(method="echo", arguments='[{"token":1}]'))
     feature.check_equal("a result with a default", echoed.result, '{"token":1,"priority":5}')
 
 
@@ -179,7 +192,7 @@ async def check_permissions(feature: FeatureClient) -> None:
 
     auth_before = await auth_status(feature)
     violations = await _find_violations(feature, user, granted)
-    # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
+    # The responses count only if authentication was enabled, and no other workload has changed it meanwhile.
     if not auth_before.is_enabled:
         return
     auth_after = await auth_status(feature)
@@ -198,8 +211,8 @@ async def _find_violations(feature: FeatureClient, user: str, granted: dict[str,
     violations: list[str] = []
     async with feature.context.client(request_timeout=2.0, login=(user, user)) as user_client:
 
-        async def try_probe(probe: _Probe) -> None:
-            violation = await _send_probe(feature, user_client, granted, probe)
+        async def try_probe(probe: _PermissionProbe) -> None:
+            violation = await _probe_for_violation(feature, user_client, granted, probe)
             if violation is not None:
                 violations.append(violation)
 
@@ -210,8 +223,8 @@ async def _find_violations(feature: FeatureClient, user: str, granted: dict[str,
     return violations
 
 
-async def _send_probe(
-    feature: FeatureClient, user_client: RpcClient, granted: dict[str, int], probe: _Probe
+async def _probe_for_violation(
+    feature: FeatureClient, user_client: RpcClient, granted: dict[str, int], probe: _PermissionProbe
 ) -> str | None:
     """Send a request as a user. Return None if it is accepted or denied as it should be, else a description.
 
@@ -219,20 +232,20 @@ async def _send_probe(
         user_client: A client that logs in as the user.
         granted: The user's permission, READ or WRITE, for each key.
     """
-    response = await send(feature, probe.method, probe.request, user_client)
+    response = await send_allowing_rejection(feature, probe.method, probe.request, user_client)
     if response == AUTH_FAILED:
         raise Indeterminate("the member has not applied the new user yet")
-    # ``probe.needs`` has the permission that the request needs for each key. WRITE does not include READ, nor
-    # the reverse, so the granted permission must be the same.
-    is_permitted = all(granted.get(key) == permission for key, permission in probe.needs.items())
+    required = probe.required_permissions
+    # WRITE does not include READ, so the granted permission must equal the required one.
+    is_permitted = all(granted.get(key) == permission for key, permission in required.items())
     # Any other error means that the request has passed the check of permissions.
     was_accepted = response != PERMISSION_DENIED
     if was_accepted == is_permitted:
         return None
-    return f"{probe.method} needs {probe.needs} and the user has {granted}, but it returned {response}"
+    return f"{probe.method} needs {required} and the user has {granted}, but it returned {response}"
 
 
-async def _administer(feature: FeatureClient, method: str, **fields: Any) -> None:
+async def _call_auth_service(feature: FeatureClient, method: str, **fields: Any) -> None:
     """Call a method of etcd's Auth service, such as "UserAdd", with a request that has these fields."""
     request_class = getattr(etcd, f"Auth{method}Request")
     attempt = partial(call_unary, feature.client, f"Auth/{method}", request_class(**fields))
@@ -241,11 +254,11 @@ async def _administer(feature: FeatureClient, method: str, **fields: Any) -> Non
 
 async def _create_user(feature: FeatureClient, name: str, permissions: dict[str, int]) -> None:
     """Create a user whose password and role are also ``name``, with permissions below ``machine/gate/``."""
-    await _administer(feature, "RoleAdd", name=name)
-    await _administer(feature, "UserAdd", name=name, password=name)
+    await _call_auth_service(feature, "RoleAdd", name=name)
+    await _call_auth_service(feature, "UserAdd", name=name, password=name)
     # The role and the user exist now, so the grants can run in any order.
-    grants = [partial(_administer, feature, "UserGrantRole", user=name, role=name)]
+    grants = [partial(_call_auth_service, feature, "UserGrantRole", user=name, role=name)]
     for key, permission_type in permissions.items():
         permission = {"permType": permission_type, "key": f"machine/gate/{key}".encode()}
-        grants.append(partial(_administer, feature, "RoleGrantPermission", name=name, perm=permission))
+        grants.append(partial(_call_auth_service, feature, "RoleGrantPermission", name=name, perm=permission))
     await feature.concurrently(*grants)

@@ -25,7 +25,7 @@ from tercet.net.statemachine.declare import command, convert, field, query
 from tercet.net.statemachine.table import Table
 
 __all__ = [
-    "BROKEN",
+    "BROKEN_PRICES",
     "SUCCESSORS",
     "ItemC",
     "ItemModel",
@@ -40,7 +40,7 @@ __all__ = [
 ]
 
 #: The conversion to version 2 fails for an item with one of these prices, each in another way.
-BROKEN: Final = (-1, -2, -3, -4, -5, -6, -7)
+BROKEN_PRICES: Final = (-1, -2, -3, -4, -5, -6, -7)
 
 
 class PartModel(NamedTuple):
@@ -49,7 +49,7 @@ class PartModel(NamedTuple):
     size: int
     color: str
 
-    def plain(self, version: int, has_color: bool) -> dict[str, Any]:
+    def to_json(self, version: int, has_color: bool) -> dict[str, Any]:
         """Return the JSON value of the part in a release. Version 3 doubles the size."""
         size = self.size * 2 if version == 3 else self.size
         value: dict[str, Any] = {"type": "Part", "size": size}
@@ -65,20 +65,20 @@ class ItemModel:
     price: int
     parts: tuple[PartModel, ...] = (PartModel(1, "red"), PartModel(2, "red"))
 
-    def plain(self, version: int, has_color: bool) -> dict[str, Any]:
+    def to_json(self, version: int, has_color: bool) -> dict[str, Any]:
         """Return the item as JSON values, as a release with this version stores it, with or without colors.
 
         Every item has the same arbitrary inner item. It checks that conversions also reach nested values.
         """
-        inner = _empty_item(price=9, version=version)
-        inner["spares"] = {"a": PartModel(size=3, color="red").plain(version, has_color), "b": 5}
-        item = _empty_item(self.price, version)
-        item["parts"] = [part.plain(version, has_color) for part in self.parts]
+        inner = _empty_item_json(price=9, version=version)
+        inner["spares"] = {"a": PartModel(size=3, color="red").to_json(version, has_color), "b": 5}
+        item = _empty_item_json(self.price, version)
+        item["parts"] = [part.to_json(version, has_color) for part in self.parts]
         item["inner"] = inner
         return item
 
 
-def _empty_item(price: int, version: int) -> dict[str, Any]:
+def _empty_item_json(price: int, version: int) -> dict[str, Any]:
     """Return the JSON value of an item without parts and inner item, in the form of this version."""
     item: dict[str, Any]
     if version == 1:
@@ -90,38 +90,47 @@ def _empty_item(price: int, version: int) -> dict[str, Any]:
     return item
 
 
-def _record(name: str, *fields: Any, **options: Any) -> Any:
-    """Define a Struct. Its name is the same in all releases, because events are converted by class name."""
+def _define_struct(name: str, *fields: Any, **options: Any) -> Any:
+    """Define and return a ``msgspec.Struct`` class. Each field is (name, type) or (name, type, default).
+
+    Unlike a ``class`` statement, this lets each release have its own class with the same name. That is
+    necessary because Tercet finds the conversion of an event by the name of its class.
+    """
     return msgspec.defstruct(name, fields, module=__name__, forbid_unknown_fields=True, **options)
 
 
-def _item(alias: str, cost_field: str, part_type: Any, *extra_box_fields: Any) -> Any:
-    """Define a release's ``Item`` class. Each field is a tuple of its name, its type and any default.
+def _define_item_class(global_name: str, price_field: str, part_type: Any, *extra_box_fields: Any) -> Any:
+    """Define and return the ``Item`` class of one release.
 
-    ``alias`` is the global variable that will hold the class, which needs that name to contain itself. The
-    other parameters are what differs between releases: the price's name, the parts' class and the box.
+    Args:
+        global_name: The global variable that will hold the class. An item can contain another item, and that
+            field refers to the class by this name.
+        price_field: The name of the field for the price.
+        part_type: The class of the item's parts.
+        extra_box_fields: The fields of the item's box after ``width``, each as (name, type, default).
     """
-    box_type = _record("Box", ("width", int), *extra_box_fields, array_like=True)
-    return _record(
+    box_type = _define_struct("Box", ("width", int), *extra_box_fields, array_like=True)
+    return _define_struct(
         "Item",
         ("box", box_type | int),
-        (cost_field, int, 0),
+        (price_field, int, 0),
         ("parts", list[part_type], []),
         ("spares", dict[str, part_type | int], {}),
-        ("inner", f"{alias} | None", None),
+        ("inner", f"{global_name} | None", None),
     )
 
 
-Part: Any = _record("Part", ("size", int), tag=True)
-ColoredPart: Any = _record("Part", ("size", int), ("color", str, "red"), tag=True)
-ItemA: Any = _item("ItemA", "price", Part)
-ItemB: Any = _item("ItemB", "cents", Part, ("height", int, 7))
-ItemC: Any = _item("ItemC", "cents", ColoredPart, ("height", int, 7))
+Part: Any = _define_struct("Part", ("size", int), tag=True)
+ColoredPart: Any = _define_struct("Part", ("size", int), ("color", str, "red"), tag=True)
+ItemA: Any = _define_item_class("ItemA", "price", Part)
+ItemB: Any = _define_item_class("ItemB", "cents", Part, ("height", int, 7))
+ItemC: Any = _define_item_class("ItemC", "cents", ColoredPart, ("height", int, 7))
 
 
-def _events(item: Any) -> tuple[Any, Any]:
-    """Return the events of a release: one that contains a converted class, and that class itself."""
-    return make_dataclass("Stocked", [("item", item)]), item
+def _event_classes(item_type: Any) -> tuple[Any, Any]:
+    """Return the two event classes of a release: ``Stocked``, which contains an item, and the item itself."""
+    stocked_type = make_dataclass("Stocked", [("item", item_type)])
+    return stocked_type, item_type
 
 
 class Grade(Enum):
@@ -152,7 +161,7 @@ class Review(Comment):
 
 
 def _to_cents(old: dict[str, Any]) -> Any:
-    """Convert an item to version 2. For each price in ``BROKEN``, make a different mistake instead."""
+    """Convert an item to version 2. For each of the ``BROKEN_PRICES``, make a different mistake instead."""
     price = old.pop("price")
     match price:
         case -1:
@@ -164,7 +173,7 @@ def _to_cents(old: dict[str, Any]) -> Any:
         case -4:
             return {**old, "misspelled": 0}  # has an unknown attribute
         case -5:
-            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}  # so has a nested record
+            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}  # a part has an unknown attribute
         case -6:
             return {**old, "box": []}  # lacks a required element
         case -7:
@@ -181,14 +190,14 @@ class Stock(StateMachine):
     shipped: list[tuple[int, bool]]  # the key of each timer that has fired, and whether its item was right
     upgrades: list[int]
 
-    def _new(self, price: int) -> Any:
+    def _new_item(self, price: int) -> Any:
         """Return a new item of this release's class."""
-        value = ItemModel(price).plain(self.machine_version, self.has_color)
+        value = ItemModel(price).to_json(self.machine_version, self.has_color)
         return msgspec.convert(value, self.item_type)
 
-    def _ship(self, key: int, item: Any) -> None:
+    def _record_fired_timer(self, key: int, item: Any) -> None:
         """Record that a timer has fired, and whether its item was converted correctly."""
-        is_right = item == self._new(key)
+        is_right = item == self._new_item(price=key)  # unless an item is broken, its price is its key
         self.shipped.append((key, is_right))
 
 
@@ -196,7 +205,7 @@ class StockA(Stock):
     """The first release."""
 
     item_type = ItemA
-    events = _events(ItemA)
+    events = _event_classes(ItemA)
     goods: Table[int, ItemA]
     best: ItemA | None = None
     growing: dict[int, ItemA]
@@ -209,30 +218,30 @@ class StockA(Stock):
     @command
     def fill(self, step: int, prices: list[int], delays: list[float]) -> int:
         """Replace the state, with an event for each item and some timers. Return the last event's number."""
-        if step > self.step:
+        if step > self.step:  # otherwise this call is a duplicate
             self.step = step
-            self._reset_fields()
-            self._stock(prices)
+            self._store_known_values()
+            self._store_and_emit_goods(prices)
             self._set_timers(delays)
         return self.last_event()
 
-    def _reset_fields(self) -> None:
+    def _store_known_values(self) -> None:
         """Give each field an arbitrary value that ``lifecycle`` expects again after the conversions."""
         self.shipped = []
-        self.best = self._new(20)
+        self.best = self._new_item(price=20)
         self.label = 5
-        self.growing[1] = self._new(21)
-        self.shrinking[2] = self._new(22)
+        self.growing[1] = self._new_item(price=21)
+        self.shrinking[2] = self._new_item(price=22)
         self.obsolete[3] = 6
         self.grade = "good"
         self.shelves = [{Shelf((1, 2)): {"title": "top"}}]
 
-    def _stock(self, prices: list[int]) -> None:
+    def _store_and_emit_goods(self, prices: list[int]) -> None:
         """Replace the goods, and emit each item: within an event for odd keys, as an event for even ones."""
         self.goods.clear()
         stocked_event, _ = self.events
         for key, price in enumerate(prices):
-            self.goods[key] = self._new(price)
+            self.goods[key] = self._new_item(price)
             if key % 2 == 1:
                 self.emit(stocked_event(self.goods[key]))
             else:
@@ -249,7 +258,7 @@ class StockA(Stock):
     @command
     def ship(self, key: int, item: ItemA) -> None:
         """Record a timer."""
-        self._ship(key, item)
+        self._record_fired_timer(key, item)
 
 
 class _Upgraded(Stock, version=2):
@@ -262,21 +271,27 @@ class _Upgraded(Stock, version=2):
     @convert(Grade, to_version=2)
     @staticmethod
     def to_grade(old: str) -> str:
-        """Convert a value that is not a record."""
+        """Append "!" to a grade of version 1. This tests the conversion of a value that is not a record."""
         return f"{old}!"
 
     @convert(Comment, to_version=2)
     @convert(Review, to_version=2)
     @staticmethod
     def to_review(old: dict[str, str]) -> dict[str, str]:
-        """Leave it to Tercet to remove an attribute and to add a default."""
+        """Convert a dict of version 1 to a ``Review``, whose ``text`` is the old title with "!" appended.
+
+        The result still has ``title`` and lacks ``stars``, to test that Tercet removes the former and adds
+        the default of the latter.
+        """
         return {**old, "text": f"{old['title']}!"}
 
     def upgrade(self, version: int) -> None:
-        """Record the call, and combine two fields of version 1."""
+        """Record each upgrade. The one to version 2 also builds ``label`` from two fields of version 1."""
         self.upgrades.append(version)
         if version == 2:
-            self.label = f"{self.former_value('label')}/{self.former_value('obsolete')[3]}"
+            old_label = self.former_value("label")
+            removed_table = self.former_value("obsolete")
+            self.label = f"{old_label}/{removed_table[3]}"  # ``StockA`` stores only this key in it
 
     @command
     def edit(self: Any, step: int, edits: list[tuple[int, str]]) -> None:
@@ -284,11 +299,11 @@ class _Upgraded(Stock, version=2):
         if step != self.step + 1:  # a duplicate
             return
         self.step = step
-        if self.has_color:
+        if self.has_color:  # only the releases with colors have the field ``edits``
             self.edits += 1
         for key, action in edits:
             if action == "replace":
-                self.items[key] = self._new(key)
+                self.items[key] = self._new_item(price=key)
             elif action == "reverse":
                 self.items[key].parts.reverse()
             else:  # the action is a color
@@ -297,21 +312,24 @@ class _Upgraded(Stock, version=2):
     @query
     def read(self: Any) -> tuple[str, list[tuple[Shelf, Review]]]:
         """Return the fields as JSON, and the shelves. An item that cannot be converted is null."""
-        items = dict.fromkeys(self.items)
+        items = dict.fromkeys(self.items)  # each value is None until it has been read
         for key in items:
-            with suppress(TypeError):
+            with suppress(TypeError):  # the conversion of this item has failed
                 items[key] = self.items[key]
         names = ("step", "shipped", "upgrades", "best", "shrinking", "label", "grade", "edits")
-        fields = {name: getattr(self, name, None) for name in names}
-        data = msgspec.json.encode({**fields, "items": items, "growing": dict(self.growing)})
-        return data.decode(), list(self.shelves[0].items())
+        fields = {name: getattr(self, name, None) for name in names}  # some releases lack ``edits``
+        fields["items"] = items
+        fields["growing"] = dict(self.growing)
+        # The shelves are returned separately, as pairs, because JSON does not allow a record as a key.
+        shelves = list(self.shelves[0].items())
+        return msgspec.json.encode(fields).decode(), shelves
 
 
 class StockB(_Upgraded, version=2):
     """The second release."""
 
     item_type = ItemB
-    events = _events(ItemB)
+    events = _event_classes(ItemB)
     items: Table[int, ItemB] = field(formerly="goods")
     best: ItemB | None = None
     growing: Table[int, ItemB]
@@ -320,13 +338,13 @@ class StockB(_Upgraded, version=2):
     @convert(ItemB, to_version=2)
     @staticmethod
     def to_cents(old: dict[str, Any]) -> Any:
-        """Replace the price."""
+        """Convert an item to version 2, which has ``cents`` instead of ``price``."""
         return _to_cents(old)
 
     @command
     def ship(self, key: int, item: ItemB) -> None:
         """Record a timer."""
-        self._ship(key, item)
+        self._record_fired_timer(key, item)
 
 
 class StockC(_Upgraded, version=2):
@@ -334,7 +352,7 @@ class StockC(_Upgraded, version=2):
 
     item_type = ItemC
     has_color = True
-    events = _events(ItemC)
+    events = _event_classes(ItemC)
     items: Table[int, ItemC] = field(formerly="goods")
     best: ItemC | None = None
     growing: Table[int, ItemC]
@@ -344,13 +362,13 @@ class StockC(_Upgraded, version=2):
     @convert(ItemC, to_version=2)
     @staticmethod
     def to_cents(old: dict[str, Any]) -> Any:
-        """Replace the price."""
+        """Convert an item to version 2, which has ``cents`` instead of ``price``."""
         return _to_cents(old)
 
     @command
     def ship(self, key: int, item: ItemC) -> None:
         """Record a timer."""
-        self._ship(key, item)
+        self._record_fired_timer(key, item)
 
 
 class StockD(StockC, version=3):
@@ -359,14 +377,20 @@ class StockD(StockC, version=3):
     @convert(ItemC, to_version=3)
     @staticmethod
     def add_fee(old: dict[str, Any]) -> Any:
-        """Add a cent."""
+        """Convert an item to version 3, which adds a fee of 1 cent."""
         return {**old, "cents": old["cents"] + 1}
 
     @convert(ColoredPart, to_version=3)
     @staticmethod
     def double(old: dict[str, Any]) -> Any:
-        """Double the size, and leave it to Tercet to restore the tag."""
-        return {name: value * 2 if name == "size" else value for name, value in old.items() if name != "type"}
+        """Convert a part to version 3, which doubles its size.
+
+        The result omits the tag ``type``, to test that Tercet restores it.
+        """
+        part = {name: value for name, value in old.items() if name != "type"}
+        if "size" in part:
+            part["size"] *= 2
+        return part
 
 
 #: The releases that can take over the state of each one. A repeated one is more likely.

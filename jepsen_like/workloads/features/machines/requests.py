@@ -35,12 +35,12 @@ __all__ = [
     "expect_ok",
     "expect_status",
     "export",
-    "inspect_all",
-    "polling_rounds",
-    "retry",
-    "run_steps",
-    "send",
-    "time_out",
+    "inspect_all_pages",
+    "poll_until_timeout",
+    "raise_timeout",
+    "retry_if_unknown",
+    "run_resumable_steps",
+    "send_allowing_rejection",
     "unique_number",
     "was_time_reset",
     "weighted_choice",
@@ -50,12 +50,12 @@ T = TypeVar("T")
 #: An idempotent part of an iteration.
 Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 
-#: Separates the iterations in the sequence of steps for ``run_steps``.
+#: Separates the iterations in the sequence of steps for ``run_resumable_steps``.
 END_OF_ITERATION: Final = None
 #: A workload stores this key in ``Recorder.shared`` before it calls ``ResetTime``.
 TIME_WAS_RESET: Final = "g/machines/time-was-reset"
-_ATTEMPTS: Final = 3  # of ``retry``
-_POLL_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)  # the pause after each round of ``polling_rounds``
+_ATTEMPTS_MAX: Final = 3
+_POLL_PAUSES_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)  # one for each round of polling
 _SERVICE: Final = rpc.DESCRIPTOR.services_by_name["Machines"]
 
 
@@ -73,7 +73,7 @@ def weighted_choice(rng: Random, weights: Mapping[T, float]) -> T:
 
 
 def unique_number(feature: FeatureClient) -> int:
-    """Return a number above all earlier ones, also those of other and of killed clients."""
+    """Return a number that is higher than any that this function has returned to any client of the run."""
     return feature.recorder.time(feature.context.now())
 
 
@@ -90,13 +90,20 @@ async def auth_status(feature: FeatureClient) -> AuthStatus:
 
 
 async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) -> T:
-    """Call a command or a query that must succeed."""
+    """Call a state machine's command or query that must succeed, and return its result.
+
+    Raises:
+        Anomaly: The cluster has rejected the call.
+        Indeterminate: The outcome is unknown.
+    """
     attempt = partial(feature.db.call, method, *arguments)
     result: T = await feature.expect_ok(method.name, attempt)
     return result
 
 
-async def send(feature: FeatureClient, method: str, request: Any, client: RpcClient | None = None) -> Any:
+async def send_allowing_rejection(
+    feature: FeatureClient, method: str, request: Any, client: RpcClient | None = None
+) -> Any:
     """Send a request once. Return its response, or the ``RpcError`` with which the cluster has rejected it.
 
     Args:
@@ -124,8 +131,8 @@ async def expect_ok(feature: FeatureClient, method: str, request: Any) -> Any:
 
 async def expect_status(feature: FeatureClient, method: str, request: Any, status: Status) -> Any:
     """Send a request once, and return its response or error. Raise ``Anomaly`` if it has another status."""
-    response = await send(feature, method, request)
-    # This does the work of ``feature.check``, but formats the large messages only after a mismatch.
+    response = await send_allowing_rejection(feature, method, request)
+    # Count the check here instead of calling ``feature.check``, which would need the costly text every time.
     feature.checked += 1
     actual_status = response.code if isinstance(response, RpcError) else Status.OK
     if actual_status != status:
@@ -136,9 +143,12 @@ async def expect_status(feature: FeatureClient, method: str, request: Any, statu
     return response
 
 
-async def retry(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an idempotent action a few times while its outcome is unknown."""
-    for _ in range(_ATTEMPTS - 1):
+async def retry_if_unknown(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Run an idempotent action and return its result. Retry while it raises ``Indeterminate``.
+
+    The error of the last attempt reaches the caller.
+    """
+    for _ in range(_ATTEMPTS_MAX - 1):
         with suppress(Indeterminate):
             return await attempt()
     return await attempt()
@@ -149,10 +159,12 @@ class _StepCursor:
     """A workload's position in its endless sequence of steps."""
 
     upcoming: Iterator[Step | None]
-    unfinished: Step | None = None  # the step that has begun; None between iterations
+    unfinished: Step | None = None  # the step that has begun but not completed
 
 
-async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]) -> None:
+async def run_resumable_steps(
+    feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]
+) -> None:
     """Run a workload's idempotent steps in order, up to the next ``END_OF_ITERATION``.
 
     If a step raises or the client is killed, the next call of this function begins with that step again.
@@ -160,24 +172,33 @@ async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterat
     Args:
         all_steps: Returns the endless sequence of steps. It is called once per run.
     """
-    # The cursor is in the run's shared state, so that it survives a restart of this client.
+    cursor = _shared_cursor(feature, all_steps)
+    while True:
+        step = cursor.unfinished or next(cursor.upcoming)
+        if step is END_OF_ITERATION:
+            return
+        cursor.unfinished = step
+        await retry_if_unknown(partial(step, feature))
+        cursor.unfinished = None
+
+
+def _shared_cursor(
+    feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]
+) -> _StepCursor:
+    """Return this workload's position in its steps. The first call creates it at the start of ``all_steps``.
+
+    The cursor is kept in the run's shared state, so that it survives a restart of this client.
+    """
     shared = feature.recorder.shared
     key = f"g/{feature.kind}/steps"
     if key not in shared:
-        own_rng = Random(feature.rng.random())  # the sequence may outlive this client's generator
+        own_rng = Random(feature.rng.random())  # the steps may outlive this client and its ``rng``
         shared[key] = _StepCursor(upcoming=all_steps(own_rng))
     cursor: _StepCursor = shared[key]
-
-    # ``END_OF_ITERATION`` is None. So ``unfinished`` is None both in a new cursor and after a completed
-    # iteration, and this call then begins with the next step. Any other value is an interrupted step.
-    if cursor.unfinished is None:
-        cursor.unfinished = next(cursor.upcoming)
-    while cursor.unfinished is not END_OF_ITERATION:
-        await retry(partial(cursor.unfinished, feature))
-        cursor.unfinished = next(cursor.upcoming)
+    return cursor
 
 
-def polling_rounds(feature: FeatureClient, *, waiting_for: str) -> AsyncIterator[None]:
+def poll_until_timeout(feature: FeatureClient, *, waiting_for: str) -> AsyncIterator[None]:
     """Return an iterator that repeats the body of an ``async for`` loop at growing intervals.
 
     Such a loop waits for background work of the leader. Its body returns or breaks once the work is done.
@@ -189,39 +210,41 @@ def polling_rounds(feature: FeatureClient, *, waiting_for: str) -> AsyncIterator
         Indeterminate: The body has not left the loop after the last round. That fails the run only in the
             final iteration, which has no faults.
     """
-    return _PollingRounds(feature, waiting_for)
+    return _Poller(feature, waiting_for)
 
 
-class _PollingRounds(AsyncIterator[None]):
+class _Poller(AsyncIterator[None]):
     """An iterator that pauses between its rounds. Unlike a generator, it needs no cleanup after a break."""
 
     def __init__(self, feature: FeatureClient, waiting_for: str) -> None:
         self._feature = feature
         self._waiting_for = waiting_for  # for the message of a timeout
-        self._rounds = 0  # the number of rounds that have begun
+        self._rounds_begun = 0
 
     async def __anext__(self) -> None:
         """Pause, except before the first round. After the last pause, raise ``Indeterminate``."""
-        if self._rounds > 0:
-            await self._feature.clock.sleep(_POLL_SECONDS[self._rounds - 1])
-        if self._rounds == len(_POLL_SECONDS):
-            await time_out(self._feature, waiting_for=self._waiting_for)
-        self._rounds += 1
+        if self._rounds_begun > 0:
+            await self._feature.clock.sleep(_POLL_PAUSES_SECONDS[self._rounds_begun - 1])
+        if self._rounds_begun == len(_POLL_PAUSES_SECONDS):
+            await raise_timeout(self._feature, waiting_for=self._waiting_for)
+        self._rounds_begun += 1
 
 
-async def time_out(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
-    """Give up a wait by raising ``Indeterminate``, with a message that names the cause.
+async def raise_timeout(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
+    """Raise ``Indeterminate`` for a wait that has timed out, with a message that names the cause.
 
-    In a workload's final iteration, ``Indeterminate`` fails the run, unless its message reports a full
-    database. A full database stops the leader's background work, so it may be the cause of this timeout. This
-    therefore first writes a key: if the database is full, that write raises ``Indeterminate`` with the
-    database's own message.
+    A full database stops the leader's background work, so it can cause a timeout. The message must then
+    report the full database, or else the timeout would fail the run in the workload's final iteration.
     """
-    await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
+    # If the database is full, this write raises ``Indeterminate`` with the message that says so.
+    probe_key = f"g/{feature.kind}/space".encode()
+    await feature.expect_ok("put", partial(feature.client.put, probe_key, b""))
     raise Indeterminate(f"timed out while waiting for {waiting_for}")
 
 
-async def inspect_all(feature: FeatureClient, elements: str, *, page_size: int, **fields: Any) -> list[Any]:
+async def inspect_all_pages(
+    feature: FeatureClient, elements: str, *, page_size: int, **fields: Any
+) -> list[Any]:
     """Request all pages of an ``Inspect``, check the pagination, and return the elements of all pages.
 
     Args:
@@ -234,7 +257,7 @@ async def inspect_all(feature: FeatureClient, elements: str, *, page_size: int, 
     used_tokens = set()
     while True:
         request = rpc.InspectRequest(limit=page_size, after=token, **fields)
-        page = await retry(partial(expect_ok, feature, "Inspect", request))
+        page = await retry_if_unknown(partial(expect_ok, feature, "Inspect", request))
         page_elements = getattr(page, elements)
         feature.check(len(page_elements) <= page_size, f"a page has more than {page_size} {elements}")
         collected += page_elements

@@ -14,6 +14,7 @@ responses show the revision at which a command was applied.
 from __future__ import annotations
 
 import json
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -30,15 +31,14 @@ from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.table import Table
 
 from ..base import FeatureClient, Indeterminate
-from .requests import AuthStatus, auth_status, call, expect_ok, export, retry, unique_number
-from .retry_limits import check_unless_user_changed, is_reachable, may_have_expired
+from .requests import AuthStatus, auth_status, call, expect_ok, export, retry_if_unknown, unique_number
+from .retry_limits import check_unless_user_changed, is_lowered_in_this_run, may_have_expired
 
-__all__ = ["Gate", "check_fencing", "check_keys", "check_session"]
+__all__ = ["Gate", "check_fencing", "check_idempotency_keys", "check_session"]
 
-_Failure: Final = rpc.CallFailure
 #: Special values of ``size``, which make ``Gate.enter`` raise ``Rejected`` and an undeclared exception.
-_REJECT: Final = -1
-_CRASH: Final = -2
+_SIZE_THAT_REJECTS: Final = -1
+_SIZE_THAT_CRASHES: Final = -2
 
 
 @dataclass
@@ -58,13 +58,16 @@ class Gate(StateMachine):
     @command
     def enter(self, token: int, size: int = 0, tags: tuple[set[int], ...] = ()) -> list[Any]:
         """Return the token, the serial number and time of this and the previous run, and ``size`` bytes."""
-        if size == _REJECT:
-            raise Rejected(f"at {self.now()}")
+        # ``token`` identifies the call. ``tags`` is unused: it only lets a retry encode equal arguments in
+        # another form. A negative ``size`` requests a failure.
+        if size == _SIZE_THAT_REJECTS:
+            raise Rejected(f"at {self.now()}")  # the time makes a second run distinguishable
         if size < 0:
             raise ValueError(size)
         self.serial += 1
-        previous = self._record_run(token)
-        return [token, list(self.runs[token]), list(previous), "x" * size]
+        previous_run = self._record_run(token)
+        this_run = self.runs[token]
+        return [token, list(this_run), list(previous_run), "x" * size]
 
     @command
     def time(self) -> float:
@@ -74,6 +77,7 @@ class Gate(StateMachine):
     @query
     def serials(self, tokens: list[int]) -> list[int]:
         """Return the serial number of each token's last run; 0 if it has none."""
+        # An item of ``runs`` is a serial number and a time.
         return [self.runs[token][0] if token in self.runs else 0 for token in tokens]
 
     @query
@@ -94,14 +98,14 @@ class Gate(StateMachine):
 
 
 _PADDING_SIZES: Final = (0, 0, 0, 200, 600)  # of a result; the larger ones reach lowered limits on bytes
-_RACE_DELAYS: Final = (0.0, 0.0005, 0.002)  # seconds before each request of a race
-_LATE_DELAY: Final = 0.05  # seconds; long enough to lose a race
+_RACE_DELAYS_SECONDS: Final = (0.0, 0.0005, 0.002)  # before each request of a race
+_LATE_DELAY_SECONDS: Final = 0.05  # long enough to lose a race
 _NEVER_RAN: Final = 0  # the serial number that ``Gate.serials`` returns for a token without a run
 _CALLS_PER_SESSION: Final = 8
-_PENDING_MAX: Final = 4  # the calls of a session whose outcomes its client awaits at one time
+_PENDING_CALLS_MAX: Final = 4  # the calls of a session whose outcomes its client awaits at one time
 
 
-class _Run(NamedTuple):
+class _Execution(NamedTuple):
     """One execution of ``Gate.enter``: its serial number among all executions, and its replicated time."""
 
     serial: int
@@ -119,21 +123,21 @@ class _EnterResult(NamedTuple):
     """The result of ``Gate.enter``."""
 
     token: int
-    run: _Run
-    previous_run: _Run | None  # an earlier execution with the same token
+    run: _Execution
+    previous_run: _Execution | None  # an earlier execution with the same token
     size: int  # of the padding
 
 
-def _parse_result(result: list[Any]) -> _EnterResult:
+def _parse_enter_result(result: list[Any]) -> _EnterResult:
     """Convert the list that ``Gate.enter`` returns."""
     token, run, previous, padding = result
-    previous_run = _Run(*previous) if previous else None
-    return _EnterResult(token, _Run(*run), previous_run, len(padding))
+    previous_run = _Execution(*previous) if previous else None
+    return _EnterResult(token, _Execution(*run), previous_run, len(padding))
 
 
-def _result_of(response: rpc.CallResponse) -> _EnterResult:
+def _enter_result_in(response: rpc.CallResponse) -> _EnterResult:
     """Return the result in the response to a successful call of ``Gate.enter``."""
-    return _parse_result(json.loads(response.result))
+    return _parse_enter_result(json.loads(response.result))
 
 
 def _enter_request(arguments: object, **fields: Any) -> rpc.CallRequest:
@@ -145,12 +149,9 @@ def _enter_request(arguments: object, **fields: Any) -> rpc.CallRequest:
 async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
     """Send a request from ``_enter_request``. Return its response, which has a ``result`` or a ``failure``.
 
-    A full database rejects the call with RESOURCE_EXHAUSTED. That outcome is definite and legal, but the
-    caller cannot go on with its check. So this raises ``Indeterminate``, which ends the iteration without
-    failing the run.
-
     Raises:
-        Indeterminate: The outcome is unknown, or the database is full.
+        Indeterminate: The outcome is unknown, or the database is full. A full database is legal, but the
+            check cannot go on, so its iteration ends.
     """
     response = await expect_ok(feature, "Call", request)
     if response.failure.code == Status.RESOURCE_EXHAUSTED:
@@ -158,7 +159,7 @@ async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
     return response
 
 
-def _may_forget_key(feature: FeatureClient, first_use: _Run, later: _Run) -> bool:
+def _may_forget_key(feature: FeatureClient, first_use: _Execution, later: _Execution) -> bool:
     """Return whether the cluster may have dropped an idempotency key between its first use and a later run.
 
     The cluster keeps a key until ``KEYS_MAX`` newer ones exist, or until its retention has passed.
@@ -179,11 +180,11 @@ async def check_session(feature: FeatureClient) -> None:
     next iteration then sends all eight again, often to another leader.
     """
     session = await _open_session(feature)
-    # With each batch, a client reports ``first_pending``: the lowest number for which it still awaits an
-    # outcome. A round sends calls with numbers below ``first_pending + _PENDING_MAX``, so that sum must not
-    # exceed the number of calls. ``first_pending`` never decreases, so the two values are sorted.
-    highest_first_pending = _CALLS_PER_SESSION - _PENDING_MAX
-    earlier, later = sorted(feature.rng.choices(range(highest_first_pending + 1), k=2))
+    # ``first_pending`` is the lowest number whose outcome the client still awaits. A round sends the calls
+    # below ``first_pending + _PENDING_CALLS_MAX``, all of which must exist.
+    highest_first_pending = _CALLS_PER_SESSION - _PENDING_CALLS_MAX
+    two_values = feature.rng.choices(range(highest_first_pending + 1), k=2)
+    earlier, later = sorted(two_values)  # a client never lowers ``first_pending``
     await session.send_overlapping_batches(first_pending=earlier)
     await session.send_overlapping_batches(first_pending=later)
     feature.deferred_check = partial(session.repeat_all, first_pending=later)
@@ -191,10 +192,10 @@ async def check_session(feature: FeatureClient) -> None:
 
 async def _open_session(feature: FeatureClient) -> _Session:
     """Open a session. First note the user and the time, which may later explain why it has expired."""
-    auth = await auth_status(feature)
+    auth_before = await auth_status(feature)
     opened_at = await call(feature, Gate.time)
     opened = await expect_ok(feature, "OpenSession", _enter_request(arguments=[]))
-    return _Session(feature, auth, opened.id, opened_at)
+    return _Session(feature, auth_before, opened.id, opened_at)
 
 
 class _Session:
@@ -205,63 +206,71 @@ class _Session:
     the lowest sequence number whose outcome the client still needs, so the cluster may forget lower ones.
     """
 
-    def __init__(self, feature: FeatureClient, auth: AuthStatus, session_id: int, opened_at: float) -> None:
+    def __init__(
+        self, feature: FeatureClient, auth_before: AuthStatus, session_id: int, opened_at: float
+    ) -> None:
         self.feature = feature
-        self.auth = auth  # from before the session was opened
+        self.auth_before = auth_before  # read before the session was opened
         self.id = session_id
-        self.used_at = opened_at  # the latest replicated time at which the session is known to have been used
-        # The arguments of each call. Most calls return some padding, and a few raise ``Rejected``.
-        self.calls = [
-            _EnterArguments(token=unique_number(feature), size=feature.rng.choice((*_PADDING_SIZES, _REJECT)))
+        self.last_used_at = opened_at  # the replicated time of the latest known use
+        # Most calls return some padding, and a few raise ``Rejected``.
+        self.call_arguments = [
+            _EnterArguments(
+                token=unique_number(feature), size=feature.rng.choice((*_PADDING_SIZES, _SIZE_THAT_REJECTS))
+            )
             for _ in range(_CALLS_PER_SESSION)
         ]
-        self.outcomes: dict[int, str] = {}  # by sequence number, the first result or error message
-        self.serials: dict[int, int] = {}  # by token, the serial number in the result
+        self.first_outcomes: dict[int, str] = {}  # the result or error message, by sequence number
+        self.serial_by_token: dict[int, int] = {}  # from the results
 
     async def send_overlapping_batches(self, first_pending: int) -> None:
         """Send two random batches concurrently, so that a call often races with its own retry.
 
         This tests that the call still runs only once, and that both batches get the same outcome for it.
+
+        Args:
+            first_pending: The lowest sequence number whose outcome the client claims to need.
         """
         rng = self.feature.rng
-        # The imitated client awaits ``_PENDING_MAX`` calls from ``first_pending`` on. It has also sent all
-        # earlier calls, and a delayed request could still contain them, so the batches draw from both.
-        started_calls = range(first_pending + _PENDING_MAX)
+        # Include the calls below ``first_pending``, because a delayed request could still contain them.
+        started_calls = range(first_pending + _PENDING_CALLS_MAX)
         senders = []
         for _ in range(2):
-            batch_size = rng.randint(1, _PENDING_MAX)
+            batch_size = rng.randint(1, _PENDING_CALLS_MAX)
             sequences = rng.sample(started_calls, batch_size)
             senders.append(partial(self._send_batch, first_pending, sequences))
         await self.feature.concurrently(*senders)
 
     async def repeat_all(self, first_pending: int) -> None:
-        """Send all calls again, and check that none has run since the run that its result names."""
+        """Send all calls twice more, and check that the cluster has run none of them a second time."""
         all_calls = list(range(_CALLS_PER_SESSION))
         await self._send_batch(first_pending, all_calls)
         # A session remembers only its latest ``COMMANDS_PER_SESSION_MAX`` calls. If this run has lowered that
         # limit, the first batch has made the session forget some. The second batch must not run those again.
         await self._send_batch(first_pending, all_calls)
-        tokens = list(self.serials)
-        returned_serials = list(self.serials.values())
+        tokens = list(self.serial_by_token)
+        returned_serials = list(self.serial_by_token.values())
         stored_serials = await call(self.feature, Gate.serials, tokens)
         self.feature.check_equal("the last runs of a session's calls", stored_serials, returned_serials)
 
     async def _send_batch(self, first_pending: int, sequences: list[int]) -> None:
         """Send the calls with these sequence numbers in one request, and check the outcome of each."""
         feature = self.feature
-        # If the session turns out to be expired, its idle time must be measured from a use before this
-        # request. A concurrent batch may advance ``used_at`` in the meantime, so save the current value.
-        used_before = self.used_at
+        # If the session has expired, its idle time counts from its last use before this request. Save that
+        # time now, because a concurrent batch may advance it.
+        used_before = self.last_used_at
         groups = self._split_into_groups(sequences)
-        response = await retry(partial(expect_ok, feature, "CallMany", self._request(first_pending, groups)))
+        response = await retry_if_unknown(
+            partial(expect_ok, feature, "CallMany", self._batch_request(first_pending, groups))
+        )
 
         result_counts = [len(outcomes.results) for outcomes in response.groups]
         feature.check_equal("the numbers of results", result_counts, [len(group) for group in groups])
         expired: list[int] = []
         for group, outcomes in zip(groups, response.groups, strict=True):
             self._check_group(group, outcomes)
-            expired += _expired_calls(group, outcomes)
-        # The cluster may forget the calls below ``first_pending`` at any time. For others it needs a reason.
+            expired += _calls_failed_by_expiry(group, outcomes)
+        # The client no longer needs the calls below ``first_pending``, so those may always expire.
         if any(sequence >= first_pending for sequence in expired):
             await self._check_expiry_is_justified(used_before)
 
@@ -272,12 +281,12 @@ class _Session:
             return [sequences]
         return [sequences[:cut], sequences[cut:]]
 
-    def _request(self, first_pending: int, groups: list[list[int]]) -> rpc.CallManyRequest:
+    def _batch_request(self, first_pending: int, groups: list[list[int]]) -> rpc.CallManyRequest:
         """Return the request for these groups of sequence numbers."""
         request = rpc.CallManyRequest()
         for group in groups:
             session = rpc.Session(id=self.id, sequences=group, first_pending=first_pending)
-            arguments = [json.dumps(self.calls[sequence]) for sequence in group]
+            arguments = [json.dumps(self.call_arguments[sequence]) for sequence in group]
             request.calls.add(machine="gate", method="enter", arguments=arguments, session=session)
         return request
 
@@ -289,17 +298,20 @@ class _Session:
             result_json = outcomes.results[position]
             if failure is None:
                 self._check_outcome(sequence, result_json, error_message="")
-            elif failure.cause == _Failure.SESSION_EXPIRED:
+            elif failure.cause == rpc.CallFailure.SESSION_EXPIRED:
                 pass  # ``_send_batch`` checks whether the expiry is justified
-            elif failure.cause == _Failure.RESULT_DROPPED:
-                # The call has run, but the cluster has not kept its result. That is legal only if this run
-                # has lowered a limit on the bytes of stored results so far that its calls can reach it.
-                is_limited = is_reachable(sessions.ROW_BYTES_MAX) or is_reachable(sessions.RESULT_BYTES_MAX)
-                self.feature.check(is_limited, "a session has dropped a result below its limits")
+            elif failure.cause == rpc.CallFailure.RESULT_DROPPED:
+                self._check_dropped_result_is_justified()
             elif failure.code == Status.RESOURCE_EXHAUSTED:
                 pass  # there was no space for the call, so it has no outcome yet
             else:
                 self._check_outcome(sequence, result_json, failure.message)
+
+    def _check_dropped_result_is_justified(self) -> None:
+        """Check that a lowered size limit explains why the cluster has run a call but not kept its result."""
+        size_limits = (sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX)
+        may_drop = any(is_lowered_in_this_run(limit) for limit in size_limits)
+        self.feature.check(may_drop, "a session has dropped a result below its limits")
 
     def _check_outcome(self, sequence: int, result_json: str, error_message: str) -> None:
         """Check that a call has the same outcome as before, and that this outcome fits its arguments.
@@ -310,77 +322,74 @@ class _Session:
         """
         what = f"call {sequence} of a session"
         outcome = result_json or error_message
-        first_outcome = self.outcomes.setdefault(sequence, outcome)
+        first_outcome = self.first_outcomes.setdefault(sequence, outcome)
         self.feature.check_equal(what, outcome, first_outcome)
 
         has_succeeded = bool(result_json)
-        asks_for_rejection = self.calls[sequence].size == _REJECT
+        asks_for_rejection = self.call_arguments[sequence].size == _SIZE_THAT_REJECTS
         self.feature.check(has_succeeded != asks_for_rejection, f"{what} returned {outcome}")
         if has_succeeded:
-            self._check_result(sequence, _parse_result(json.loads(result_json)))
+            self._check_result(sequence, _parse_enter_result(json.loads(result_json)))
 
     def _check_result(self, sequence: int, result: _EnterResult) -> None:
         """Check that a result comes from the first run of its call, and record that run."""
-        arguments = self.calls[sequence]
+        arguments = self.call_arguments[sequence]
         what = f"call {sequence} of a session"
-        self.serials[result.token] = result.run.serial
+        self.serial_by_token[result.token] = result.run.serial
         self.feature.check(result.previous_run is None, f"{what} ran twice", violates="exactly-once")
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
-        self.used_at = max(self.used_at, result.run.time)
+        self.last_used_at = max(self.last_used_at, result.run.time)
 
     async def _check_expiry_is_justified(self, used_at: float) -> None:
         """Check that the cluster had a reason to expire this session, which was last used at ``used_at``.
 
         The valid reasons are a limit on sessions or calls, a long idle time, and a change of the user.
         """
-        # If this run has lowered one of these limits so far that its calls can reach it, any expiry is legal.
-        if is_reachable(sessions.SESSIONS_MAX) or is_reachable(sessions.COMMANDS_PER_SESSION_MAX):
-            return
+        limits = (sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX)
+        if any(is_lowered_in_this_run(limit) for limit in limits):
+            return  # the calls may have reached that limit, so any expiry is legal
         now = await call(self.feature, Gate.time)
         idle_seconds = now - used_at
         was_idle = may_have_expired(self.feature, age=idle_seconds, lifetime=sessions.IDLE_SECONDS)
         text = f"a session expired after {idle_seconds:.3f} s"
-        await check_unless_user_changed(self.feature, was_idle, text, auth_before=self.auth)
+        await check_unless_user_changed(self.feature, was_idle, text, auth_before=self.auth_before)
 
 
-def _expired_calls(sequences: list[int], outcomes: rpc.CallResults) -> list[int]:
+def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> list[int]:
     """Return the sequence numbers of those calls of a group that have failed with an expired session."""
     return [
         sequences[failure.position]
         for failure in outcomes.failures
-        if failure.cause == _Failure.SESSION_EXPIRED
+        if failure.cause == rpc.CallFailure.SESSION_EXPIRED
     ]
 
 
 # -- idempotency keys -----------------------------------------------------------------------------
 
 
-async def check_keys(feature: FeatureClient) -> None:
+async def check_idempotency_keys(feature: FeatureClient) -> None:
     """Check that a call with an idempotency key runs once, although it is sent several times.
 
-    This sends four random picks of three calls, so at least one of them is sent twice. The next iteration
-    repeats some of them, often after a change of leader. This also checks the reuse of a key whose call has
-    failed.
+    This prepares three calls and sends four random picks of them, so at least one is sent twice. The next
+    iteration repeats some, often after a change of leader. Another check reuses the key of a failed call.
     """
-    auth = await auth_status(feature)
-    keyed_calls = _KeyedCalls(feature, auth, count=3)
+    auth_before = await auth_status(feature)
+    keyed_calls = _CallsWithIdempotencyKeys(feature, auth_before, count=3)
     # This is set first, so that it also runs if the calls below have an unknown outcome.
     feature.deferred_check = keyed_calls.repeat
     await keyed_calls.send_random_picks(count=4)
-    # The cluster keeps only the newest ``KEYS_MAX`` keys. ``_check_key_after_failure`` does not allow for
-    # that, so it is skipped if this run has lowered the limit so far that its calls can reach it.
-    if not is_reachable(idempotency.KEYS_MAX):
-        await _check_key_after_failure(feature, auth)
+    # With a low limit, the cluster could forget the key in the middle of this check.
+    if not is_lowered_in_this_run(idempotency.KEYS_MAX):
+        await _check_key_after_failure(feature, auth_before)
 
 
-class _KeyedCalls:
+class _CallsWithIdempotencyKeys:
     """A few calls of ``Gate.enter``, each of which has its token as its idempotency key."""
 
-    def __init__(self, feature: FeatureClient, auth: AuthStatus, count: int) -> None:
+    def __init__(self, feature: FeatureClient, auth_before: AuthStatus, count: int) -> None:
         self.feature = feature
-        self.auth = auth  # from before the first call
-        # The arguments of each call.
-        self.calls = [
+        self.auth_before = auth_before  # read before the first call
+        self.call_arguments = [
             _EnterArguments(token=unique_number(feature), size=feature.rng.choice(_PADDING_SIZES))
             for _ in range(count)
         ]
@@ -390,36 +399,38 @@ class _KeyedCalls:
 
         This tests that concurrent calls with the same idempotency key run the command only once.
         """
-        picks = self.feature.rng.choices(self.calls, k=count)
+        picks = self.feature.rng.choices(self.call_arguments, k=count)
         senders = [partial(self._send_and_check, arguments) for arguments in picks]
         await self.feature.concurrently(*senders)
 
     async def repeat(self) -> None:
         """Check that repeated calls do not run again, and that their stored keys are consistent."""
-        await self.send_random_picks(count=len(self.calls))
+        await self.send_random_picks(count=len(self.call_arguments))
         await _check_stored_keys(self.feature)
 
     async def _send_and_check(self, arguments: _EnterArguments) -> None:
         """Send one call. It must return its own result, from its first run, unless a limit excuses it."""
-        feature = self.feature
-        result = await _enter_with_key(feature, arguments)
+        result = await _enter_with_key(self.feature, arguments)
         if result is None:
-            # The cluster remembers the key, but not the call's result. That is legal only if this result
-            # exceeds the size limit of a row, or if all stored results together can exceed their limit.
-            is_too_large = arguments.size > sessions.ROW_BYTES_MAX
-            may_drop = is_too_large or is_reachable(idempotency.OUTCOME_BYTES_MAX)
-            feature.check(may_drop, "an idempotency key has lost its outcome below its limits")
+            self._check_dropped_result_is_justified(arguments.size)
             return
-
         what = "the result for an idempotency key"
-        feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
-        previous_run = result.previous_run
-        if previous_run is not None:
-            # The call has run twice. That is legal only if the cluster may have forgotten the key in between.
-            may_be_forgotten = _may_forget_key(feature, previous_run, result.run)
-            runs = f"{list(previous_run)} and again as {list(result.run)}"
-            text = f"a call with an idempotency key ran as {runs}"
-            await check_unless_user_changed(feature, may_be_forgotten, text, auth_before=self.auth)
+        self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
+        if result.previous_run is not None:
+            await self._check_second_run_is_justified(result.previous_run, result.run)
+
+    def _check_dropped_result_is_justified(self, result_size: int) -> None:
+        """Check that a size limit explains why the cluster remembers a key, but not its call's result."""
+        exceeds_row_limit = result_size > sessions.ROW_BYTES_MAX
+        may_exceed_total_limit = is_lowered_in_this_run(idempotency.OUTCOME_BYTES_MAX)
+        text = "an idempotency key has lost its outcome below its limits"
+        self.feature.check(exceeds_row_limit or may_exceed_total_limit, text)
+
+    async def _check_second_run_is_justified(self, first: _Execution, second: _Execution) -> None:
+        """Check that the cluster may have forgotten the key of a call between two runs of that call."""
+        may_be_forgotten = _may_forget_key(self.feature, first, second)
+        text = f"a call with an idempotency key ran as {list(first)} and again as {list(second)}"
+        await check_unless_user_changed(self.feature, may_be_forgotten, text, auth_before=self.auth_before)
 
 
 async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) -> _EnterResult | None:
@@ -429,31 +440,39 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
         The result, or None if the cluster knows that the call has run, but has not kept its outcome
         because of a size limit.
     """
-    token, size = arguments
-    # A retry may come from a program that writes the same arguments differently. These two forms differ in
-    # the order of the keywords, in the type of the sequence, and in the order of the set's elements. (0 and 8
-    # collide in a small hash table, so Python iterates over them in the order of their insertion.)
-    by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
-    by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
-    send = feature.rng.choice((by_method, by_name))
+    send = _enter_in_random_notation(feature, arguments)
 
     async def enter() -> Any:
         try:
-            return await send(idempotency_key=str(token))
+            return await send(idempotency_key=str(arguments.token))
         except SessionExpired as error:
-            # The client raises this for a dropped outcome, but also if its session expires during a retry.
-            # After a retry, ``__cause__`` is the error of the earlier attempt. The two cases cannot be told
-            # apart then, so the outcome is unknown.
-            client_has_retried = error.__cause__ is not None
+            # On a first attempt, this error means that the outcome was dropped. After a retry, it may also
+            # mean that the client's session has expired, so it is unknown whether the call has run.
+            client_has_retried = error.__cause__ is not None  # the error of the earlier attempt
             if client_has_retried:
                 raise
             return None
 
-    returned = await retry(partial(feature.expect_ok, "enter", enter, value=token))
-    return None if returned is None else _parse_result(returned)
+    returned = await retry_if_unknown(partial(feature.expect_ok, "enter", enter, value=arguments.token))
+    return None if returned is None else _parse_enter_result(returned)
 
 
-async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> None:
+def _enter_in_random_notation(
+    feature: FeatureClient, arguments: _EnterArguments
+) -> Callable[..., Awaitable[Any]]:
+    """Return a function that calls ``Gate.enter`` with these arguments, written in one of two ways.
+
+    A retry may come from a program that writes equal arguments differently, and the cluster must still
+    recognize it. The two ways differ in the order of the keywords, in tuple or list, and in the set's order.
+    """
+    token, size = arguments
+    # 0 and 8 collide in a small hash table, so Python iterates over them in the order of their insertion.
+    by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
+    by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
+    return feature.rng.choice((by_method, by_name))
+
+
+async def _check_key_after_failure(feature: FeatureClient, auth_before: AuthStatus) -> None:
     """Check that a failed call uses up its idempotency key only if it has raised ``Rejected``.
 
     This lets a call with a new key fail, and then sends a valid call with the same key. If the command has
@@ -461,8 +480,7 @@ async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> 
     If it has crashed with another exception, the key is free and the second call must run.
     """
     token = unique_number(feature)
-    # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
-    failure_kind = feature.rng.choice((_REJECT, _CRASH))
+    failure_kind = feature.rng.choice((_SIZE_THAT_REJECTS, _SIZE_THAT_CRASHES))
     failing_call = _enter_request(_EnterArguments(token, size=failure_kind), idempotency_key=str(token))
     valid_call = _enter_request(arguments=[token], idempotency_key=str(token))
 
@@ -474,16 +492,17 @@ async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> 
         f"after a failure of the kind {failure_kind}, other arguments for its idempotency key "
         f"returned {response}"
     )
-    if failure_kind == _CRASH:
-        # A response without a failure has the default code, OK.
+    if failure_kind == _SIZE_THAT_CRASHES:
+        # The key is free, so the second call must succeed. Without a failure, the code is OK.
         feature.check(response.failure.code == Status.OK, text)
     elif not response.result:
+        # The key is taken, and the cluster has rejected the second call for its different arguments.
         feature.check(response.failure.code == Status.INVALID_ARGUMENT, text)
     else:
         # The second call has run although the key was taken. That is legal only if the key has expired.
-        key_age = _result_of(response).run.time - began_at
+        key_age = _enter_result_in(response).run.time - began_at
         is_key_expired = may_have_expired(feature, age=key_age, lifetime=idempotency.RETENTION_SECONDS)
-        await check_unless_user_changed(feature, is_key_expired, text, auth_before=auth)
+        await check_unless_user_changed(feature, is_key_expired, text, auth_before=auth_before)
 
 
 async def _check_stored_keys(feature: FeatureClient) -> None:
@@ -517,11 +536,9 @@ class _KeyRecord(NamedTuple):
 
 
 def _parse_key_record(row: rpc.MachineRow) -> _KeyRecord:
-    """Decode an exported row that records the first use of an idempotency key, and the call's outcome.
+    """Decode an exported row of the group "/keys", which records an idempotency key and its call's outcome.
 
-    Such a row is in the group "/keys", and its value is an ``idempotency._Record`` as an array. The cluster
-    finds it through a second row, in the group "/key-index". ``row.key`` is the key of the record's own row,
-    and ``index_key`` is the key of that second row. Neither is the idempotency key itself.
+    The row's value is an ``idempotency._Record``, encoded as an array.
     """
     index_key, _time, _method, _arguments, outcome = msgpack.decode(row.value)
     if outcome is None:  # the cluster has discarded the outcome, or never stored it, because of a size limit
@@ -539,9 +556,9 @@ def _check_user_totals(feature: FeatureClient, user_row: rpc.MachineRow, records
     key_count = len(records)
     total_size = sum(record.outcome_size for record in records)
     # The cluster numbers a user's keys consecutively, and drops the oldest first. So the row stores the
-    # number of the oldest key and the number after that of the newest, instead of a count.
-    first_number, _first_with_outcome, end_number, stored_size = msgpack.decode(user_row.value)
-    stored_count = end_number - first_number
+    # numbers of the oldest key and of the next new one, instead of a count.
+    oldest_number, _oldest_with_outcome, next_number, stored_size = msgpack.decode(user_row.value)
+    stored_count = next_number - oldest_number
     what = "the number and size of the keys"
     feature.check_equal(what, (stored_count, stored_size), (key_count, total_size))
     fits = key_count <= idempotency.KEYS_MAX and total_size <= idempotency.OUTCOME_BYTES_MAX
@@ -561,9 +578,9 @@ async def check_fencing(feature: FeatureClient, late_deletion_probability: float
         late_deletion_probability: The probability of delaying the deletion. An undelayed deletion is usually
             applied before the call.
     """
-    lock = feature.name()
+    lock = feature.name()  # a unique key
     token = unique_number(feature)
-    auth = await auth_status(feature)
+    auth_before = await auth_status(feature)
     create_lock = partial(feature.client.put, lock.encode(), b"")
     put = await feature.expect_ok("put", create_lock, key=lock)
     held = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
@@ -573,22 +590,26 @@ async def check_fencing(feature: FeatureClient, late_deletion_probability: float
     if feature.rng.random() < 0.5:
         # Another client takes the lock. Its key has a new creation revision, so it must not admit the retry.
         await feature.expect_ok("put", create_lock, key=lock)
-    retry_response = await retry(partial(_send_enter, feature, fenced_call))
+    retry_response = await retry_if_unknown(partial(_send_enter, feature, fenced_call))
 
     if not response.result:  # the deletion has won
-        feature.check_equal("the failure of a fenced call", response.failure.cause, _Failure.NOT_HELD)
+        feature.check_equal("the failure of a fenced call", response.failure.cause, rpc.CallFailure.NOT_HELD)
         # This query follows the retry, so it shows that neither attempt has run the command.
         await _check_last_run(feature, token, expected_serial=_NEVER_RAN)
         return
 
-    run = _result_of(response).run
-    applied_at = response.header.revision
+    run = _enter_result_in(response).run
+    _check_applied_before_deletion(feature, applied_at=response.header.revision, deleted_at=deleted_at)
+    # Because of its idempotency key, the retry should get the stored result, although the lock is gone.
+    if retry_response.failure.cause == rpc.CallFailure.NOT_HELD:
+        await _check_key_may_be_forgotten(feature, auth_before, first_use=run)
+    await _check_last_run(feature, token, expected_serial=run.serial)
+
+
+def _check_applied_before_deletion(feature: FeatureClient, *, applied_at: int, deleted_at: int) -> None:
+    """Check that a fenced command has a lower revision than the deletion of its lock."""
     text = f"a fenced command was applied at revision {applied_at}, but its lock was lost at {deleted_at}"
     feature.check(applied_at < deleted_at, text, violates="fencing")
-    # Because of its idempotency key, the retry should get the stored result, although the lock is gone.
-    if retry_response.failure.cause == _Failure.NOT_HELD:
-        await _check_key_may_be_forgotten(feature, auth, first_use=run)
-    await _check_last_run(feature, token, expected_serial=run.serial)
 
 
 async def _race_with_deletion(
@@ -607,12 +628,12 @@ async def _race_with_deletion(
     responses: dict[str, Any] = {}
 
     async def send_call(name: str, request: rpc.CallRequest) -> None:
-        await feature.clock.sleep(rng.choice(_RACE_DELAYS))
+        await feature.clock.sleep(rng.choice(_RACE_DELAYS_SECONDS))
         responses[name] = await _send_enter(feature, request)
 
     async def delete_lock() -> None:
         is_late = rng.random() < late_deletion_probability
-        await feature.clock.sleep(_LATE_DELAY if is_late else rng.choice(_RACE_DELAYS))
+        await feature.clock.sleep(_LATE_DELAY_SECONDS if is_late else rng.choice(_RACE_DELAYS_SECONDS))
         delete = partial(feature.client.delete, fenced_call.held.key)
         responses["deletion"] = await feature.expect_ok("delete", delete)
 
@@ -622,12 +643,14 @@ async def _race_with_deletion(
         delete_lock,
     )
     ordinary = responses["ordinary"]
-    has_run_once = bool(ordinary.result) and _result_of(ordinary).previous_run is None
+    has_run_once = bool(ordinary.result) and _enter_result_in(ordinary).previous_run is None
     feature.check(has_run_once, f"an unfenced call got {ordinary}")
     return responses["fenced"], responses["deletion"].header.revision
 
 
-async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, first_use: _Run) -> None:
+async def _check_key_may_be_forgotten(
+    feature: FeatureClient, auth_before: AuthStatus, first_use: _Execution
+) -> None:
     """Check that the cluster was allowed to forget the idempotency key of a fenced call that it has run.
 
     The caller has retried that call after the loss of its lock, and the cluster has rejected the retry. A
@@ -638,9 +661,9 @@ async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, 
     new_call = _enter_request([unique_number(feature)])
     response = await _send_enter(feature, new_call)
     feature.check(bool(response.result), f"an unfenced call got {response}")
-    may_be_forgotten = _may_forget_key(feature, first_use, later=_result_of(response).run)
+    may_be_forgotten = _may_forget_key(feature, first_use, later=_enter_result_in(response).run)
     text = "the retry of an applied fenced call was rejected"
-    await check_unless_user_changed(feature, may_be_forgotten, text, auth_before=auth)
+    await check_unless_user_changed(feature, may_be_forgotten, text, auth_before=auth_before)
 
 
 async def _check_last_run(feature: FeatureClient, token: int, expected_serial: int) -> None:

@@ -11,16 +11,16 @@ from typing import Final
 from ..base import FeatureClient, Indeterminate
 from .requests import AuthStatus, auth_status, was_time_reset
 
-__all__ = ["check_unless_user_changed", "is_reachable", "may_have_expired"]
+__all__ = ["check_unless_user_changed", "is_lowered_in_this_run", "may_have_expired"]
 
 #: The defaults of the limits on items and bytes are above this, and the values that a run draws are below.
-_REACHABLE_LIMIT_MAX: Final = 5000
+_LOWERED_LIMIT_MAX: Final = 5000
 _ROUNDING_SECONDS: Final = 1e-6
 
 
-def is_reachable(limit: int) -> bool:
+def is_lowered_in_this_run(limit: int) -> bool:
     """Return whether this run has lowered one of Tercet's limits so far that its calls can reach it."""
-    return limit <= _REACHABLE_LIMIT_MAX
+    return limit <= _LOWERED_LIMIT_MAX
 
 
 def may_have_expired(feature: FeatureClient, *, age: float, lifetime: float) -> bool:
@@ -50,11 +50,16 @@ async def check_unless_user_changed(
     """
     if not holds:
         auth_now = await auth_status(feature)
-        # Equal states before and after do not rule out a change of the user. If authentication was disabled
-        # shortly before the first call, a lagging member may still have attributed that call to the logged-in
-        # user. The revision starts at 1, and each change of users or roles raises it.
-        was_ever_configured = auth_now.revision > 1
-        may_have_been_disabled = was_ever_configured and not auth_now.is_enabled
-        if auth_now != auth_before or may_have_been_disabled:
+        if _may_user_have_changed(auth_before, auth_now):
             raise Indeterminate("the user may have changed")
     feature.check(holds, text, violates="exactly-once")
+
+
+def _may_user_have_changed(before: AuthStatus, after: AuthStatus) -> bool:
+    """Return whether the cluster may have attributed a client's calls between two states to several users."""
+    if after != before:
+        return True
+    # Authentication may have been disabled just ahead of ``before``. A lagging member may then still have
+    # attributed the first call to the logged-in user, and the later ones to no user.
+    was_ever_configured = after.revision > 1  # each change of users or roles raises the revision from 1
+    return was_ever_configured and not after.is_enabled

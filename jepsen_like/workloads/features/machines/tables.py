@@ -23,13 +23,23 @@ from tercet.net.statemachine.definition import definition_of
 from ...workload import feature_workload
 from ..base import FeatureClient
 from .exactly_once import Meter, run_exactly_once
-from .ledger import KEYS, MISTAKES, NOTES, Ledger, Report, RolledBack, contents, plain_state, run_program
-from .requests import call, inspect_all, unique_number, weighted_choice
+from .ledger import (
+    KEYS_BY_TABLE,
+    MISTAKES,
+    NOTES_BY_INSPECTED_TEXT,
+    Ledger,
+    Report,
+    RolledBack,
+    observe_tables,
+    plain_state,
+    run_program,
+)
+from .requests import call, inspect_all_pages, unique_number, weighted_choice
 
 __all__ = ["run_machines"]
 
-#: Seconds before a call. Calls without a delay share a batch, and the others meet entries that are in flight.
-_DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
+#: Calls without a delay share a batch. The others arrive while that batch is being committed.
+_CALL_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
 
 
 @feature_workload(
@@ -54,9 +64,11 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
 async def run_machines(feature: FeatureClient) -> None:
     """Run random programs on ``Ledger`` and compare them with the model, while ``exactly-once`` adds load."""
     # The model lasts for the whole run, even if this client is restarted.
-    model: _Model = feature.recorder.shared.setdefault("g/machines/ledger", _Model())
+    model: _LedgerModel = feature.recorder.shared.setdefault("g/machines/ledger", _LedgerModel())
     try:
-        await feature.concurrently(partial(run_exactly_once, feature), partial(model.run_batches, feature))
+        await feature.concurrently(
+            partial(run_exactly_once, feature), partial(model.call_two_batches, feature)
+        )
         if feature.rng.random() < 0.35:
             await model.compare_inspected_state(feature)
     finally:
@@ -64,7 +76,7 @@ async def run_machines(feature: FeatureClient) -> None:
         feature.deferred_check = partial(model.compare_queried_state, feature)
 
 
-class _Model:
+class _LedgerModel:
     """The commands that are known to be applied to ``Ledger``, in order, and the state after each.
 
     Each command runs the random program that its unique seed determines. A position is a number of applied
@@ -74,11 +86,11 @@ class _Model:
     """
 
     def __init__(self) -> None:
-        self.seeds: list[int] = []  # of the applied commands, in order
-        self.states = [pickle.dumps(plain_state())]  # ``states[n]`` is the pickled state after n commands
-        self.pending: set[int] = set()  # the seeds of the commands that may still be applied
+        self.applied_seeds: list[int] = []  # in the order of the log
+        self.pickled_states = [pickle.dumps(plain_state())]  # element n is the state after n commands
+        self.pending_seeds: set[int] = set()  # of the commands that may still be applied
 
-    async def run_batches(self, feature: FeatureClient) -> None:
+    async def call_two_batches(self, feature: FeatureClient) -> None:
         """Call two batches of concurrent commands. The second changes items that the first has stored.
 
         This tests that each command reads exactly what the commands applied before it have committed.
@@ -91,7 +103,7 @@ class _Model:
     async def _call_random_command(self, feature: FeatureClient) -> None:
         """Call a command that runs a new program, and then commits, rolls back, or makes a mistake."""
         rng = feature.rng
-        await feature.clock.sleep(rng.choice(_DELAYS))
+        await feature.clock.sleep(rng.choice(_CALL_DELAYS_SECONDS))
         seed = unique_number(feature)
         mistake = rng.choice(list(MISTAKES))
         match weighted_choice(rng, {"commit": 7, "roll back": 1, "mistake": 2}):
@@ -103,8 +115,11 @@ class _Model:
                 await self._check_mistake(feature, seed, mistake)
 
     async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
-        """Check that a program that commits reads the same as on the model, and update the model."""
-        self.pending.add(seed)
+        """Check that a program that commits reads the same as on the model, and update the model.
+
+        If the outcome is unknown, the seed stays pending, because the command may still be applied.
+        """
+        self.pending_seeds.add(seed)
         position = await self._run_and_compare(feature, seed, ending="commit")
         self._record_applied(feature, position, seed)
 
@@ -124,60 +139,73 @@ class _Model:
         Returns:
             The number of commands that the cluster had applied before it ran the program.
         """
-        since = len(self.seeds)
+        since = len(self.applied_seeds)  # the report lists the commands that follow these known ones
         attempt = partial(_call_ledger, feature, seed, since, ending=ending)
         report = await feature.expect_ok("run", attempt, key=ending, value=seed)
-        position = self._catch_up(feature, since, report)
-        expected = run_program(self._state_at(position), seed)
+        position = self._replay_earlier_commands(feature, since, report)
+        expected = run_program(self._copy_of_state_at(position), seed)
         _compare_observations(feature, report, expected)
         return position
 
     async def _check_mistake(self, feature: FeatureClient, seed: int, mistake: str) -> None:
         """Check that a command fails if it makes one of the ``MISTAKES`` after its program."""
-        attempt = partial(_call_ledger, feature, seed, since=len(self.seeds), ending=mistake)
+        attempt = partial(_call_ledger, feature, seed, since=len(self.applied_seeds), ending=mistake)
         outcome = await feature.request("run", attempt, key=mistake, value=seed)
         feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
     async def compare_queried_state(self, feature: FeatureClient) -> None:
         """Call a query that reads all tables and then runs a new program, and compare both with the model."""
         seed = unique_number(feature)
-        since = len(self.seeds)
+        since = len(self.applied_seeds)  # the report lists the commands that follow these known ones
         report = await call(feature, Ledger.read, seed, since)
-        position = self._catch_up(feature, since, report)
+        position = self._replay_earlier_commands(feature, since, report)
         # Repeat the steps of ``Ledger.read`` on a copy, because the writes of a query are discarded.
-        state = self._state_at(position)
-        expected = contents(state)
+        state = self._copy_of_state_at(position)
+        expected = observe_tables(state)
         expected += run_program(state, seed)
         _compare_observations(feature, report, expected)
 
     async def compare_inspected_state(self, feature: FeatureClient) -> None:
         """Compare what ``Inspect`` shows of the fields and of one random table with the model."""
-        table = feature.rng.choice(list(KEYS))
-        position = len(self.seeds)
-        state = self._state_at(position)
+        table = feature.rng.choice(list(KEYS_BY_TABLE))
+        position = len(self.applied_seeds)
+        state = self._copy_of_state_at(position)
         expected_items = sorted(getattr(state, table).items())
 
         # Both page sizes are small enough to exercise the pagination.
-        fields = await inspect_all(feature, "fields", page_size=6, machine="ledger")
+        fields = await inspect_all_pages(feature, "fields", page_size=6, machine="ledger")
         more_than_half = len(expected_items) // 2 + 1
-        items = await inspect_all(feature, "items", page_size=more_than_half, machine="ledger", field=table)
+        items = await inspect_all_pages(
+            feature, "items", page_size=more_than_half, machine="ledger", field=table
+        )
 
-        # ``pending`` has the commands with an unknown outcome. If the cluster has applied one of them by now,
-        # the pages may differ from ``state``. A query appends any such command to ``seeds``, and the
-        # comparison is then skipped.
-        if self.pending:
-            await self.compare_queried_state(feature)
-        if len(self.seeds) == position:
-            _compare_fields(feature, fields, state)
-            _compare_items(feature, table, items, expected_items)
+        # A command with an unknown outcome may have been applied by now, and may have changed the pages.
+        if await self._count_applied_commands(feature) > position:
+            return
+        _compare_fields(feature, fields, state)
+        _compare_items(feature, table, items, expected_items)
 
-    def _state_at(self, position: int) -> Any:
+    async def _count_applied_commands(self, feature: FeatureClient) -> int:
+        """Return how many commands the cluster has applied. Query it only if an outcome is unknown."""
+        if self.pending_seeds:
+            await self.compare_queried_state(feature)  # also brings ``applied_seeds`` up to date
+        return len(self.applied_seeds)
+
+    def _copy_of_state_at(self, position: int) -> Any:
         """Return a copy of the state after the first ``position`` commands."""
-        return pickle.loads(self.states[position])
+        return pickle.loads(self.pickled_states[position])
 
-    def _catch_up(self, feature: FeatureClient, since: int, report: Report) -> int:
-        """Record the earlier commands that a report lists, and return the position after the last of them."""
-        for position, seed in enumerate(report.seeds, since):
+    def _replay_earlier_commands(self, feature: FeatureClient, since: int, report: Report) -> int:
+        """Bring the model up to the state in which the cluster has run the program of ``report``.
+
+        Args:
+            since: The number of commands that the model knew when it made the call. The report has the seeds
+                of the commands that the cluster has applied after those.
+
+        Returns:
+            The number of commands that the cluster had applied before it ran the program.
+        """
+        for position, seed in enumerate(report.seeds, start=since):
             self._record_applied(feature, position, seed)
         return since + len(report.seeds)
 
@@ -186,16 +214,16 @@ class _Model:
 
         The first report of a position applies the command to the model. Later reports must agree with it.
         """
-        is_first_report = position == len(self.seeds)
+        is_first_report = position == len(self.applied_seeds)
         if is_first_report:
             text = f"program {seed} was applied twice, or although it has failed"
-            feature.check(seed in self.pending, text, violates="exactly-once")
-            self.pending.remove(seed)
-            state = self._state_at(position)
+            feature.check(seed in self.pending_seeds, text, violates="exactly-once")
+            self.pending_seeds.remove(seed)
+            state = self._copy_of_state_at(position)
             run_program(state, seed)  # changes ``state``
-            self.seeds.append(seed)
-            self.states.append(pickle.dumps(state))
-        feature.check_equal(f"the program at position {position}", seed, self.seeds[position])
+            self.applied_seeds.append(seed)
+            self.pickled_states.append(pickle.dumps(state))
+        feature.check_equal(f"the program at position {position}", seed, self.applied_seeds[position])
 
 
 async def _call_ledger(feature: FeatureClient, seed: int, since: int, ending: str) -> Report:
@@ -209,13 +237,12 @@ async def _call_ledger(feature: FeatureClient, seed: int, since: int, ending: st
 def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> None:
     """Compare the length of each table and the value of ``note``, as ``Inspect`` shows them, with a state."""
     by_name = {field.name: field for field in fields}
-    # ``KEYS`` has an entry for each field that is a table.
-    lengths = {name: field.item_count for name, field in by_name.items() if name in KEYS}
-    expected_lengths = {name: len(getattr(state, name)) for name in KEYS}
+    lengths = {name: field.item_count for name, field in by_name.items() if name in KEYS_BY_TABLE}
+    expected_lengths = {name: len(getattr(state, name)) for name in KEYS_BY_TABLE}
     feature.check_equal("the inspected counts", lengths, expected_lengths)
     shown_note = by_name["note"].value
-    # ``NOTES`` maps the text that ``Inspect`` shows to the value. An unknown text fails the comparison.
-    note = NOTES.get(shown_note, shown_note)
+    # An unknown text stays as it is, and then fails the comparison.
+    note = NOTES_BY_INSPECTED_TEXT.get(shown_note, shown_note)
     # Unlike ``==``, ``repr`` distinguishes 1, 1.0 and True.
     feature.check_equal("the inspected note", repr(note), repr(state.note))
 

@@ -13,18 +13,27 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 
 from ..base import FeatureClient
-from .requests import TIME_WAS_RESET, call, expect_ok, inspect_all, polling_rounds, retry, unique_number
+from .requests import (
+    TIME_WAS_RESET,
+    call,
+    expect_ok,
+    inspect_all_pages,
+    poll_until_timeout,
+    retry_if_unknown,
+    unique_number,
+    was_time_reset,
+)
 
 __all__ = ["Bell", "check_timers"]
 
-_NEVER: Final = 1e9  # seconds
-_DELAYS: Final = {  # by kind of timer; ``Bell.ring`` shows what each kind does when it fires
+_NEVER_SECONDS: Final = 1e9
+_DELAY_BY_KIND: Final = {  # in seconds; ``Bell.ring`` shows what each kind does when it fires
     "rejected": 0.0,
     "plain": 0.0,
     "repeating": 0.0,
     "broken": 0.01,
-    "far": _NEVER,
-    "last": _NEVER,
+    "far": _NEVER_SECONDS,
+    "last": _NEVER_SECONDS,
 }
 
 
@@ -39,35 +48,39 @@ class Bell(StateMachine):
     @command
     def arm(self, check: int) -> float:
         """Replace all timers, and return the time at which they were set."""
-        if check > self.check:
-            for kind, delay in _DELAYS.items():
-                self.cancel_timer(_name(self.check, kind))
-                self.set_timer(_name(check, kind), delay, self.ring, kind)
-            self.set_timer("cancelled", 0, self.ring, "cancelled")
-            was_set = self.cancel_timer("cancelled")
-            was_still_set = self.cancel_timer("cancelled")
-            assert was_set and not was_still_set
-            self.check = check
-            self.armed_at = self.now()
-            self.is_repaired = False
-            self.rung = []
+        if check <= self.check:  # a retry, or a late call of an earlier check
+            return self.armed_at
+        for kind, delay in _DELAY_BY_KIND.items():
+            self.cancel_timer(_timer_name(self.check, kind))  # that of the previous check
+            self.set_timer(_timer_name(check, kind), delay, self.ring, kind)
+
+        # A timer that is cancelled by the command that has set it must never fire.
+        self.set_timer("cancelled", 0, self.ring, "cancelled")
+        was_set = self.cancel_timer("cancelled")
+        was_still_set = self.cancel_timer("cancelled")
+        assert was_set and not was_still_set
+
+        self.check = check
+        self.armed_at = self.now()
+        self.is_repaired = False
+        self.rung = []
         return self.armed_at
 
     @command
     def ring(self, kind: str) -> None:
         """Record a timer, and then fail or set it again, depending on its kind."""
-        self.rung.append(kind)
+        self.rung.append(kind)  # discarded if this command raises
         if kind == "rejected":
             raise Rejected(kind)
         if kind == "broken" and not self.is_repaired:
             raise ValueError(kind)
         if kind == "repeating":
-            self.set_timer(_name(self.check, kind), 0, self.ring, "repeated")
+            self.set_timer(_timer_name(self.check, kind), 0, self.ring, "repeated")
 
     @command
     def repair(self, check: int) -> float:
         """Let the broken timer succeed, and return the time."""
-        is_current_check = check == self.check
+        is_current_check = check == self.check  # a late call of an earlier check must have no effect
         self.is_repaired = self.is_repaired or is_current_check
         return self.now()
 
@@ -77,16 +90,19 @@ class Bell(StateMachine):
         return sorted(self.rung)
 
 
-def _name(check: int, kind: str) -> str:
-    """Return the name of a timer. In odd checks, it is so long that the key of its row is a hash."""
+def _timer_name(check: int, kind: str) -> str:
+    """Return the name of the timer of this kind in the check with this number.
+
+    Every second check uses long names, which Tercet stores under their hash instead of directly.
+    """
     padding = "-" * 64 if check % 2 == 1 else ""
     return f"{padding}{check}/{kind}"
 
 
-_BACKOFF_SECONDS: Final = 0.5  # each failure of a timer delays its next attempt by at least this
+_BACKOFF_SECONDS_MIN: Final = 0.5  # each failure of a timer delays its next attempt by at least this
 _ROUNDING_SECONDS: Final = 0.002  # ``Inspect`` shows due times in whole milliseconds
 #: The kinds of timers that succeed without the help of an operator.
-_SUCCEED_BY_THEMSELVES: Final = ("plain", "repeating", "repeated")
+_KINDS_THAT_SUCCEED_UNAIDED: Final = ("plain", "repeating", "repeated")
 
 
 async def check_timers(feature: FeatureClient) -> None:
@@ -94,12 +110,12 @@ async def check_timers(feature: FeatureClient) -> None:
 
     This only sets a new group of timers. The next iteration checks them, often after a change of leader.
     """
-    number = unique_number(feature)
-    armed_at = await retry(partial(call, feature, Bell.arm, number))
-    feature.deferred_check = _TimerCheck(feature, number, armed_at).run
+    check_number = unique_number(feature)
+    armed_at = await retry_if_unknown(partial(call, feature, Bell.arm, check_number))
+    feature.deferred_check = _ArmedTimers(feature, check_number, armed_at).check
 
 
-class _TimerCheck:
+class _ArmedTimers:
     """Checks the six timers that one call of ``Bell.arm`` has set. It refers to each by its kind:
 
     - "plain" fires immediately, and succeeds.
@@ -110,22 +126,20 @@ class _TimerCheck:
     - "far" and "last" are never due. The check may cancel "far", but "last" always remains.
     """
 
-    def __init__(self, feature: FeatureClient, number: int, armed_at: float) -> None:
+    def __init__(self, feature: FeatureClient, check_number: int, armed_at: float) -> None:
         self.feature = feature
-        self.number = number  # the ``check`` argument of the commands of ``Bell``
+        self.check_number = check_number  # lets ``Bell`` ignore the late calls of earlier checks
         self.armed_at = armed_at  # the replicated time at which the timers were set
-        self.stored: dict[str, Any] = {}  # by kind, the timers that the latest ``Inspect`` has shown
+        self.inspected_timers: dict[str, Any] = {}  # by kind, from the latest ``Inspect``
 
-    @property
-    def _was_time_reset(self) -> bool:
-        """Whether any check has called ``ResetTime``, after which the replicated time may go back."""
-        return TIME_WAS_RESET in self.feature.recorder.shared
+    async def check(self) -> None:
+        """Check the timers' due times, and then how an operator's cancellation or retry affects them.
 
-    async def run(self) -> None:
-        """Check the due times once the broken timer has failed, and then a cancellation or a retry."""
+        Sometimes also check how ``ResetTime`` affects a timer.
+        """
         rng = self.feature.rng
-        await self._wait_for_failure()
-        if not self._was_time_reset:
+        await self._wait_until_broken_timer_fails()
+        if not was_time_reset(self.feature):
             self._check_due_time_of_far_timer()
             self._check_backoff_of_broken_timer()
         if rng.random() < 0.4:
@@ -133,64 +147,66 @@ class _TimerCheck:
         else:
             await self._repair_and_retry_timers()
         # A reset weakens the checks of all workloads for the rest of the run, so it is rare.
-        if rng.random() < 0.15 and not self._was_time_reset:
+        if rng.random() < 0.15 and not was_time_reset(self.feature):
             await self._check_time_reset()
 
-    async def _wait_for_failure(self) -> None:
+    async def _wait_until_broken_timer_fails(self) -> None:
         """Wait until the timers that fire immediately are gone, and the broken one has failed.
 
         This tests that a timer ends if it succeeds or raises ``Rejected``, but stays set after another error.
         """
         remaining = ("broken", "far", "last")
-        async for _ in polling_rounds(self.feature, waiting_for="a timer to fail"):
-            await self._read_timers(page_size=2)  # so that ``Inspect`` needs several pages
-            self._check_stored(required=remaining)
-            if self.stored["broken"].failures > 0 and set(self.stored) == set(remaining):
+        async for _ in poll_until_timeout(self.feature, waiting_for="a timer to fail"):
+            await self._refresh_inspected_timers(page_size=2)  # so that ``Inspect`` needs several pages
+            self._check_inspected_timers(required=remaining)
+            if self.inspected_timers["broken"].failures > 0 and set(self.inspected_timers) == set(remaining):
                 return
 
-    async def _read_timers(self, page_size: int = 100) -> None:
-        """Read the timers that are set into ``stored``."""
-        inspected = await inspect_all(
+    async def _refresh_inspected_timers(self, page_size: int = 100) -> None:
+        """Read the timers that are set now, and replace ``inspected_timers`` with them."""
+        inspected = await inspect_all_pages(
             self.feature, "timers", page_size=page_size, machine="bell", part=rpc.InspectRequest.TIMERS
         )
-        self.stored = {}
+        self.inspected_timers = {}
         for timer in inspected:
             # The name of a timer ends with "/" and its kind.
             _, _, kind = timer.name.rpartition("/")
-            self.stored[kind] = timer
+            self.inspected_timers[kind] = timer
 
-    def _check_stored(self, required: tuple[str, ...]) -> None:
-        """Check that the timers of the required kinds are set, and that each timer's failures are legal."""
-        text = f"the timers are {list(self.stored)}, without all of {required}"
-        self.feature.check(all(kind in self.stored for kind in required), text)
-        # A timer must be suspended exactly when it has reached the limit on failures. Only "broken" may fail.
-        for kind, timer in self.stored.items():
+    def _check_inspected_timers(self, required: tuple[str, ...]) -> None:
+        """Check that the timers of the required kinds are set, and that each timer's failures are legal.
+
+        Only the timer "broken" may fail. It must be suspended if and only if its failures are at the limit.
+        """
+        text = f"the timers are {list(self.inspected_timers)}, without all of {required}"
+        self.feature.check(all(kind in self.inspected_timers for kind in required), text)
+        for kind, timer in self.inspected_timers.items():
+            are_failures_legal = kind == "broken" or timer.failures == 0
             must_be_suspended = timer.failures == timers.TIMER_FAILURES_MAX
-            has_unexpected_failures = kind != "broken" and timer.failures > 0
-            is_right = timer.is_suspended == must_be_suspended and not has_unexpected_failures
-            self.feature.check(is_right, f"a timer is {timer}")
+            is_suspension_right = timer.is_suspended == must_be_suspended
+            self.feature.check(are_failures_legal and is_suspension_right, f"a timer is {timer}")
 
     def _due_time(self, kind: str) -> float:
-        """Return the replicated time, in seconds, at which a timer in ``stored`` is due."""
-        return float(self.stored[kind].due_unix_ms / 1000)
+        """Return the replicated time, in seconds, at which the inspected timer of this kind is due."""
+        return float(self.inspected_timers[kind].due_unix_ms / 1000)
 
     def _check_due_time_of_far_timer(self) -> None:
         """Check that a timer that has never fired is due after the delay with which it was set."""
-        requested_delay = _DELAYS["far"]
+        requested_delay = _DELAY_BY_KIND["far"]
         delay = self._due_time("far") - self.armed_at
         text = f"a timer is due after {delay} s instead of {requested_delay} s"
         self.feature.check(abs(delay - requested_delay) < _ROUNDING_SECONDS, text)
 
     def _check_backoff_of_broken_timer(self) -> None:
         """Check that each retry of the failing timer has postponed it by at least the minimum backoff."""
-        broken = self.stored["broken"]
+        broken = self.inspected_timers["broken"]
         # Each failure schedules a retry, except for the one that suspends the timer.
         retry_count = broken.failures - 1 if broken.is_suspended else broken.failures
         # Each retry has moved the due time later, so the time from ``arm`` to the current due time includes
         # the backoffs of all retries.
         delay = self._due_time("broken") - self.armed_at
         text = f"a timer was retried without backoff: {broken}"
-        self.feature.check(delay >= _BACKOFF_SECONDS * retry_count, text)
+        self.feature.check(delay >= _BACKOFF_SECONDS_MIN * retry_count, text)
 
     async def _cancel_timers(self) -> None:
         """Cancel three timers in one request, as an operator would, and check the outcome for each.
@@ -200,7 +216,7 @@ class _TimerCheck:
         """
         errors = await self._cancel_or_retry(["broken", "plain", "far"], cancel=True)
         self.feature.check_equal("the failures of ChangeTimers", errors, {"plain": Status.NOT_FOUND})
-        await self._check_final_state(remaining=("last",), succeeded=_SUCCEED_BY_THEMSELVES)
+        await self._check_final_state(remaining=("last",), succeeded=_KINDS_THAT_SUCCEED_UNAIDED)
 
     async def _repair_and_retry_timers(self) -> None:
         """Remove the cause of the failure, retry three timers as an operator would, and check each outcome.
@@ -208,31 +224,40 @@ class _TimerCheck:
         The timer "broken" must now succeed. The cluster must refuse to retry "plain", which has fired and no
         longer exists, and "far", which has never failed.
         """
-        await retry(partial(call, self.feature, Bell.repair, self.number))
+        await retry_if_unknown(partial(call, self.feature, Bell.repair, self.check_number))
         errors = await self._cancel_or_retry(["broken", "plain", "far"], cancel=False)
-        if not self.stored["broken"].is_suspended:
+        if not self.inspected_timers["broken"].is_suspended:
             # The cluster keeps retrying a timer that is not suspended. After the repair, such a retry may
             # succeed and remove the timer before the request above arrives, so an error for it is legal.
             errors.pop("broken", None)
         expected = {"plain": Status.NOT_FOUND, "far": Status.FAILED_PRECONDITION}
         self.feature.check_equal("the failures of ChangeTimers", errors, expected)
         await self._check_final_state(
-            remaining=("last", "far"), succeeded=("broken", *_SUCCEED_BY_THEMSELVES)
+            remaining=("last", "far"), succeeded=("broken", *_KINDS_THAT_SUCCEED_UNAIDED)
         )
 
     async def _cancel_or_retry(self, kinds: list[str], *, cancel: bool) -> dict[str, int]:
-        """Cancel timers or else retry them. Return the status code of each that the cluster has refused."""
-        names = [_name(self.number, kind) for kind in kinds]
+        """Send one ``ChangeTimers`` request, which cancels these timers if ``cancel``, or else retries them.
+
+        Returns:
+            By kind, the status code for each timer that the cluster has refused to change.
+        """
+        names = [_timer_name(self.check_number, kind) for kind in kinds]
         request = rpc.ChangeTimersRequest(machine="bell", names=names, cancel=cancel)
         response = await expect_ok(self.feature, "ChangeTimers", request)
         return {kinds[failure.position]: failure.code for failure in response.failures}
 
     async def _check_final_state(self, remaining: tuple[str, ...], succeeded: tuple[str, ...]) -> None:
-        """Wait until only the kinds ``remaining`` are set, and check that each of ``succeeded`` ran once."""
-        async for _ in polling_rounds(self.feature, waiting_for="a retried timer"):
-            await self._read_timers()
-            self._check_stored(required=remaining)
-            if set(self.stored) == set(remaining):
+        """Check which timers are still set, and which have succeeded, once no other one is left to fire.
+
+        Args:
+            remaining: The kinds of the timers that must stay set.
+            succeeded: The kinds of the timers that must each have succeeded exactly once.
+        """
+        async for _ in poll_until_timeout(self.feature, waiting_for="a retried timer"):
+            await self._refresh_inspected_timers()
+            self._check_inspected_timers(required=remaining)
+            if set(self.inspected_timers) == set(remaining):
                 break
         recorded = await call(self.feature, Bell.read)
         self.feature.check_equal("the timers that have fired", recorded, sorted(succeeded))
@@ -244,14 +269,14 @@ class _TimerCheck:
         feature.recorder.shared[TIME_WAS_RESET] = True
         wait_before = await self._time_until_due("last")
         await expect_ok(feature, "ResetTime", rpc.ResetTimeRequest())
-        await self._read_timers()
-        self._check_stored(required=("last",))
+        await self._refresh_inspected_timers()
+        self._check_inspected_timers(required=("last",))
         wait_after = await self._time_until_due("last")
         text = f"ResetTime has delayed a timer by {wait_after - wait_before} s"
         feature.check(wait_after <= wait_before + _ROUNDING_SECONDS, text)
 
     async def _time_until_due(self, kind: str) -> float:
-        """Return the seconds from the current replicated time to the due time of a timer in ``stored``."""
-        # Only a command can read the time. ``repair`` returns it, and the broken timer is gone by now.
-        now = await call(self.feature, Bell.repair, self.number)
+        """Return the seconds from the current replicated time until the timer of this kind is due."""
+        # Only a command can read the time. ``repair`` returns it, and has no timer left to repair by now.
+        now = await call(self.feature, Bell.repair, self.check_number)
         return self._due_time(kind) - now

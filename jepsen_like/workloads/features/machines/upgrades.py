@@ -25,7 +25,7 @@ __all__ = ["Tally", "TallyNext", "run_upgrades"]
 
 _CALLS_MIN: Final = 3  # per iteration
 _CALLS_MAX: Final = 7
-_PAUSE_MS: Final = 240  # the bound of the random pause after a call
+_PAUSE_MS_MAX: Final = 240  # after a call
 
 
 class Tally(StateMachine):
@@ -77,12 +77,12 @@ class _ReceivedResults(msgspec.Struct):
     Version 1 returns 1, 2, 3, ..., and version 2 returns -1, -2, -3, .... So these are the latest of each.
     """
 
-    highest: int = 0
-    lowest: int = 0
+    highest_of_v1: int = 0
+    lowest_of_v2: int = 0
 
     def snapshot(self) -> _ReceivedResults:
         """Return the results so far, in a copy that the calls of the other client do not change."""
-        return _ReceivedResults(self.highest, self.lowest)
+        return _ReceivedResults(self.highest_of_v1, self.lowest_of_v2)
 
 
 @feature_workload(
@@ -104,8 +104,8 @@ async def run_upgrades(feature: FeatureClient) -> None:
     """
     received: _ReceivedResults = feature.recorder.shared.setdefault("g/upgrades", _ReceivedResults())
     for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
-        await _add(feature, received)
-        pause_ms = feature.rng.randrange(_PAUSE_MS)
+        await _add_and_check_order(feature, received)
+        pause_ms = feature.rng.randrange(_PAUSE_MS_MAX)
         await feature.clock.sleep(pause_ms / 1000)
     await _check_counts(feature, received)
 
@@ -128,13 +128,13 @@ async def _check_counts(feature: FeatureClient, received: _ReceivedResults) -> N
     feature.check(has_upgraded or not have_both_counted, text)
 
     # The counts must include every call that had returned. Version 2 returns its count as a negative number.
-    includes_returned_calls = count_v1 >= before.highest and count_v2 >= -before.lowest
-    returned = f"{before.highest} and {before.lowest}"
+    includes_returned_calls = count_v1 >= before.highest_of_v1 and count_v2 >= -before.lowest_of_v2
+    returned = f"{before.highest_of_v1} and {before.lowest_of_v2}"
     text = f"the counts are {count_v1} and {count_v2}, but clients received {returned}"
     feature.check(includes_returned_calls, text)
 
 
-async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
+async def _add_and_check_order(feature: FeatureClient, received: _ReceivedResults) -> None:
     """Make one call, and check that its result follows all that were returned before it began.
 
     The results are 1, 2, 3, ... under version 1, and then -1, -2, -3, ... under version 2.
@@ -142,16 +142,16 @@ async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
     before = received.snapshot()
     result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
-        # While members restart, the leader may lack the active version. By the final iteration it has it.
+        # During the rolling restart, the leader may not run the active version, and then rejects calls. In
+        # the final iteration, the restart is over, so a rejection is wrong.
         feature.check(not feature.is_final, f"a call was rejected: {result}")
         raise Indeterminate(str(result))
 
-    # ``before`` has the highest and the lowest result that any client had received before this call. Both
-    # start at 0, so ``highest`` is the latest result of version 1, and ``lowest`` that of version 2.
-    has_version_2_answered = before.lowest < 0
-    continues_version_1 = result > before.highest and not has_version_2_answered
-    continues_version_2 = result < before.lowest
-    text = f"a call returned {result} after {before.highest} and {before.lowest} had been returned"
+    has_version_2_answered = before.lowest_of_v2 != 0
+    continues_version_1 = result > before.highest_of_v1 and not has_version_2_answered
+    continues_version_2 = result < before.lowest_of_v2
+    earlier_results = f"{before.highest_of_v1} and {before.lowest_of_v2}"
+    text = f"a call returned {result} after {earlier_results} had been returned"
     feature.check(continues_version_1 or continues_version_2, text)
-    received.highest = max(received.highest, result)
-    received.lowest = min(received.lowest, result)
+    received.highest_of_v1 = max(received.highest_of_v1, result)
+    received.lowest_of_v2 = min(received.lowest_of_v2, result)
