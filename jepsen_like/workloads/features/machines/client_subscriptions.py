@@ -158,7 +158,7 @@ class _CompetingConsumers:
         while is_story(self.progress.last_event):
             await _emit_events(self.feature, self.progress, count=1)
         await self._wait_for_acknowledgments()
-        await self.group.read_until("the acknowledgment of skipped events", self._check_stored_position)
+        await self.group.read_until("the acknowledgment of skipped events", self._is_stored_position_at_end)
 
     async def _wait_for_acknowledgments(self) -> None:
         """Wait until the consumers have acknowledged every story that is known to exist."""
@@ -168,17 +168,22 @@ class _CompetingConsumers:
             lambda: _first_story_after(progress.highest_acknowledged) > progress.last_event,
         )
 
-    async def _check_stored_position(self) -> bool:
-        """Check that the stored position has skipped no story. Return whether it is at the last event."""
+    async def _is_stored_position_at_end(self) -> bool:
+        """Read and check the subscription's stored position, and return whether it is at the last event."""
         summary = await expect_ok(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
-        attempted = self.progress.highest_ack_attempt
-        # The client library also acknowledges the comments that it skips. So the stored position may exceed
-        # the consumers' own acknowledgments, but it must stay below the next story.
-        first_unacknowledged_story = _first_story_after(attempted)
-        text = f"the stored position is {stored.position}, but only {attempted} was acknowledged"
-        self.feature.check(stored.position < first_unacknowledged_story, text)
+        self._check_no_story_was_skipped(stored.position)
         return bool(stored.position >= self.progress.last_event)
+
+    def _check_no_story_was_skipped(self, stored_position: int) -> None:
+        """Check that the stored position is before the first story that no consumer has acknowledged.
+
+        It may be beyond the last acknowledged story, because the client library acknowledges the comments
+        that it skips.
+        """
+        attempted = self.progress.highest_ack_attempt
+        text = f"the stored position is {stored_position}, but only {attempted} was acknowledged"
+        self.feature.check(stored_position < _first_story_after(attempted), text)
 
     def _subscribe(self, participant: Participant) -> NamedSubscription[Story]:
         """Return a new handle of the named subscription for this participant.

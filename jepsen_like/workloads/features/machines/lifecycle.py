@@ -437,7 +437,8 @@ class _StockModel:
         stored_keys = {int(timer.name) for timer in timers}
 
         # A timer that is due soon and has not failed must fire under this release, so wait for it.
-        if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
+        keys_without_failures = [int(timer.name) for timer in timers if not timer.failures]
+        if any(self._is_due_soon(key) for key in keys_without_failures):
             await self._wait_for_due_timers(feature)
         # Update ``fired_timer_keys`` only after reading the stored timers. In the opposite order, a timer
         # that fires between the two reads would be in neither set.
@@ -454,7 +455,8 @@ class _StockModel:
         if price in BROKEN_PRICES:
             return
         feature.check(not timer.failures, f"a timer of {self.machine_name} has failed: {timer.error}")
-        if any(other_price in BROKEN_PRICES for other_price in self.initial_prices):
+        is_another_item_broken = any(other_price in BROKEN_PRICES for other_price in self.initial_prices)
+        if is_another_item_broken:
             # With a broken item, the background conversion never completes, and its reported progress can be
             # too high because it counts timers that have fired since. So this one may be unconverted.
             return

@@ -183,12 +183,12 @@ async def complete_operation(feature: FeatureClient, request: Manage, rows: Sequ
         progress = await _send_and_get_progress(feature, request)
         # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
         while rows and not progress.is_done and not progress.is_deleting:
-            progress = await _send_part(feature, request, rows, start=progress.rows_stored)
+            progress = await _send_next_rows(feature, request, rows, start=progress.rows_stored)
         if progress.is_done:
             return
 
 
-async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:
+async def _send_next_rows(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:
     """Send the next rows of an import, check that the cluster has stored them, and return its progress.
 
     Args:
@@ -210,14 +210,16 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
     copies = feature.rng.choice((1, 1, 1, 2))
     for _ in range(copies):
         progress = await retry_if_unknown(partial(_send_and_get_progress, feature, part))
-
-    # The last row completes an import. So an import that is not done must still lack some rows, but must have
-    # those of this part.
-    has_stored_part = progress.rows_stored >= end
-    lacks_rows = progress.rows_stored < len(rows)
-    text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
-    feature.check(progress.is_done or (has_stored_part and lacks_rows), text)
+    _check_import_progress(feature, progress, rows_sent=end, rows_total=len(rows))
     return progress
+
+
+def _check_import_progress(feature: FeatureClient, progress: Any, *, rows_sent: int, rows_total: int) -> None:
+    """Check that an import is either done, or has stored the rows sent so far and still lacks others."""
+    has_all_sent_rows = progress.rows_stored >= rows_sent
+    lacks_rows = progress.rows_stored < rows_total  # the last row must complete the import
+    text = f"an import has {progress.rows_stored} rows and is not done after {rows_sent} of {rows_total}"
+    feature.check(progress.is_done or (has_all_sent_rows and lacks_rows), text)
 
 
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:

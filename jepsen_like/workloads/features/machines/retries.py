@@ -578,13 +578,13 @@ async def check_fencing(feature: FeatureClient, late_deletion_probability: float
         late_deletion_probability: The probability of delaying the deletion. An undelayed deletion is usually
             applied before the call.
     """
-    lock = feature.name()  # a unique key
+    lock = feature.name()  # a unique key; the lock is held while this key exists
     token = unique_number(feature)
     auth_before = await auth_status(feature)
     create_lock = partial(feature.client.put, lock.encode(), b"")
     put = await feature.expect_ok("put", create_lock, key=lock)
-    held = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
-    fenced_call = _enter_request([token], held=held, idempotency_key=lock)
+    fence = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
+    fenced_call = _enter_request(arguments=[token], held=fence, idempotency_key=lock)
 
     response, deleted_at = await _race_with_deletion(feature, fenced_call, late_deletion_probability)
     if feature.rng.random() < 0.5:
@@ -624,7 +624,7 @@ async def _race_with_deletion(
         The response to the fenced call, and the revision of the deletion.
     """
     rng = feature.rng
-    ordinary_call = _enter_request([unique_number(feature)])
+    ordinary_call = _enter_request(arguments=[unique_number(feature)])
     responses: dict[str, Any] = {}
 
     async def send_call(name: str, request: rpc.CallRequest) -> None:
@@ -658,7 +658,7 @@ async def _check_key_may_be_forgotten(
     of the client's user also excuses the rejection.
     """
     # The result of a new call shows how many runs and how much time have passed since the key's first use.
-    new_call = _enter_request([unique_number(feature)])
+    new_call = _enter_request(arguments=[unique_number(feature)])
     response = await _send_enter(feature, new_call)
     feature.check(bool(response.result), f"an unfenced call got {response}")
     may_be_forgotten = _may_forget_key(feature, first_use, later=_enter_result_in(response).run)

@@ -115,23 +115,28 @@ async def _check_counts(feature: FeatureClient, received: _ReceivedResults) -> N
     before = received.snapshot()
     query_counts = partial(feature.db.call, Tally.counted)
     count_v1, count_v2, count_v1_at_upgrade = await feature.expect_ok("counted", query_counts)
-    has_upgraded = count_v1_at_upgrade != _NOT_UPGRADED
+    _check_versions_do_not_overlap(feature, count_v1, count_v2, count_v1_at_upgrade)
 
-    # Version 1 must count nothing after the upgrade.
+    # The counts must include every call that had returned before the query.
+    returned_count_v1 = before.highest_of_v1
+    returned_count_v2 = -before.lowest_of_v2  # version 2 returns its count as a negative number
+    returned = f"{before.highest_of_v1} and {before.lowest_of_v2}"
+    text = f"the counts are {count_v1} and {count_v2}, but clients received {returned}"
+    feature.check(count_v1 >= returned_count_v1 and count_v2 >= returned_count_v2, text)
+
+
+def _check_versions_do_not_overlap(
+    feature: FeatureClient, count_v1: int, count_v2: int, count_v1_at_upgrade: int
+) -> None:
+    """Check that version 1 has counted no call after the upgrade, and version 2 none before it."""
+    has_upgraded = count_v1_at_upgrade != _NOT_UPGRADED
     text = f"version 1 counted {count_v1} calls, but its count was {count_v1_at_upgrade} at the upgrade"
     feature.check(not has_upgraded or count_v1 == count_v1_at_upgrade, text)
 
-    # Version 2 must count nothing before the upgrade. But if version 1 was never active, the state machine
-    # starts at version 2 without an upgrade.
+    # If version 1 was never active, version 2 starts without an upgrade. So only calls of both need one.
     have_both_counted = count_v1 > 0 and count_v2 > 0
     text = f"version 2 counted {count_v2} calls before it was active"
     feature.check(has_upgraded or not have_both_counted, text)
-
-    # The counts must include every call that had returned. Version 2 returns its count as a negative number.
-    includes_returned_calls = count_v1 >= before.highest_of_v1 and count_v2 >= -before.lowest_of_v2
-    returned = f"{before.highest_of_v1} and {before.lowest_of_v2}"
-    text = f"the counts are {count_v1} and {count_v2}, but clients received {returned}"
-    feature.check(includes_returned_calls, text)
 
 
 async def _add_and_check_order(feature: FeatureClient, received: _ReceivedResults) -> None:
