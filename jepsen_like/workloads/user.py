@@ -133,12 +133,15 @@ class UserWorkload:
         return self.recorder.history()
 
     async def client(self, context: ClientContext) -> None:
-        """Run one client until ``context.stop``. Client 0 runs the setup; the last to finish runs the
-        check.
+        """Run one client until ``context.stop``.
+
+        The first client runs the setup, and the last one to finish runs the check.
         """
         rng = context.world.rng.stream("own")
         async with Client(context.client()) as db:
-            if context.number == 0:
+            # A fault can kill the first client during the setup. It then restarts with a higher number.
+            is_first_client = context.number % context.count == 0
+            if is_first_client and not self._ready.is_set():
                 await self._prepare(db, context)
             await self._ready.wait()
             while not context.stop.is_set():

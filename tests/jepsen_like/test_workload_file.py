@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign_command import campaign
+from tercet.sim.faults.kind import Fault
 
 BANK = Path(__file__).parents[2] / "examples" / "bank.py"
 WITHOUT_TRANSACTION = """
@@ -56,6 +57,29 @@ def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
     )
     assert (outcome.verdict, outcome.checker) == ("invalid", "user")
     assert "calls are too many" in outcome.reason
+
+
+KILLED_SETUP = """
+import trio
+setups = 0
+async def setup(db):
+    global setups
+    setups += 1
+    await trio.sleep(0.3)
+async def client(db, rng): await db.get("key")
+async def check(db): assert setups == 2
+"""
+
+
+def test_setup_is_repeated_if_its_client_is_killed(tmp_path: Path) -> None:
+    file = tmp_path / "killed.py"
+    file.write_text(KILLED_SETUP)
+    during_setup = Fault(100, "kill", 100, ("c1",))
+    after_setup = Fault(800, "kill", 100, ("c1",))
+    plan = Plan(seed=1, seconds=1.2, clients=2, workloads=(str(file),), schedule=(during_setup, after_setup))
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.faults_fired["kill"] == 2
 
 
 SPINNING_COMMAND = """
