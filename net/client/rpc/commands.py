@@ -72,7 +72,11 @@ class CommandSender:
     async def query(
         self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None = None
     ) -> str | rpc.CallFailure:
-        """Call a query, and return its result as JSON or its failure. It is retried within the timeout."""
+        """Call a query, and return its result as JSON or its failure.
+
+        The first attempt waits for its member until the timeout. If it ends earlier, with an unknown outcome
+        or a leader change, the query is retried for the rest of the timeout.
+        """
         client = self._client
         deadline = client.world.clock.monotonic() + client.request_timeout
         self._queries += 1
