@@ -295,7 +295,7 @@ def _shrink_causes(run_options: _RunOptions, folder: Path, failures: list[RunRes
         outcome = cause.example
         target = folder / f"seed-{outcome.seed}" / "shrunk"
         if outcome.plan.against:
-            _shrink_processes(target, outcome, _SHRINK_REAL_SECONDS, run_options.as_json)
+            _shrink_processes(target, outcome, _SHRINK_RUNS, _SHRINK_REAL_SECONDS, run_options.as_json)
         else:
             _shrink_into(target, outcome.plan, _SHRINK_RUNS, _SHRINK_SECONDS, run_options.as_json)
 
@@ -480,7 +480,7 @@ def _load(folder: Path, trusted: tuple[str, ...]) -> Plan:
     type=click.IntRange(min=1),
     default=_SHRINK_RUNS,
     show_default=True,
-    help="Maximum number of runs.",
+    help=f"Maximum number of plans to try. On real processes, each gets up to {TRIES} runs.",
 )
 @click.option(
     "--seconds", type=click.FloatRange(min=0, min_open=True),
@@ -511,7 +511,8 @@ def shrink(
             found = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
             if not can_shrink(found):
                 raise ValueError(f"{run_folder} has no failure that can be shrunk")
-            sys.exit(EXIT_CODES[_shrink_processes(target, found, seconds or _SHRINK_REAL_SECONDS, as_json)])
+            verdict = _shrink_processes(target, found, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
+            sys.exit(EXIT_CODES[verdict])
         outcome = _shrink_into(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
@@ -550,13 +551,15 @@ def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: 
     return outcome
 
 
-def _shrink_processes(target: Path, found: RunResult, seconds: float, as_json: bool) -> Status:
+def _shrink_processes(target: Path, found: RunResult, plans: int, seconds: float, as_json: bool) -> Status:
     """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
     click.echo(
         f"shrinking {len(found.plan.all_faults)} faults for at most {seconds:g} s; "
         "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
-    short = shrink_on_processes(found.plan, found, target, seconds=seconds, progress=_print_attempt)
+    short = shrink_on_processes(
+        found.plan, found, target, plans=plans, seconds=seconds, progress=_print_attempt
+    )
     if short is None:
         click.echo("the failure did not reproduce: nothing was shrunk", err=True)
         return "unknown"

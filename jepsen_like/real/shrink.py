@@ -28,13 +28,14 @@ def shrink_on_processes(
     found: RunResult,
     target: Path,
     *,
+    plans: int,
     seconds: float,
     progress: Callable[[str], None],
     carry_out: Callable[[Plan], RealRun] = run_plan_on_processes,
 ) -> RealRun | None:
     """Shrink for about ``seconds`` or until Ctrl-C, and save the smallest equivalent failure in ``target``.
 
-    ``progress`` receives the result of each candidate plan.
+    At most ``plans`` candidates are tried, each in up to ``TRIES`` runs. ``progress`` receives their results.
 
     Returns:
         The saved run, or None if the failure was never reproduced.
@@ -58,7 +59,7 @@ def shrink_on_processes(
         return False
 
     try:
-        shrink_plan(plan, fails)
+        shrink_plan(plan, fails, runs=plans)
     except* KeyboardInterrupt:
         pass  # keep the best result so far
     if not best:

@@ -314,7 +314,7 @@ def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> No
 
     messages: list[str] = []
     short = shrink_on_processes(
-        plan, failure, tmp_path, seconds=60, progress=messages.append, carry_out=carry_out_if_large
+        plan, failure, tmp_path, plans=200, seconds=60, progress=messages.append, carry_out=carry_out_if_large
     )
     assert short is not None
     assert len(short.outcome.plan.schedule or ()) == 3
@@ -334,14 +334,17 @@ def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
 
     messages: list[str] = []
     shrink = partial(shrink_on_processes, plan, failure, tmp_path, progress=messages.append)
-    short = shrink(seconds=60, carry_out=carry_out_sometimes)
+    short = shrink(plans=200, seconds=60, carry_out=carry_out_sometimes)
     assert short is not None
     assert [fault.kind for fault in short.outcome.plan.schedule or ()] == ["kill"]
     assert load_run(tmp_path).outcome == short.outcome
     assert messages[0] == "no fault in 8 s, 1 clients, 0 flags: passed 3 runs"
     assert any(line.startswith("kill in ") and line.endswith("still fails") for line in messages)
     assert (tmp_path / "n1.log").read_bytes() == b"said"
-    assert shrink(seconds=0, carry_out=carry_out_sometimes) is None
+    assert shrink(plans=200, seconds=0, carry_out=carry_out_sometimes) is None
+    messages.clear()
+    shrink(plans=2, seconds=60, carry_out=carry_out_sometimes)
+    assert len(messages) == 2
 
 
 def test_generated_plans_of_a_single_member_have_no_fault_of_a_link() -> None:
