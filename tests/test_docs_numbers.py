@@ -19,7 +19,7 @@ from tercet.core.v2 import store as v2_store
 from tercet.core.wire import peer
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign import concrete, design, guided, plan
-from tercet.jepsen_like.testing import distinct_failures, placement, search
+from tercet.jepsen_like.testing import crash_search, distinct_failures, placement, search, shrinking
 from tercet.jepsen_like.workloads.features import base as feature_base
 from tercet.net import (
     channel,
@@ -343,10 +343,10 @@ def deploy_phrases() -> list[str]:
 def simulated_tests_phrases() -> list[str]:
     return [
         f"{search._EXAMPLES_MAX:,} runs or used {search._SEARCH_CPU_SECONDS:g} CPU seconds",
-        f"makes at least {search._HYPOTHESIS_EXAMPLES}",
-        f"at every line, up to {search._LINES_MAX}",
+        f"makes at least {search._DEFAULT_MAX_EXAMPLES}",
+        f"at every line, up to {crash_search._REQUIRED_LINES_MAX}",
         f"up to {max(placement._SCHEDULE_SIZES)} random faults",
-        f"for at most {search._SHRINK_CPU_SECONDS:g} CPU seconds",
+        f"for at most {shrinking._SHRINK_CPU_SECONDS:g} CPU seconds",
         f"up to {distinct_failures._FAILURES_MAX} distinct failures",
     ]
 

@@ -31,18 +31,19 @@ from .stages import POWER_CUTS
 
 __all__ = [
     "CrashPoint",
+    "CrashSequence",
     "PointSeeds",
-    "after_last_call",
     "crash_points",
     "interleaved",
-    "lines_first",
+    "last_file_point_of_each_host",
     "most_varied_first",
     "recovery_points",
+    "split_one_per_line",
 ]
 
 T = TypeVar("T")
 
-_DOWN_MS: Final = 20  # short, so that the rest of the test sees the restarted program
+_DOWNTIME_MS: Final = 20  # short, so that the rest of the test sees the restarted program
 #: After a restart, this many operations count as the recovery, and so do all from code that only it runs.
 _RECOVERY_OPERATIONS: Final = 6
 
@@ -55,12 +56,12 @@ class CrashPoint(NamedTuple):
     is_before: bool
 
     @property
-    def site(self) -> Hashable:
-        """The code location: a key that is equal for all points at which a host runs the same call stack."""
+    def location_key(self) -> Hashable:
+        """The code location: a key that is equal for all points at which a host runs one call stack."""
         return self.io.host, self.io.event, self.io.peer, self.io.site, self.io.line, self.is_before
 
     @property
-    def line(self) -> Hashable:
+    def line_key(self) -> Hashable:
         """A key that is equal for all points that a host reaches from one line of the user's own code."""
         return self.io.host, self.io.line
 
@@ -68,7 +69,7 @@ class CrashPoint(NamedTuple):
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
         # A fault that only fails one file call has no duration. After a crash, the host stays down briefly.
-        duration = 0 if kind in CALL_FAULTS else _DOWN_MS
+        duration = 0 if kind in CALL_FAULTS else _DOWNTIME_MS
         # The fault is started by a trigger: it waits for the ``count``-th ``event`` on ``host``. With a
         # trigger, ``at`` is the time from which those events are counted.
         return Fault(
@@ -84,6 +85,10 @@ class CrashPoint(NamedTuple):
         )
 
 
+#: The points at which one run crashes: a single point, or a point and a second one in the recovery from it.
+CrashSequence = tuple[CrashPoint, ...]
+
+
 class PointSeeds:
     """Chooses the seeds of the runs that inject faults at crash points.
 
@@ -95,36 +100,52 @@ class PointSeeds:
     def __init__(self, baseline_seed: int) -> None:
         self._baseline_seed = baseline_seed
         self._new_seeds = count()  # the baseline's seed is among them, which does no harm
-        #: The pairs of a kind of fault and a ``CrashPoint.site`` that have had a run.
-        self._visited: set[Hashable] = set()
+        #: The pairs of a kind of fault and a ``CrashPoint.location_key`` that have had a run.
+        self._tried_locations: set[Hashable] = set()
         #: The seed of the first run at each point.
-        self._first_seeds: dict[CrashPoint, int] = {}
+        self._first_seed_at: dict[CrashPoint, int] = {}
 
     def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:
         """Return the seed for a run that has a fault of this kind at each of ``points``.
 
         Args:
-            points: Usually one point. If there are two, the second is in the recovery from the crash at the
-                first. There are none if the fault starts a few ms after a point instead of at it.
+            points: One point, or a point and a second one in the recovery from the crash at the first.
         """
         # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
         if kind in POWER_CUTS:
             return next(self._new_seeds)
-        # The fault follows a point of the baseline, and only the baseline's seed is sure to reach that point.
-        if not points:
-            return self._baseline_seed
-        point = points[0]
-        # The second point was observed in the first run that crashed at ``point``. Only that run's seed is
-        # sure to reach it again.
-        if len(points) > 1:
-            return self._first_seeds[point]
-        if (kind, point.site) in self._visited:
+        first_point = points[0]
+        if len(points) == 1:
+            return self._choose_for_single_fault(kind, first_point)
+        # The second point was observed in the first run that crashed at ``first_point``. Only that run's seed
+        # is sure to reach it again.
+        return self._first_seed_at[first_point]
+
+    def _choose_for_single_fault(self, kind: str, point: CrashPoint) -> int:
+        """Return the baseline's seed for the first such fault at a code location, and later a new seed.
+
+        Remember the first seed of each point, for the runs that crash again in the recovery from it.
+        """
+        kind_and_location = (kind, point.location_key)
+        if kind_and_location in self._tried_locations:
             seed = next(self._new_seeds)
         else:
             seed = self._baseline_seed
-            self._visited.add((kind, point.site))
-        self._first_seeds.setdefault(point, seed)
+            self._tried_locations.add(kind_and_location)
+        self._first_seed_at.setdefault(point, seed)
         return seed
+
+    def choose_for_lagged_fault(self, kind: str) -> int:
+        """Return the seed for a run in which a fault starts a few ms after a point of the baseline."""
+        # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
+        if kind in POWER_CUTS:
+            return next(self._new_seeds)
+        return self._baseline_seed  # no other seed is sure to reach the point
+
+
+def _is_file_call(io: HostIo) -> bool:
+    """Return whether an operation is a write or sync. A message has no ``site``."""
+    return io.site is not None
 
 
 def _numbered_operations(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:
@@ -154,7 +175,7 @@ def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[Crash
     return _points_around(_numbered_operations(result, simulated_hosts))
 
 
-def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:
+def last_file_point_of_each_host(points: Iterable[CrashPoint]) -> list[CrashPoint]:
     """Return the last point of each host that belongs to a write or sync.
 
     The points are in the order of time. A crash after a host's last write or sync reveals data that the host
@@ -162,14 +183,13 @@ def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:
     """
     last_by_host = {}
     for point in points:
-        is_file_call = point.io.site is not None
-        if is_file_call:
+        if _is_file_call(point.io):
             last_by_host[point.io.host] = point
     return list(last_by_host.values())
 
 
 def recovery_points(
-    result: SimulationResult, host: str, usual_sites: Collection[Hashable]
+    result: SimulationResult, host: str, baseline_locations: Collection[Hashable]
 ) -> list[CrashPoint]:
     """Return the crash points of the recovery in a run in which ``host`` crashed once.
 
@@ -177,19 +197,20 @@ def recovery_points(
     that the run without faults never reached.
 
     Args:
-        usual_sites: The ``CrashPoint.site`` of each point in the run without faults.
+        baseline_locations: The ``CrashPoint.location_key`` of each point in the run without faults.
     """
     restarted_at = _restart_time(result, host)
     if restarted_at is None:
         return []
     file_calls = []
     for io, number in _numbered_operations(result, (host,)):
-        # Only a write or sync has a ``site``, so this leaves out the sends.
-        if io.at >= restarted_at and io.site is not None:
+        if io.at >= restarted_at and _is_file_call(io):
             file_calls.append((io, number))
     early_points = _points_around(file_calls[:_RECOVERY_OPERATIONS])
     later_points = _points_around(file_calls[_RECOVERY_OPERATIONS:])
-    points_in_recovery_code = [point for point in later_points if point.site not in usual_sites]
+    points_in_recovery_code = [
+        point for point in later_points if point.location_key not in baseline_locations
+    ]
     return early_points + points_in_recovery_code
 
 
@@ -201,11 +222,11 @@ def _restart_time(result: SimulationResult, host: str) -> float | None:
     return None
 
 
-def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
+def split_one_per_line(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
     """Split crash points into two lists, so that a short search crashes at every line of the user's code.
 
-    One line that commits a transaction or starts a framework has dozens of points in libraries. Its last
-    point represents it, because the line has then had its whole effect and the next line has had none.
+    A single line, such as ``db.commit()``, may have dozens of points inside libraries. The first list gets
+    only the last of them, at which the line has had its whole effect and the next line has had none.
 
     Args:
         points: In the order of time.
@@ -215,12 +236,12 @@ def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[Cr
         order in which to try them.
     """
     # Later points overwrite earlier ones, so this keeps the last point of each line.
-    last_by_line = {point.line: point for point in points}
+    last_by_line = {point.line_key: point for point in points}
     # Group the points by line. The order of this loop, which has rare call stacks first, becomes the order of
     # the lines and of the points within each line.
     points_by_line: dict[Hashable, list[CrashPoint]] = {}
     for point in _most_varied_points_first(points):
-        points_by_line.setdefault(point.line, []).append(point)
+        points_by_line.setdefault(point.line_key, []).append(point)
 
     one_per_line = []
     others_by_line = []
@@ -237,7 +258,7 @@ def _most_varied_points_first(points: Iterable[CrashPoint]) -> list[CrashPoint]:
     return [sequence[0] for sequence in sequences]
 
 
-def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:
+def most_varied_first(sequences: Iterable[CrashSequence]) -> list[CrashSequence]:
     """Order sequences of crash points so that every code location is tried once before any is tried twice.
 
     A rename that happens once is then tried early, even among thousands of writes from one line.
@@ -245,21 +266,21 @@ def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple
     Args:
         sequences: The crashes of one run each: a single point, or a point and one in the recovery from it.
     """
-    by_location: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
+    by_location: dict[Hashable, list[CrashSequence]] = {}
     for sequence in sequences:
-        location = tuple(point.site for point in sequence)
+        location = tuple(point.location_key for point in sequence)
         by_location.setdefault(location, []).append(sequence)
 
     # A search may be split among several processes (shards). The fixed seed makes them agree on the order.
     rng = stream(0, "crash points")
-    # Within one location, such as a write in a loop, try the last and the first occurrence first.
-    groups = [_ends_first(group, rng) for group in by_location.values()]
+    # One location, such as a write in a loop, may occur many times.
+    groups = [_last_and_first_then_shuffled(group, rng) for group in by_location.values()]
     groups.sort(key=_rare_and_late_first)
     # Take the first sequence of each location, then the second of each, and so on.
     return interleaved(groups)
 
 
-def _ends_first(items: list[T], rng: random.Random) -> list[T]:
+def _last_and_first_then_shuffled(items: list[T], rng: random.Random) -> list[T]:
     """Return the last item, then the first, and then the others in random order."""
     if len(items) == 1:
         return items
@@ -268,15 +289,18 @@ def _ends_first(items: list[T], rng: random.Random) -> list[T]:
     return [last, first, *middle]
 
 
-def _rare_and_late_first(group: list[tuple[CrashPoint, ...]]) -> tuple[int, float]:
+def _rare_and_late_first(sequences_at_location: list[CrashSequence]) -> tuple[int, float]:
     """Return a sort key that puts rare code locations first, and among equally rare ones, late ones.
 
-    Late locations come first because a program has more to lose then than while it starts. ``group`` holds
-    all planned runs that crash at one location, each as the sequence of its crash points.
+    Late locations come first because a program has more to lose then than while it starts.
+
+    Args:
+        sequences_at_location: All sequences that crash at one code location. The latest one comes first.
     """
-    last_sequence = group[0]  # ``_ends_first`` has moved the latest one to the front
-    crash_time = last_sequence[0].io.at
-    return len(group), -crash_time
+    occurrences = len(sequences_at_location)
+    latest_sequence = sequences_at_location[0]
+    crash_time = latest_sequence[0].io.at
+    return occurrences, -crash_time
 
 
 def interleaved(lists: Iterable[list[T]]) -> list[T]:

@@ -18,7 +18,7 @@ from tercet.sim.timeline import SourceLine
 
 from .runs import SimulationResult
 
-__all__ = ["DistinctFailure", "DistinctFailures", "raising_line", "signature"]
+__all__ = ["DistinctFailure", "DistinctFailures", "error_signature", "raising_line"]
 
 _FAILURES_MAX: Final = 10  # shrinking each can take a minute
 
@@ -31,7 +31,7 @@ class DistinctFailure(msgspec.Struct):
 
 
 class DistinctFailures:
-    """Groups failing runs by the ``signature`` of their errors. Keeps the first run of up to 10 groups."""
+    """Groups failing runs by the signatures of their errors. Keeps the first run of up to 10 groups."""
 
     def __init__(self) -> None:
         #: In the order in which they were found.
@@ -40,14 +40,14 @@ class DistinctFailures:
     def add(self, result: SimulationResult) -> None:
         """Count a run that has failed."""
         assert result.error is not None
-        key = signature(result.error)
+        key = error_signature(result.error)
         if key in self.by_signature:
             self.by_signature[key].runs += 1
         elif len(self.by_signature) < _FAILURES_MAX:
             self.by_signature[key] = DistinctFailure(result)
 
 
-def signature(error: BaseException) -> Hashable:
+def error_signature(error: BaseException) -> Hashable:
     """Return a key that is equal for errors that probably come from the same bug.
 
     It consists of the error's type, its errno or SQLite code, and two lines of its traceback: the innermost
@@ -57,15 +57,19 @@ def signature(error: BaseException) -> Hashable:
     leaf = only_leaf(error)
     # One line may raise the same type for different reasons, such as a full disk and a missing file.
     error_codes = (getattr(leaf, "errno", None), getattr(leaf, "sqlite_errorcode", None))
-    innermost_tested_line = None
-    # The traceback goes from the outermost frame to the innermost, so the last match remains.
-    for frame, line_number in walk_tb(leaf.__traceback__):
-        module = frame.f_globals.get("__name__")
-        # This excludes the standard library, Trio and Tercet.
-        if ORIGINS[module] == TESTED:
-            innermost_tested_line = (frame.f_code.co_filename, line_number)
     # Compare types by name, because a program that is imported again in each run has new classes.
-    return type(leaf).__qualname__, error_codes, raising_line(leaf), innermost_tested_line
+    return type(leaf).__qualname__, error_codes, raising_line(leaf), _innermost_tested_line(leaf)
+
+
+def _innermost_tested_line(error: BaseException) -> tuple[str, int] | None:
+    """Return the file and line of the innermost frame outside the standard library, Trio and Tercet."""
+    innermost = None
+    # The traceback goes from the outermost frame to the innermost, so the last match remains.
+    for frame, line_number in walk_tb(error.__traceback__):
+        module = frame.f_globals.get("__name__")
+        if ORIGINS[module] == TESTED:
+            innermost = (frame.f_code.co_filename, line_number)
+    return innermost
 
 
 def raising_line(error: BaseException) -> SourceLine | None:

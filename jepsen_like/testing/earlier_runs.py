@@ -10,22 +10,22 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.escape_guard import Escape
 
 from .plan import TestPlan
-from .runs import SimulationResult
+from .runs import RunPlan, SimulationResult
 
 __all__ = ["StateLeaked", "find_leak"]
 
 #: Real seconds for a new interpreter. After that, the failure is reported as it is.
-_TIMEOUT_SECONDS: Final = 120.0
+_REPLAY_TIMEOUT_SECONDS: Final = 120.0
 #: If Python has drawn this process's hash seed, the failure may need another one, so several are tried.
-_HASH_SEEDS: Final = ("1", "2", "3", "4")
-_TESTS_FAILED: Final = 1  # pytest.ExitCode.TESTS_FAILED
+_FALLBACK_HASH_SEEDS: Final = ("1", "2", "3", "4")
+_EXIT_CODE_TESTS_FAILED: Final = 1  # pytest.ExitCode.TESTS_FAILED
 _ADVICE: Final = (
     "All runs share the state of modules, such as globals, caches, pools and class attributes. Create that"
     " state inside the test or its programs, or reset it at the start of the test."
@@ -39,7 +39,7 @@ class StateLeaked(AssertionError):
 def find_leak(
     failure: SimulationResult,
     has_first_run_passed: bool,
-    play: Callable[[TestPlan], SimulationResult],
+    run_plan: RunPlan,
     pytest_command: Sequence[str] | None,
 ) -> StateLeaked | None:
     """Return the error to report if the failure needs an earlier run, or None if nothing shows that.
@@ -47,7 +47,7 @@ def find_leak(
     Args:
         failure: The failing run that the search has found.
         has_first_run_passed: Whether the first run of the test, which has no faults, has passed.
-        play: Runs the test in this interpreter.
+        run_plan: Runs the test in this interpreter.
         pytest_command: Runs only this test in a new interpreter. None if the test is not run by pytest.
     """
     assert failure.error is not None
@@ -55,7 +55,7 @@ def find_leak(
     # An ``Escape`` says that a program has accessed the real system, and already names the call to blame.
     if isinstance(error, Escape):
         return None
-    evidence = _find_evidence(failure, has_first_run_passed, play, pytest_command)
+    evidence = _find_evidence_of_leak(failure, has_first_run_passed, run_plan, pytest_command)
     if evidence is None:
         return None
     return StateLeaked(
@@ -65,31 +65,34 @@ def find_leak(
     )
 
 
-def _find_evidence(
+def _find_evidence_of_leak(
     failure: SimulationResult,
     has_first_run_passed: bool,
-    play: Callable[[TestPlan], SimulationResult],
+    run_plan: RunPlan,
     pytest_command: Sequence[str] | None,
 ) -> str | None:
-    """Run the test again, and describe what shows that the failure needs an earlier run. None if nothing.
+    """Run the test again to find out whether the failure needs an earlier run. See ``find_leak``.
 
-    The arguments are those of ``find_leak``.
+    Returns:
+        A sentence for the report that states the evidence, or None if there is none.
     """
     if pytest_command is not None:
-        passes_in_isolation = _replay_in_new_interpreter(pytest_command, failure.plan)
-        if passes_in_isolation is not None:
-            return "the same plan passes in a new interpreter" if passes_in_isolation else None
+        passes_in_isolation = _passes_in_new_interpreter(pytest_command, failure.plan)
+        if passes_in_isolation is True:
+            return "the same plan passes in a new interpreter"
+        if passes_in_isolation is False:
+            return None
     # The test cannot be run in a new interpreter, so look for evidence in this one. If the failing run has no
     # faults, repeat the first run, which had none either. If that passed then and fails now, some state has
     # changed in between.
     if has_first_run_passed and not failure.plan.schedule:
         first_plan = TestPlan(seed=0)
-        if play(first_plan).error:
+        if run_plan(first_plan).error:
             return "the first run passed, but fails when it is repeated"
     return None
 
 
-def _replay_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) -> bool | None:
+def _passes_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) -> bool | None:
     """Return whether the test passes with this plan in a new interpreter, or None if pytest cannot run it."""
     with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
         private_directories = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
@@ -97,30 +100,32 @@ def _replay_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) ->
 
 
 def _passes_with_each_hash_seed(command: Sequence[str]) -> bool | None:
-    """Return whether a pytest command passes with this process's hash seed, or None if it cannot run.
-
-    If Python has drawn that seed at random, the command must pass with several fixed ones instead.
-
-    The hash seed decides the order of sets, on which a failure may depend. A random seed cannot be read back,
-    so a pass with just one other seed would prove little.
-    """
-    own_seed = os.environ.get("PYTHONHASHSEED", "")
-    seeds = (own_seed,) if own_seed.isdigit() else _HASH_SEEDS
-    for seed in seeds:
+    """Return whether a pytest command passes with each hash seed to try, or None if it cannot run."""
+    for seed in _hash_seeds_to_try():
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 env=os.environ | {"PYTHONHASHSEED": seed},
-                timeout=_TIMEOUT_SECONDS,
+                timeout=_REPLAY_TIMEOUT_SECONDS,
             )
         except (OSError, subprocess.TimeoutExpired):
             return None
-        if done.returncode == _TESTS_FAILED:
+        if process.returncode == _EXIT_CODE_TESTS_FAILED:
             return False
         # Any other code means that pytest could not run the test, for example because of a usage error.
-        if done.returncode != 0:
+        if process.returncode != 0:
             return None
     return True
+
+
+def _hash_seeds_to_try() -> Sequence[str]:
+    """Return this process's hash seed, or several fixed ones if Python has drawn it at random.
+
+    The hash seed decides the order of sets, on which a failure may depend. A random seed cannot be read back,
+    and a pass with just one other seed would prove little.
+    """
+    own_seed = os.environ.get("PYTHONHASHSEED", "")
+    return (own_seed,) if own_seed.isdigit() else _FALLBACK_HASH_SEEDS

@@ -38,10 +38,10 @@ __all__ = [
 
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 _CONTAINERS: Final = (tuple, list, set, frozenset)
-_DEPTH_MAX: Final = 4  # of nested containers
+_CONTAINER_DEPTH_MAX: Final = 4
 _REPR_CHARS_MAX: Final = 2000  # of a variable
 _INSTRUCTION_BYTES: Final = 2  # the size of a bytecode instruction
-_MESSAGE: Final = "_tercet_message"  # the attribute in which a substitute keeps the original's ``str``
+_MESSAGE_ATTRIBUTE: Final = "_tercet_message"  # in which a substitute keeps the original's ``str``
 
 
 class ClassDescription(NamedTuple):
@@ -53,7 +53,7 @@ class ClassDescription(NamedTuple):
     bases: tuple[ClassDescription, ...]
 
 
-class _Span(NamedTuple):
+class _ExpressionSpan(NamedTuple):
     """The extent of the expression that a frame was evaluating. It starts in the frame's current line."""
 
     column: int
@@ -61,34 +61,34 @@ class _Span(NamedTuple):
     last_column: int
 
 
-class _Frame(NamedTuple):
+class _DescribedFrame(NamedTuple):
     """An entry of a traceback."""
 
     file: str
     function: str
     first_line: int  # of the function
     line: int
-    span: _Span | None  # None if it is unknown
+    span: _ExpressionSpan | None  # None if it is unknown
     module_globals: dict[str, Any]
     arguments: dict[str, Any]
     variables: dict[str, Any]  # the other local variables
 
 
-class _Error(NamedTuple):
+class _DescribedError(NamedTuple):
     """An exception. It refers to others by their positions in the ``ErrorDescription``."""
 
     kind: ClassDescription
     message: str
     args: tuple[Any, ...]
     attributes: dict[str, Any]  # including the notes
-    frames: list[_Frame]
+    frames: list[_DescribedFrame]
     cause: int | None
     context: int | None
     members: list[int]  # of a group
 
 
 #: The exception comes first, and then all that it refers to.
-ErrorDescription = list[_Error]
+ErrorDescription = list[_DescribedError]
 
 
 class _Placeholder:
@@ -143,11 +143,11 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
     while len(description) < len(numbering.errors):
         current = numbering.errors[len(description)]
         members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        described = _Error(
+        described = _DescribedError(
             kind=describe_class(type(current), shared),
             message=_safe_text(str, current),
-            args=tuple(map(_transferable, current.args)),
-            attributes={name: _transferable(value) for name, value in _attributes(current)},
+            args=tuple(map(_picklable_copy, current.args)),
+            attributes={name: _picklable_copy(value) for name, value in _attributes_and_slots(current)},
             frames=list(_describe_frames(current.__traceback__, shows_locals)),
             cause=None if current.__cause__ is None else numbering.position_of(current.__cause__),
             context=None if current.__context__ is None else numbering.position_of(current.__context__),
@@ -174,26 +174,31 @@ class _ErrorNumbering:
         return self._positions[id(error)]
 
 
-def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
+def _attributes_and_slots(error: BaseException) -> Iterator[tuple[str, object]]:
     """Yield the attributes of an exception, including slots such as ``errno``."""
     yield from vars(error).items()
-    # Slots are not in ``vars(error)``. Each appears as a descriptor in the class that defines it.
-    for kind in type(error).__mro__:
-        for name, member in vars(kind).items():
-            is_slot = isinstance(member, MemberDescriptorType)
-            # ``obj`` is the object on which an AttributeError occurred, which pytest does not show.
-            # ``exceptions`` holds the members of a group, which are described separately.
-            if not is_slot or name in ("obj", "exceptions"):
-                continue
-            value = getattr(error, name, None)
-            # A slot of a built-in class reads as None while it is unset. Leave it unset in the copy too: an
-            # OSError whose ``filename`` has been set to None prints "None" in its message.
-            if value is None and kind.__module__ == "builtins":
-                continue
+    for defining_class, name in _slots_of(type(error)):
+        # ``obj`` is the object on which an AttributeError occurred, which pytest does not show.
+        # ``exceptions`` holds the members of a group, which are described separately.
+        if name in ("obj", "exceptions"):
+            continue
+        value = getattr(error, name, None)
+        # A slot of a built-in class reads as None while it is unset. Leave it unset in the copy too: an
+        # OSError whose ``filename`` has been set to None prints "None" in its message.
+        is_unset = value is None and defining_class.__module__ == "builtins"
+        if not is_unset:
             yield name, value
 
 
-def _transferable(value: Any, depth: int = 0) -> Any:
+def _slots_of(kind: type) -> Iterator[tuple[type, str]]:
+    """Yield the defining class and the name of each slot of a class, including the inherited ones."""
+    for defining_class in kind.__mro__:
+        for name, member in vars(defining_class).items():
+            if isinstance(member, MemberDescriptorType):
+                yield defining_class, name
+
+
+def _picklable_copy(value: Any, depth: int = 0) -> Any:
     """Return a picklable copy of a value, in which each object that is not built in is a ``_Placeholder``.
 
     Args:
@@ -204,10 +209,12 @@ def _transferable(value: Any, depth: int = 0) -> Any:
     kind = type(value)
     if kind in _SCALARS:
         return value
-    if kind in _CONTAINERS and depth < _DEPTH_MAX:
-        return kind(_transferable(item, depth + 1) for item in value)
-    if kind is dict and depth < _DEPTH_MAX:
-        return {_transferable(key, depth + 1): _transferable(item, depth + 1) for key, item in value.items()}
+    if kind in _CONTAINERS and depth < _CONTAINER_DEPTH_MAX:
+        return kind(_picklable_copy(item, depth + 1) for item in value)
+    if kind is dict and depth < _CONTAINER_DEPTH_MAX:
+        return {
+            _picklable_copy(key, depth + 1): _picklable_copy(item, depth + 1) for key, item in value.items()
+        }
     return _Placeholder(_safe_text(repr, value), _safe_text(str, value))
 
 
@@ -228,7 +235,7 @@ def _describe_variable(value: object) -> _Placeholder:
     return _Placeholder(text, text)
 
 
-def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterator[_Frame]:
+def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterator[_DescribedFrame]:
     """Yield a description of each entry of a traceback, from the outermost to the innermost."""
     while trace is not None:
         frame = trace.tb_frame
@@ -241,7 +248,7 @@ def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterato
         is_innermost = trace.tb_next is None
         if is_own(frame) or is_innermost:
             arguments, variables = _describe_locals(frame, shows_locals)
-        yield _Frame(
+        yield _DescribedFrame(
             file=code.co_filename,
             function=code.co_name,
             first_line=code.co_firstlineno,
@@ -276,10 +283,10 @@ def _describe_locals(frame: FrameType, shows_locals: bool) -> tuple[dict[str, An
 def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
     """Return the global variables of a frame that pytest reads when it prints a traceback.
 
-    pytest omits a frame if ``__tracebackhide__`` is set in its locals or globals. The result has that setting
-    as a global in both cases.
+    pytest omits a frame if ``__tracebackhide__`` is set in its locals or globals. The copy of a frame does
+    not get that local variable, so the result has the setting as a global in both cases.
     """
-    module_globals = {name: _transferable(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
+    module_globals = {name: _picklable_copy(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
     is_module_hidden = frame.f_globals.get("__tracebackhide__")
     is_hidden = frame.f_locals.get("__tracebackhide__", is_module_hidden)
     # The setting may also be a function, which cannot be sent to another process. Such a frame is shown.
@@ -299,7 +306,7 @@ def _argument_names(code: CodeType) -> tuple[str, ...]:
     return code.co_varnames[:count]
 
 
-def _expression_span(trace: TracebackType) -> _Span | None:
+def _expression_span(trace: TracebackType) -> _ExpressionSpan | None:
     """Return the extent of the expression that raised in a traceback entry, or None if it is unknown."""
     # ``tb_lasti`` is the offset in bytes of the instruction that raised, or -1 if there is none.
     instruction_index = max(trace.tb_lasti, 0) // _INSTRUCTION_BYTES
@@ -308,10 +315,10 @@ def _expression_span(trace: TracebackType) -> _Span | None:
     if position is None:
         return None
     line, last_line, column, last_column = position
-    # A ``_Span`` must start in the traceback's line. Python omits the columns of some instructions.
+    # A ``_ExpressionSpan`` must start in the traceback's line. Python omits the columns of some instructions.
     if line != trace.tb_lineno or last_line is None or column is None or last_column is None:
         return None
-    return _Span(column, last_line, last_column)
+    return _ExpressionSpan(column, last_line, last_column)
 
 
 # -- in the receiving process ---------------------------------------------------------------------
@@ -330,7 +337,7 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
         if position not in copies:
             described = description[position]
             members = [copy_of(member) for member in described.members]
-            copies[position] = _instantiate(described, members)
+            copies[position] = _create_closest_copy(described, members)
         return copies[position]
 
     # Causes and contexts can form cycles, so they are linked here and not in ``copy_of``.
@@ -348,18 +355,18 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
 def rebuild_class(described: ClassDescription) -> Any:
     """Return the described exception class if this process has it, and otherwise a substitute for it."""
     if described.is_shared:
-        existing = _find_class(described)
+        existing = _find_existing_class(described)
         if existing is not None:
             return existing
     # Prefer a substitute with the original's bases, so that ``isinstance`` works as before. If Python rejects
     # those, for example because one forbids subclasses, use only a built-in base.
     with suppress(Exception):
         bases = tuple(rebuild_class(base) for base in described.bases)
-        return _substitute(described, bases)
-    return _substitute(described, (_builtin_base(described),))
+        return _substitute_class(described, bases)
+    return _substitute_class(described, (_nearest_builtin_base(described),))
 
 
-def _find_class(described: ClassDescription) -> Any:
+def _find_existing_class(described: ClassDescription) -> Any:
     """Return this process's exception class with the described name. None if it is missing or ambiguous."""
     # Search all exception classes, because a class may be missing from the module that its ``__module__``
     # names. For example, pytest's ``Failed`` claims to be in ``builtins``.
@@ -380,37 +387,44 @@ def _find_class(described: ClassDescription) -> Any:
 
 
 def _is_substitute(kind: type) -> bool:
-    return hasattr(kind, _MESSAGE)
+    return hasattr(kind, _MESSAGE_ATTRIBUTE)
 
 
 @cache
-def _substitute(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
+def _substitute_class(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
     """Create an exception class with the described name, whose instances print a stored message."""
 
     def message(error: BaseException) -> str:
-        return getattr(error, _MESSAGE) or BaseException.__str__(error)
+        return getattr(error, _MESSAGE_ATTRIBUTE) or BaseException.__str__(error)
 
-    # The class attribute ``_MESSAGE`` marks the class as a substitute. An instance that copies an exception
+    # Having ``_MESSAGE_ATTRIBUTE`` marks the class as a substitute. An instance that copies an exception
     # overrides it with the original's text.
     namespace = {
         "__module__": described.module,
         "__qualname__": described.name,
         "__str__": message,
-        _MESSAGE: "",
+        _MESSAGE_ATTRIBUTE: "",
     }
     _, _, unqualified_name = described.name.rpartition(".")
     return type(unqualified_name, bases, namespace)
 
 
-def _builtin_base(described: ClassDescription) -> Any:
-    """Return the nearest built-in class among the described class and its first bases."""
-    while not described.is_shared or described.name not in vars(builtins):
+def _nearest_builtin_base(described: ClassDescription) -> Any:
+    """Return the class itself if it is built in, or else its nearest built-in ancestor, such as OSError.
+
+    Of a class with several bases, only the first one is followed.
+    """
+    while not _is_builtin(described):
         described = described.bases[0]
     return vars(builtins)[described.name]
 
 
-def _instantiate(described: _Error, members: list[BaseException]) -> BaseException:
-    """Create an exception that prints the original's message, in a class as close to the original's as works.
+def _is_builtin(described: ClassDescription) -> bool:
+    return described.is_shared and described.name in vars(builtins)
+
+
+def _create_closest_copy(described: _DescribedError, members: list[BaseException]) -> BaseException:
+    """Create an exception that prints the original's message. Use the original's class if that is possible.
 
     Args:
         members: The copies of the members, if the exception is a group.
@@ -418,19 +432,21 @@ def _instantiate(described: _Error, members: list[BaseException]) -> BaseExcepti
     kind = rebuild_class(described.kind)
     # First choice: the class itself. This fails if it keeps its state in C, as pydantic's does.
     with suppress(Exception):
-        error = _create_error(kind, described, members)
+        error = _create_without_init(kind, described, members)
         if str(error) == described.message:
             return error
     # Second choice: a subclass that prints the stored message.
     with suppress(Exception):
-        subclass = _substitute(described.kind, (kind,))
-        return _create_error(subclass, described, members)
+        subclass = _substitute_class(described.kind, (kind,))
+        return _create_without_init(subclass, described, members)
     # Last resort: a class that has only the name and a built-in base in common with the original.
-    base: Any = BaseExceptionGroup if members else _builtin_base(described.kind)
-    return _create_error(_substitute(described.kind, (base,)), described, members)
+    base: Any = BaseExceptionGroup if members else _nearest_builtin_base(described.kind)
+    return _create_without_init(_substitute_class(described.kind, (base,)), described, members)
 
 
-def _create_error(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
+def _create_without_init(
+    kind: Any, described: _DescribedError, members: list[BaseException]
+) -> BaseException:
     """Create an exception with the described attributes. Skip ``__init__``, whose arguments are unknown."""
     # The message and members of an exception group are read-only, so they must be passed to ``__new__``.
     if members:
@@ -446,11 +462,11 @@ def _create_error(kind: Any, described: _Error, members: list[BaseException]) ->
             object.__setattr__(error, name, value)
     if _is_substitute(kind):
         # The ``__str__`` of a substitute class returns this text.
-        vars(error)[_MESSAGE] = described.message
+        vars(error)[_MESSAGE_ATTRIBUTE] = described.message
     return error
 
 
-def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
+def _rebuild_traceback(frames: list[_DescribedFrame]) -> TracebackType | None:
     """Return a traceback with these entries, the outermost first. None if there are none."""
     trace = None
     # Each entry points to the next inner one, so build the chain from the inside.
@@ -464,7 +480,7 @@ def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
     return trace
 
 
-def _rebuild_frame(described: _Frame) -> FrameType:
+def _rebuild_frame(described: _DescribedFrame) -> FrameType:
     """Return a frame with the original's function name, variables and position in the source.
 
     Python has no constructor for frames. So this compiles a stub: a generator named ``function``, which has
@@ -484,21 +500,30 @@ def _rebuild_frame(described: _Frame) -> FrameType:
     return frame
 
 
-def _stub_module(described: _Frame) -> ast.Module:
+def _stub_module(described: _DescribedFrame) -> ast.Module:
     """Return the syntax tree of a generator ``function`` that yields at the frame's position in the source.
 
-    Its parameters are the frame's arguments. It assigns the other variables from the global
-    ``__variables__``, because pytest shows every parameter as an argument.
+    Its parameters are the frame's arguments. The other variables must not be parameters, because pytest
+    would show them as arguments. For a frame with the argument ``a`` and the variable ``b``, the code is::
+
+        def function(a):
+            b = __variables__["b"]
+            yield
     """
     module = ast.parse("def function(): yield")
     function: Any = module.body[0]
     function.args.args = [ast.arg(name) for name in described.arguments]
     for name in described.variables:
         value = ast.parse(f"__variables__[{name!r}]", mode="eval").body
-        function.body.insert(-1, ast.Assign([ast.Name(name, ast.Store())], value))
+        assignment = ast.Assign([ast.Name(name, ast.Store())], value)
+        function.body.insert(-1, assignment)  # before the ``yield``
+    _set_source_positions(function, described)
+    return module
 
-    # Give every node the position of the failing expression, so that the ``yield`` is compiled with it.
-    span = described.span or _Span(column=0, last_line=described.line, last_column=0)
+
+def _set_source_positions(function: ast.FunctionDef, described: _DescribedFrame) -> None:
+    """Give every node of a stub the position of the expression that the original frame was evaluating."""
+    span = described.span or _ExpressionSpan(column=0, last_line=described.line, last_column=0)
     node: Any
     for node in ast.walk(function):
         node.lineno = described.line
@@ -508,4 +533,3 @@ def _stub_module(described: _Frame) -> ast.Module:
     # Only the ``def`` starts where the original function did, because pytest prints the source from there.
     function.lineno = min(described.first_line, described.line)
     function.col_offset = 0
-    return module

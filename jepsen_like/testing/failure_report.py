@@ -28,12 +28,12 @@ from tercet.sim.timeline import (
 from .distinct_failures import DistinctFailure, raising_line
 from .plan import TestPlan
 from .runs import SimulationResult
-from .stages import describe_assumption
+from .stages import describe_disk_assumption
 
 __all__ = [
-    "count_faults",
     "format_failure",
     "format_failure_list",
+    "format_fault_count",
     "format_source",
     "format_test_timeline",
     "pending_waits",
@@ -41,7 +41,7 @@ __all__ = [
 
 _TIMELINE_LINES_MAX = 60
 _SOURCE_LINES_MAX = 60
-_FAULTS_IN_LIST = 3  # for each failure
+_FAULTS_PER_LISTED_FAILURE = 3
 _WAITS_MAX = 3
 _ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
@@ -57,10 +57,9 @@ def format_failure(result: SimulationResult, commands: list[str], original: Simu
     """
     faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
     punctuation = ":" if faults else "."
-    lines = ["", f"Fails {count_faults(result.timeline)}{punctuation}"]
+    lines = ["", f"Fails {format_fault_count(result.timeline)}{punctuation}"]
     lines += _format_faults(faults)
-    # Say whether the failure needs a power cut, and on which file systems it can happen.
-    lines += describe_assumption(result)
+    lines += describe_disk_assumption(result)
     # The more detailed timeline exists only if the run has recorded calls.
     events = result.timeline_with_calls or result.timeline
     lines += _format_waits(events)
@@ -80,7 +79,16 @@ def format_failure(result: SimulationResult, commands: list[str], original: Simu
 
 
 def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
-    """Return a line for each fault, in order. If there are too many, leave out preemptions first."""
+    """Return a line for each fault. If there are too many, the last line says how many are left out."""
+    shown = _faults_to_show(faults)
+    lines = [f"  {_format_time_span(fault)}  {fault.description}" for fault in shown]
+    if len(shown) < len(faults):
+        lines.append(f"  and {len(faults) - len(shown):,} more")
+    return lines
+
+
+def _faults_to_show(faults: Sequence[FaultEvent]) -> list[FaultEvent]:
+    """Return as many faults as the report has room for, in their order. Leave out preemptions first."""
     preemption_indexes = []
     other_indexes = []
     for index, fault in enumerate(faults):
@@ -90,11 +98,7 @@ def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
             other_indexes.append(index)
     indexes_by_priority = other_indexes + preemption_indexes
     shown_indexes = sorted(indexes_by_priority[:_TIMELINE_LINES_MAX])
-    shown = [faults[index] for index in shown_indexes]
-    lines = [f"  {_format_time_span(fault)}  {fault.description}" for fault in shown]
-    if len(shown) < len(faults):
-        lines.append(f"  and {len(faults) - len(shown):,} more")
-    return lines
+    return [faults[index] for index in shown_indexes]
 
 
 def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[TestPlan], str]) -> str:
@@ -110,19 +114,19 @@ def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[
         result = failure.result
         assert result.error is not None
         error = only_leaf(result.error)
-        lines.append(f"  {number}. {_headline(error)}")
+        lines.append(f"  {number}. {_error_headline(error)}")
 
         source_line = raising_line(error)
         location = "" if source_line is None else f"in {source_line}, "
         runs = "1 run" if failure.runs == 1 else f"{failure.runs:,} runs"
         faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
-        lines.append(f"     {location}in {runs}, {count_faults(faults)}")
-        lines += [f"       {fault.description}" for fault in faults[:_FAULTS_IN_LIST]]
+        lines.append(f"     {location}in {runs}, {format_fault_count(faults)}")
+        lines += [f"       {fault.description}" for fault in faults[:_FAULTS_PER_LISTED_FAILURE]]
         lines.append(f"     {command(result.plan)}")
     return "\n".join(lines)
 
 
-def _headline(error: BaseException) -> str:
+def _error_headline(error: BaseException) -> str:
     """Return an error's type and the first line of its message, shortened to fit in a line."""
     first_line, _, _ = str(error).partition("\n")
     headline = f"{type(error).__name__}: {first_line}"
@@ -152,7 +156,10 @@ def _format_waits(events: Sequence[TimelineEvent]) -> list[str]:
 
 
 def format_source(events: Sequence[TimelineEvent]) -> list[str]:
-    """Quote the user's lines at which the report's timeline shows a preemption or a call, file by file."""
+    """Return an excerpt of the user's source code: the name of each file, followed by its numbered lines.
+
+    The excerpt has the lines at which the report's timeline shows a preemption or a call.
+    """
     lines = []
     previous_file = ""
     for file, number in sorted(_lines_to_quote(events)):
@@ -192,7 +199,7 @@ def _with_context(lines: Sequence[SourceLine | None], context: int) -> Iterator[
                 yield line.file, number
 
 
-def count_faults(timeline: Sequence[TimelineEvent]) -> str:
+def format_fault_count(timeline: Sequence[TimelineEvent]) -> str:
     """Return text such as "with 2 injected faults". It counts those that fired, including the test's own."""
     faults = [event for event in timeline if event.kind == "fault"]
     if not faults:

@@ -22,8 +22,8 @@ class Fixtures:
     def __init__(self, item: Any) -> None:
         self._item = item  # a ``pytest.Function``
         self._active: list[tuple[Any, Any]] = []  # each definition and its request, in the order of setup
-        self._tmp_path: Any = None  # the definition of pytest's own ``tmp_path``, if the item uses it
-        self._is_used = False  # a run has received the current values
+        self._tmp_path_definition: Any = None  # None unless the item uses pytest's own ``tmp_path``
+        self._has_run_used_values = False
 
     def add(self, definition: Any, request: Any) -> None:
         """Note that pytest sets up a function-scoped fixture for the item.
@@ -35,15 +35,18 @@ class Fixtures:
         # ``tmp_path`` is emptied between runs instead of being set up again. A new one would have another
         # name, which could make two runs with the same seed and faults differ.
         if definition.argname == "tmp_path" and definition.func.__module__ == "_pytest.tmpdir":
-            self._tmp_path = definition
+            self._tmp_path_definition = definition
         else:
             self._active.append((definition, request))
 
     def for_next_run(self) -> dict[str, Any]:
-        """Return the item's fixtures and parameters by name. The errors of fixtures propagate."""
-        if self._is_used:
+        """Return the item's fixtures and parameters by name. After the first call, set them up anew first.
+
+        The errors of fixtures propagate.
+        """
+        if self._has_run_used_values:
             self._renew()
-        self._is_used = True
+        self._has_run_used_values = True
         values: dict[str, Any] = self._item.funcargs
         return values
 
@@ -55,9 +58,9 @@ class Fixtures:
             # ``monkeypatch`` on one, that fixture has saved the simulator's replacement as the original, and
             # its teardown has just installed it again. Restore the real function.
             patches.remove_leftovers()
-        if self._tmp_path is not None:
-            directory = self._tmp_path.cached_result[0]  # the fixture's value
-            _empty(directory)
+        if self._tmp_path_definition is not None:
+            directory = self._tmp_path_definition.cached_result[0]  # the fixture's value
+            _empty_directory(directory)
         request = self._item._request
         # This sets up all fixtures that are missing. The plugin calls ``add`` for each of them.
         request._fillfixtures()
@@ -76,7 +79,7 @@ class Fixtures:
             definition.finish(request)
 
 
-def _empty(directory: Path) -> None:
+def _empty_directory(directory: Path) -> None:
     """Delete everything in a directory, without following symbolic links."""
     for path in list(directory.iterdir()):
         if path.is_dir() and not path.is_symlink():

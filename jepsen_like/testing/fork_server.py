@@ -40,7 +40,7 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 __all__ = ["ForkServer", "ForkServerFailed", "Response", "cpu_seconds", "serve"]
 
 #: Real seconds in which the server must tear down its fixtures and exit. After that, it is killed.
-_EXIT_SECONDS: Final = 30.0
+_EXIT_TIMEOUT_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.2
 _OUTPUT_BYTES_MAX: Final = 1 << 20  # of each stream of a run; the end is kept
 _LOG_BYTES_MAX: Final = 8000  # of the server's own output
@@ -58,7 +58,7 @@ class ForkServerFailed(BaseException):
 class Response(NamedTuple):
     """The result of one request: the response of the forked child, its exit code and its output."""
 
-    value: bytes  # the pickled response, or b"" if the child has died
+    pickled_value: bytes  # the response of the child, or b"" if the child has died
     exit_code: int  # negative for a signal
     stdout: str
     stderr: str
@@ -106,7 +106,7 @@ class ForkServer:
         self._log: IO[bytes]
 
     def request(self, request: object, on_wait: Callable[[], None]) -> Response:
-        """Let a new child handle a picklable request. Any exception stops the server.
+        """Let a new child handle a picklable request, and return its response. An error stops the server.
 
         Args:
             on_wait: Called several times a second until the response arrives.
@@ -134,7 +134,7 @@ class ForkServer:
                 on_wait()
             response: Response = connection.recv()
         except (EOFError, ConnectionError):
-            raise self._failure() from None
+            raise self._server_exited_error() from None
         return response
 
     def close(self) -> None:
@@ -165,13 +165,13 @@ class ForkServer:
                 # Keep Ctrl-C in the user's terminal from reaching the server.
                 start_new_session=True,
             )
-        resources.callback(_stop, process, connection)
+        resources.callback(_stop_server, process, connection)
         self._connection = connection
         return connection
 
-    def _failure(self) -> ForkServerFailed:
+    def _server_exited_error(self) -> ForkServerFailed:
         """Return the error for a server that has exited unexpectedly, with the end of its output."""
-        output = _tail(self._log, _LOG_BYTES_MAX)
+        output = _read_tail(self._log, _LOG_BYTES_MAX)
         return ForkServerFailed(
             "the second pytest process, which makes the runs of this test, has exited. It must be able to"
             f" collect the test under the same ID, and to set up its fixtures. Its last output:\n{output}"
@@ -199,18 +199,18 @@ def _server_options(descriptor: int, directory: str) -> list[str]:
     ]
 
 
-def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
+def _stop_server(process: subprocess.Popen[bytes], connection: Connection) -> None:
     """Close the connection, which makes the server exit. Kill it if it does not exit in time."""
     connection.close()
     try:
-        process.wait(_EXIT_SECONDS)
+        process.wait(_EXIT_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         # The server leads its own process group, so this also kills what its fixtures have started.
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
-def _tail(file: IO[bytes], size: int) -> str:
+def _read_tail(file: IO[bytes], size: int) -> str:
     """Return the last ``size`` bytes of a file as text, without moving the offset that its writer shares."""
     length = os.fstat(file.fileno()).st_size
     start = max(length - size, 0)
@@ -237,31 +237,24 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
     """
     # Turn SIGTERM into KeyboardInterrupt, so that the child is killed and the fixtures are torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # Become the parent of the processes that a run leaves behind, so that they can be found and killed.
     _adopt_orphans()
-    # Hide the existing objects from the garbage collector. It would write to their memory in each child,
-    # which makes the operating system copy those pages.
-    _freeze_objects()
+    _hide_objects_from_gc()
     # Each response reports the CPU time that has been used since the previous one.
     cpu_reported = _cpu_seconds_with_children()
     # These errors mean that the user's process has closed the connection, which is the normal way to stop.
     with suppress(EOFError, ConnectionError):
         while True:
             request = connection.recv_bytes()
-            with _temporary_files() as files:
+            with _temporary_child_files() as files:
                 exit_code = _run_child(connection, handle, request, files)
-                # A child that has died may have written only a part of its files, so they are ignored.
-                pickled_response = _contents(files.response) if exit_code == 0 else b""
-                pickled_state = _contents(files.inherited) if pickled_response else b""
-                stdout = _tail(files.stdout, _OUTPUT_BYTES_MAX)
-                stderr = _tail(files.stderr, _OUTPUT_BYTES_MAX)
+                child = _read_child_files(files, exit_code)
             cpu_used = _cpu_seconds_with_children() - cpu_reported
             cpu_reported += cpu_used
-            connection.send(Response(pickled_response, exit_code, stdout, stderr, cpu_used))
+            connection.send(Response(child.pickled_response, exit_code, child.stdout, child.stderr, cpu_used))
             # Do this after responding, so that the user's process does not wait for it.
-            if pickled_state:
-                inherit(pickle.loads(pickled_state))
-                _freeze_objects()  # also those that ``inherit`` has just created
+            if child.pickled_state:
+                inherit(pickle.loads(child.pickled_state))
+                _hide_objects_from_gc()  # also those that ``inherit`` has just created
 
 
 def _adopt_orphans() -> None:
@@ -272,7 +265,7 @@ def _adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(*arguments)
 
 
-class _Files(NamedTuple):
+class _ChildFiles(NamedTuple):
     """The files without a name to which a child writes. A pipe would block it when it is full."""
 
     response: IO[bytes]
@@ -282,33 +275,56 @@ class _Files(NamedTuple):
 
 
 @contextmanager
-def _temporary_files() -> Iterator[_Files]:
+def _temporary_child_files() -> Iterator[_ChildFiles]:
     with (
         tempfile.TemporaryFile() as response,
         tempfile.TemporaryFile() as inherited,
         tempfile.TemporaryFile() as stdout,
         tempfile.TemporaryFile() as stderr,
     ):
-        yield _Files(response, inherited, stdout, stderr)
+        yield _ChildFiles(response, inherited, stdout, stderr)
 
 
-def _contents(file: IO[bytes]) -> bytes:
+class _ChildResults(NamedTuple):
+    """The contents of a child's files. The pickled values are empty if the child has died."""
+
+    pickled_response: bytes
+    pickled_state: bytes  # for later children to inherit
+    stdout: str
+    stderr: str
+
+
+def _read_child_files(files: _ChildFiles, exit_code: int) -> _ChildResults:
+    """Return the two values that a child has written, and the end of its output."""
+    # A child that has died may have written only a part of its values, so they are ignored.
+    pickled_response = _read_all(files.response) if exit_code == 0 else b""
+    pickled_state = _read_all(files.inherited) if pickled_response else b""
+    stdout = _read_tail(files.stdout, _OUTPUT_BYTES_MAX)
+    stderr = _read_tail(files.stderr, _OUTPUT_BYTES_MAX)
+    return _ChildResults(pickled_response, pickled_state, stdout, stderr)
+
+
+def _read_all(file: IO[bytes]) -> bytes:
     file.seek(0)
     return file.read()
 
 
-def _freeze_objects() -> None:
-    """Hide the server's objects from the garbage collector, which would copy their pages in each child."""
-    gc.collect(generation=1)
+def _hide_objects_from_gc() -> None:
+    """Make the garbage collector ignore the server's existing objects.
+
+    It would write to their memory in each child, which makes the operating system copy those pages.
+    """
+    gc.collect(generation=1)  # so that recent garbage is not kept forever
     gc.freeze()
 
 
 def _cpu_seconds_with_children() -> float:
+    """Return the CPU time of this process, plus that of its children that have been waited for."""
     times = os.times()
     return time.process_time() + times.children_user + times.children_system
 
 
-def _run_child(connection: Connection, handle: Handler, request: bytes, files: _Files) -> int:
+def _run_child(connection: Connection, handle: Handler, request: bytes, files: _ChildFiles) -> int:
     """Fork a child that handles the request. Return its exit code, after all of its processes have ended.
 
     Raises:
@@ -318,23 +334,23 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
     sys.stdout.flush()
     sys.stderr.flush()
     # Fixtures may have started processes. Those must survive the cleanup after this run.
-    older_children = _children()
-    # Only the child keeps the write end open, so the read end becomes ready when the child exits.
-    with _pipe() as (exit_pipe, held_by_child):
+    older_child_pids = _child_pids()
+    # Only the child keeps the write end open, so ``exit_pipe`` becomes readable when the child exits.
+    with _pipe() as (exit_pipe, write_end):
         pid = _fork_without_warning()
         if pid == 0:
             # If the server dies, the user's process must see EOF, which the child's copy would prevent.
             connection.close()
             _child_main(handle, request, files)  # never returns
         try:
-            held_by_child.close()
+            write_end.close()
             # Give the child its own process group, so that one signal kills all that it starts. Both
             # processes make this call, because either may run first. It may fail if the child has exited.
             with suppress(OSError):
                 os.setpgid(pid, pid)
             return _wait_for_child(pid, connection, exit_pipe)
         finally:
-            _kill_descendants(pid, older_children)
+            _kill_descendants(pid, older_child_pids)
 
 
 def _fork_without_warning() -> int:
@@ -377,8 +393,9 @@ def _wait_for_child(pid: int, connection: Connection, exit_pipe: IO[bytes]) -> i
             return os.waitstatus_to_exitcode(status)
 
 
-def _children() -> set[int]:
-    """Return the children of the main thread, which adopts orphans. Only Linux lists them."""
+def _child_pids() -> set[int]:
+    """Return the IDs of this process's children, including adopted orphans. Empty outside Linux."""
+    # Linux lists the children by thread. The main thread adopts the orphans, and has the process's ID.
     try:
         listing = Path(f"/proc/self/task/{os.getpid()}/children").read_bytes()
     except OSError:
@@ -386,12 +403,12 @@ def _children() -> set[int]:
     return {int(pid) for pid in listing.split()}
 
 
-def _kill_descendants(pid: int, older_children: set[int]) -> None:
+def _kill_descendants(pid: int, older_child_pids: set[int]) -> None:
     """Kill a child's process group, and then the processes that have left it, as those of PostgreSQL do.
 
     Args:
         pid: The child, whose ID is also that of its process group.
-        older_children: The server's children from before the run, which stay alive.
+        older_child_pids: The server's children from before the run, which stay alive.
     """
     # The group may be empty by now. macOS reports a group of zombies as a ``PermissionError``.
     with suppress(ProcessLookupError, PermissionError):
@@ -401,13 +418,20 @@ def _kill_descendants(pid: int, older_children: set[int]) -> None:
         os.waitpid(pid, 0)
     # ``_adopt_orphans`` has made Linux turn every orphaned descendant into a child of the server. Killing one
     # orphans its own children in turn, so repeat until none is left.
-    while orphans := _children() - older_children:
+    while orphans := _child_pids() - older_child_pids:
         for orphan in orphans:
             os.kill(orphan, signal.SIGKILL)
             os.waitpid(orphan, 0)
 
 
-def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
+def _redirect_output(files: _ChildFiles) -> None:
+    """Send this process's output to the files, including the Python stack if the interpreter crashes."""
+    os.dup2(files.stdout.fileno(), _STDOUT_DESCRIPTOR)
+    os.dup2(files.stderr.fileno(), _STDERR_DESCRIPTOR)
+    faulthandler.enable(_STDERR_DESCRIPTOR)
+
+
+def _child_main(handle: Handler, request: bytes, files: _ChildFiles) -> NoReturn:
     """In the forked child, handle the request, write the results and all output to ``files``, and exit."""
     exit_code = 1
     try:
@@ -415,10 +439,7 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
         os.setpgid(0, 0)
         # Undo the server's handler, which raises KeyboardInterrupt.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.dup2(files.stdout.fileno(), _STDOUT_DESCRIPTOR)
-        os.dup2(files.stderr.fileno(), _STDERR_DESCRIPTOR)
-        # If the interpreter crashes, print the Python stack to the redirected stderr.
-        faulthandler.enable(_STDERR_DESCRIPTOR)
+        _redirect_output(files)
         # The response goes to the user's process. The server keeps ``inherited`` for later children.
         response, inherited = handle(pickle.loads(request))
         pickle.dump(response, files.response, pickle.HIGHEST_PROTOCOL)

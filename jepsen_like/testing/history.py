@@ -52,11 +52,11 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 #: How often a call is repeated to detect that its result is random.
-_REPEATS = 4
+_RANDOMNESS_CHECK_RUNS = 4
 #: The most runs of one call, over all choices and all states that earlier choices have left possible.
-_CHOICES_MAX = 20_000
+_OUTCOMES_PER_CALL_MAX = 20_000
 #: The most calls that a violation of a class lists in full. It shows an excerpt of a longer history.
-_SUSPECTS_MAX = 15
+_LISTED_CALLS_MAX = 15
 #: The cached states of a search that take about as much memory as a small instance of a model.
 _STATES_PER_INSTANCE = 3
 #: The items of a model's containers that take about as much memory as one cached state of a search.
@@ -65,7 +65,7 @@ _ITEMS_PER_STATE = 100
 _CACHED_COPIERS = 16
 _WORD = re.compile(r"[\w.:/-]+")
 #: The number of arguments of each operation of a register.
-_REGISTER_ARGUMENTS = {"read": 0, "write": 1, "cas": 2}
+_REGISTER_ARGUMENT_COUNTS = {"read": 0, "write": 1, "cas": 2}
 
 
 def require_decided(verdict: Verdict) -> None:
@@ -90,19 +90,23 @@ class _Call:
 
     def __str__(self) -> str:
         """Return the call's start and end, its host, its arguments and its result."""
+        call = format_call(self.name, self.args, self.kwargs)
+        return f"{self._format_span():>8}  {self.host}  {call} -> {self._format_result()}"
+
+    def _format_span(self) -> str:
+        """Return "START..END". The end is empty if the outcome is unknown."""
         # Outside a simulation there is no virtual time, so show the positions in the history instead.
         if self.event is None:
-            span = f"{self.invoke}..{self.returned or ''}"
-        else:
-            end = "" if self.returned is None else f"{self.event.end:.6f}"
-            span = f"{self.event.at:11.6f}..{end:<9}"
+            return f"{self.invoke}..{self.returned or ''}"
+        end = "" if self.returned is None else f"{self.event.end:.6f}"
+        return f"{self.event.at:11.6f}..{end:<9}"
+
+    def _format_result(self) -> str:
         if self.outcome == "ok":
-            result = format_value(self.result)
-        elif self.outcome == "fail":
-            result = "rejected"
-        else:
-            result = "unknown"
-        return f"{span:>8}  {self.host}  {format_call(self.name, self.args, self.kwargs)} -> {result}"
+            return format_value(self.result)
+        if self.outcome == "fail":
+            return "rejected"
+        return "unknown"
 
 
 class History:
@@ -120,7 +124,7 @@ class History:
         #: In the order of invocation.
         self._calls: list[_Call] = []
         #: Numbers the invocations and returns.
-        self._clock = count(1)
+        self._positions = count(1)
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -132,41 +136,30 @@ class History:
         that raises ``Rejected`` had no effect. After any other error, a cancellation or a crash, it may take
         effect at any later time, or never.
         """
-        with self._recorded(function, args, kwargs) as record_result:
+        with self._recording_call(function, args, kwargs) as record_result:
             result = await function(*args, **kwargs)
             record_result(result)
             return result
 
     def record_blocking(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like ``record``, for a synchronous function that a thread of a simulated host calls."""
-        with self._recorded(function, args, kwargs) as record_result:
+        with self._recording_call(function, args, kwargs) as record_result:
             result = function(*args, **kwargs)
             record_result(result)
             return result
 
     @contextmanager
-    def _recorded(
+    def _recording_call(
         self, function: Callable[..., object], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Iterator[Callable[[Any], None]]:
         """Record the call that the body makes. The body passes its result to the yielded function."""
-        name = getattr(function, "__name__", repr(function))
-        recorded_args = args
-        if args and isinstance(args[0], Method):  # record ``db.call(Counter.add, 1)`` as ``add(1)``
-            name = args[0].name
-            recorded_args = args[1:]
-        # This is the simulated process that makes the call, or None outside a simulated host.
-        process = CURRENT_PROCESS.get(None)
-        host = "" if process is None else process.host.name
-        # Copy the arguments, because the program may change them before the history is checked.
-        call = _Call(host, name, deepcopy(recorded_args), deepcopy(kwargs), invoke=next(self._clock))
-        self._calls.append(call)
-
+        call = self._record_invocation(function, args, kwargs)
         # Also show the call in the timeline of a failure report.
         with report_call(function, args, kwargs) as (event, finish_event):
             call.event = event
 
             def record_result(result: Any) -> None:
-                returned = next(self._clock)
+                returned = next(self._positions)
                 call.result = deepcopy(result)  # if this raises, the outcome stays unknown
                 call.returned = returned
                 call.outcome = "ok"
@@ -178,8 +171,23 @@ class History:
                 yield record_result
             except Rejected:
                 call.outcome = "fail"
-                call.returned = next(self._clock)
+                call.returned = next(self._positions)
                 raise
+
+    def _record_invocation(
+        self, function: Callable[..., object], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> _Call:
+        """Append a call that has just begun to the history, and return it. Its outcome is still unknown."""
+        name = getattr(function, "__name__", repr(function))
+        if args and isinstance(args[0], Method):  # record ``db.call(Counter.add, 1)`` as ``add(1)``
+            name = args[0].name
+            args = args[1:]
+        process = CURRENT_PROCESS.get(None)  # None outside a simulated host
+        host = "" if process is None else process.host.name
+        # Copy the arguments, because the program may change them before the history is checked.
+        call = _Call(host, name, deepcopy(args), deepcopy(kwargs), invoke=next(self._positions))
+        self._calls.append(call)
+        return call
 
     @staticmethod
     def choose(options: Iterable[R]) -> R:
@@ -232,7 +240,7 @@ class History:
         verdict = check_linearizable(operations, MODELS[model])
         if verdict.verdict == "invalid":
             # ``core`` is the part of the history that suffices to show the contradiction.
-            raise _violation(model, self._calls_of(verdict.core), notes=[])
+            raise _report_violation(model, self._calls_of(verdict.core), notes=[])
         # Raise an error if the search has reached its limits, so that an unchecked history never passes.
         require_decided(verdict)
 
@@ -240,11 +248,7 @@ class History:
         """Check the history against a model that is a Python class. See ``check``."""
         budget = Budget(Limits())
         model = _ClassModel(factory, budget)
-        operations = [model.operation(call) for call in self._calls]
-        for operation in operations:
-            model.validate(operation)
-        # A rejected call had no effect, so it needs no place in the order.
-        operations = [operation for operation in operations if operation.outcome != "fail"]
+        operations = self._operations_to_order(model)
         # Guess which calls with unknown outcomes took effect. A wrong guess only slows the search.
         hints = _probable_readers(self._calls_of(operations))
         # If the search finds no valid order, ``finding.blocked`` is the call at which its best order stopped.
@@ -267,6 +271,17 @@ class History:
             )
         raise self._class_violation(model, operations, unexplained, excerpt=finding.context)
 
+    def _operations_to_order(self, model: _ClassModel) -> list[Operation]:
+        """Add all calls to the model, and return the operations of those that may have had an effect.
+
+        Raises:
+            ValueError: The model has no synchronous method for one of the calls.
+        """
+        operations = [model.add_call(call) for call in self._calls]
+        for operation in operations:
+            model.validate(operation)
+        return [operation for operation in operations if operation.outcome != "fail"]
+
     def _class_violation(
         self,
         model: _ClassModel,
@@ -284,18 +299,18 @@ class History:
         """
         assert unexplained.returned is not None
         # A call that began after the unexplained one returned cannot be part of the contradiction.
-        suspects = [operation for operation in operations if operation.invoke < unexplained.returned]
+        conflicting = [operation for operation in operations if operation.invoke < unexplained.returned]
         notes = []
-        if len(suspects) > _SUSPECTS_MAX:
+        if len(conflicting) > _LISTED_CALLS_MAX:
             notes.append(
-                f"This is an excerpt of the first {len(suspects):,} calls. "
+                f"This is an excerpt of the first {len(conflicting):,} calls. "
                 f"The order that gets furthest cannot explain:\n{unexplained}"
             )
-            suspects = list(excerpt)
+            conflicting = list(excerpt)
         # An exception in the model rules out an order, so a bug in the model can look like a violation.
-        if model.error:
-            notes.append(f"In some order, the model raised {model.error}")
-        return _violation(model.name, self._calls_of(suspects), notes)
+        if model.last_error:
+            notes.append(f"In some order, the model raised {model.last_error}")
+        return _report_violation(model.name, self._calls_of(conflicting), notes)
 
     def _calls_of(self, operations: Iterable[Operation]) -> list[_Call]:
         """Return the recorded calls from which these operations were made, in the order of invocation."""
@@ -303,24 +318,24 @@ class History:
         return [call for call in self._calls if call.invoke in invokes]
 
 
-def _violation(model: str, suspects: list[_Call], notes: list[str]) -> PropertyViolation:
+def _report_violation(model: str, conflicting: list[_Call], notes: list[str]) -> PropertyViolation:
     """Highlight the calls that conflict in the timeline, and return an error that lists them.
 
     Args:
         model: The name of the model.
-        suspects: The calls that no order explains.
+        conflicting: The calls that no order explains.
         notes: Lines to append to the message.
     """
     # A call has an event in the timeline only in a simulated test. Its line then shows virtual times, and
     # otherwise the positions of its invocation and return in the history.
-    events = [call.event for call in suspects if call.event is not None]
+    events = [call.event for call in conflicting if call.event is not None]
     for event in events:
         event.is_suspect = True
     numbers = "virtual seconds" if events else "order"
     lines = [
         f"No order of these calls explains their results in the model {model}.",
         f"The numbers give the {numbers} of invocations and returns.",
-        *map(str, suspects),
+        *map(str, conflicting),
         *notes,
     ]
     return PropertyViolation("linearizability", "\n".join(lines))
@@ -339,19 +354,16 @@ def _probable_readers(calls: list[_Call]) -> dict[int, int]:
         return {}
     writer_of_word = _unique_argument_words(calls)
     readers: dict[int, int] = {}
-    # Calls that never returned sort first, and the loop skips them.
-    in_order_of_return = sorted(range(len(calls)), key=lambda index: calls[index].returned or 0)
-    for reader_index in in_order_of_return:
+    returns = [(call.returned, index) for index, call in enumerate(calls) if call.returned is not None]
+    for returned, reader_index in sorted(returns):
         reader = calls[reader_index]
-        if reader.returned is None:
-            continue
         for word in _WORD.findall(repr(reader.result)):
             writer_index = writer_of_word.get(word)
             if writer_index is None:
                 continue
             writer = calls[writer_index]
             # Only an unknown outcome needs a hint, and a call cannot read a write that began after it ended.
-            if writer.outcome == "info" and writer.invoke < reader.returned:
+            if writer.outcome == "info" and writer.invoke < returned:
                 readers.setdefault(writer_index, reader_index)
     return readers
 
@@ -390,31 +402,31 @@ def _kv_operation(call: _Call) -> Operation:
     key = repr(call.args[0])
     if call.name == "delete":
         # The model has no deletion. It reads a missing key as "", so writing "" has the same effect.
-        return _operation(call, name="put", key=key, arguments=("",), result=None)
-    # ``_checked_result`` replaces a result that the model does not check, such as that of a put, with None.
-    return _operation(call, name=call.name, key=key, arguments=call.args[1:], result=_checked_result(call))
+        return _operation_for_call(call, name="put", key=key, arguments=("",), result=None)
+    result = _result_to_check(call)
+    return _operation_for_call(call, name=call.name, key=key, arguments=call.args[1:], result=result)
 
 
 def _register_operation(call: _Call, register_values: _RegisterValues) -> Operation:
     """Convert a call to an operation of a register or a counter. That is one object, so it has no key."""
-    # A written value becomes the state of the model, which the checker hashes. ``as_state`` replaces an
-    # unhashable value, such as a list, with a hashable label, and keeps True distinct from 1.
+    # A written value becomes the state of the model, which must be hashable.
     arguments = tuple(register_values.as_state(argument) for argument in call.args)
     if call.name == "read":
         # The model compares this result with the arguments of writes, so it needs the same form.
         result = register_values.as_state(call.result)
     else:
-        # The model checks the results of "cas" and "add". That of a write is replaced with None.
-        result = _checked_result(call)
-    return _operation(call, name=call.name, key="", arguments=arguments, result=result)
+        result = _result_to_check(call)
+    return _operation_for_call(call, name=call.name, key="", arguments=arguments, result=result)
 
 
-def _checked_result(call: _Call) -> Any:
+def _result_to_check(call: _Call) -> Any:
     """Return the result of a call if a built-in model checks it, and otherwise None."""
     return call.result if call.name in ("read", "get", "cas", "add") else None
 
 
-def _operation(call: _Call, *, name: str, key: str, arguments: tuple[Any, ...], result: Any) -> Operation:
+def _operation_for_call(
+    call: _Call, *, name: str, key: str, arguments: tuple[Any, ...], result: Any
+) -> Operation:
     """Return an operation with the timing and the outcome of ``call``. ``arguments`` excludes the key."""
     # An ``Operation`` has one field for all arguments.
     value: Any
@@ -442,8 +454,8 @@ def _has_valid_arguments(model: str, call: _Call) -> bool:
         return False
     if model == "kv":
         return len(call.args) >= 1  # only the key is required here; the model validates the value
-    if call.name in _REGISTER_ARGUMENTS:
-        return len(call.args) == _REGISTER_ARGUMENTS[call.name]
+    if call.name in _REGISTER_ARGUMENT_COUNTS:
+        return len(call.args) == _REGISTER_ARGUMENT_COUNTS[call.name]
     return True  # the model itself validates other operations
 
 
@@ -468,8 +480,11 @@ class _RegisterValues:
         return register_state(value)
 
 
-class _Hashed:
-    """Makes a value hashable. Equal values with different reprs count as distinct, which only costs time."""
+class _HashedByRepr:
+    """Makes any value hashable, by hashing its repr.
+
+    Equal values with different reprs count as distinct. That only makes the search slower.
+    """
 
     def __init__(self, value: object) -> None:
         self._value = value
@@ -479,10 +494,10 @@ class _Hashed:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Hashed) and self._value == other._value
+        return isinstance(other, _HashedByRepr) and self._value == other._value
 
 
-class _Instance:
+class _HashableInstance:
     """A hashable wrapper for an instance of a model, which must not change afterward.
 
     Two wrappers are equal if their instances have equal keys, and so behave alike.
@@ -492,21 +507,22 @@ class _Instance:
 
     def __init__(self, value: object) -> None:
         self.value = value
-        self.key = _key_of(value)
+        self.key = _comparison_key(value)
         self._hash = hash(self.key)
 
     def __hash__(self) -> int:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Instance) and self.key == other.key
+        return isinstance(other, _HashableInstance) and self.key == other.key
 
 
 class _ClassModel:
     """Adapts a user's class to the checker's ``Model`` protocol.
 
-    A method may allow several results with ``History.choose``. So a state is a frozenset of ``_Instance``:
-    all states that the object can be in after the calls so far. An operation's value indexes ``_calls``.
+    A method may allow several results with ``History.choose``. So a state is a frozenset of
+    ``_HashableInstance``: all states that the object can be in after the calls so far. An operation's value
+    is an index into ``_calls``.
     """
 
     operations: tuple[str, ...] = ()
@@ -520,40 +536,47 @@ class _ClassModel:
         """
         self.name = getattr(factory, "__name__", repr(factory))
         #: The last exception that a method raised, as text, or "".
-        self.error = ""
+        self.last_error = ""
         #: Why the model may be unable to explain a correct history, or "".
         self.limitation = ""
         #: The instance before any call. Calls run only on copies.
         self._initial = factory()
-        #: The calls that ``operation`` has converted.
+        #: The calls that ``add_call`` has stored.
         self._calls: list[_Call] = []
         #: For each distinct call, the index of the first one that equals it.
-        self._indexes: dict[_Hashed, int] = {}
+        self._first_index_of_call: dict[_HashedByRepr, int] = {}
         #: For each call, a function that returns a new copy of its args and kwargs.
-        self._copy_arguments: list[Callable[[], Any]] = []
+        self._argument_copiers: list[Callable[[], Any]] = []
         #: The indexes of the calls that ``_detect_randomness`` has examined.
         self._checked_for_randomness: set[int] = set()
         #: ``_intern`` charges the memory of each new instance to this budget.
         self._budget = budget
         #: Interns the instances, so that equal ones share their memory.
-        self._instances: dict[_Instance, _Instance] = {}
-        #: Given an ``_Instance``, returns a function that makes copies of its object.
-        self._copier = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: copier(state.value))
-        #: Given an ``_Instance``, returns the comparison key (see ``_key_of``) of a copy of its object. That
-        #: can differ from the instance's own key, because copying may reorder the items of a set.
-        self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: _key_of(self._copier(state)()))
+        self._interned: dict[_HashableInstance, _HashableInstance] = {}
+        #: Caches ``_create_copier``.
+        self._copier_for = lru_cache(maxsize=_CACHED_COPIERS)(_create_copier)
+        #: Caches ``_compute_key_of_copy``.
+        self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(self._compute_key_of_copy)
 
-    def operation(self, call: _Call) -> Operation:
+    def _compute_key_of_copy(self, state: _HashableInstance) -> Hashable:
+        """Return the comparison key of an untouched copy of an instance.
+
+        It can differ from the instance's own key, because copying may reorder the items of a set.
+        """
+        make_copy = self._copier_for(state)
+        return _comparison_key(make_copy())
+
+    def add_call(self, call: _Call) -> Operation:
         """Store a call, and return the ``Operation`` that stands for it in the search.
 
         The operation's ``value`` is an index into ``_calls``. Calls with equal names, arguments and results
         all get the index of the first one, so the search treats them as interchangeable.
         """
-        key = _Hashed((call.name, call.args, call.kwargs, call.result))
-        index = self._indexes.setdefault(key, len(self._calls))
+        key = _HashedByRepr((call.name, call.args, call.kwargs, call.result))
+        index = self._first_index_of_call.setdefault(key, len(self._calls))
         self._calls.append(call)
         # The search runs a call many times, and the model may change its arguments, so each run gets a copy.
-        self._copy_arguments.append(copier([list(call.args), dict(call.kwargs)]))
+        self._argument_copiers.append(copier([list(call.args), dict(call.kwargs)]))
         return Operation(
             process=0,  # the check does not depend on who made the call
             f=call.name,
@@ -571,7 +594,7 @@ class _ClassModel:
             raise ValueError(f"{self.name}.{operation.f} is async, but a model's methods must be synchronous")
 
     def initial(self) -> State:
-        return frozenset([_Instance(self._initial)])
+        return frozenset([_HashableInstance(self._initial)])
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
         """Return the instances that the operation can lead to, or IMPOSSIBLE if there are none."""
@@ -580,12 +603,9 @@ class _ClassModel:
         outcome_count = 0
         for before in state:
             # ``explore`` runs the call once for each combination of its choices.
-            for after in explore(partial(self._apply, before, operation)):
+            for after in explore(partial(self._apply_to_copy, before, operation)):
                 outcome_count += 1
-                # Several outcomes are possible only if this call or an earlier one has used
-                # ``History.choose``. Raise an error if this model may not use it, or if there are too many
-                # outcomes to search.
-                if outcome_count > 1:
+                if outcome_count > 1:  # this call or an earlier one has used ``History.choose``
                     self._require_choices_allowed(operation, outcome_count)
                 if after is not IMPOSSIBLE:
                     possible.add(after)
@@ -593,18 +613,27 @@ class _ClassModel:
 
     def _require_choices_allowed(self, operation: Operation, outcome_count: int) -> None:
         """Raise an error unless the model may use ``History.choose`` to give a call this many outcomes."""
-        # The search assumes that a query of a state machine leaves the state unchanged, and never reconsiders
-        # where it has placed one. With choices, a state is a set of possible instances, and a query changes
-        # that set by ruling out those that do not produce its result.
+        # The search assumes that a state machine's query never changes the state. With choices, it does:
+        # the state is a set of possible instances, and a query removes those that give another result.
         if isinstance(self._initial, StateMachine):
             raise ValueError(f"{self.name} is a StateMachine, but only a plain class may use History.choose")
-        if outcome_count > _CHOICES_MAX:
+        if outcome_count > _OUTCOMES_PER_CALL_MAX:
             raise RuntimeError(
                 f"the history could not be checked: {self.name}.{operation.f} has more than "
-                f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
+                f"{_OUTCOMES_PER_CALL_MAX:,} possible outcomes; use fewer options"
             )
 
-    def _detect_randomness(self, state: _Instance, index: int) -> None:
+    def _detect_randomness_once(self, state: _HashableInstance, index: int) -> None:
+        """Examine the call with this index for randomness, unless that has already been done.
+
+        If the call raises in this state, it is examined again when it next runs.
+        """
+        if index not in self._checked_for_randomness:
+            with suppress(Exception):  # the search gets the same exception when it makes the call
+                self._detect_randomness(state, index)
+                self._checked_for_randomness.add(index)
+
+    def _detect_randomness(self, state: _HashableInstance, index: int) -> None:
         """Set ``limitation`` if a call is nondeterministic other than through ``History.choose``.
 
         This runs the call several times on copies of ``state``, and compares the outcomes. That does not
@@ -614,90 +643,79 @@ class _ClassModel:
         Args:
             index: The position of the call in ``_calls``.
         """
-        limitation = f"{self._calls[index].name} is not deterministic"
-        make_copy = self._copier(state)
+        make_copy = self._copier_for(state)
 
-        def watch_builtin_calls(_frame: object, event: str, function: object) -> None:
-            if event == "c_call" and _is_nondeterministic(function):
-                self.limitation = limitation
+        def set_limitation() -> None:
+            self.limitation = f"{self._calls[index].name} is not deterministic"
 
         # An outcome is the call's result and, for a ``StateMachine``, its attributes after the call.
         def run_on_copy() -> object:
             instance = make_copy()
-            result = self._run(instance, index)
+            result = self._invoke(instance, index)
             attributes = vars(instance) if isinstance(instance, StateMachine) else None
             return result, attributes
 
-        with ExitStack() as stack:
-            if sys.getprofile() is None:  # do not displace the user's profiler
-                stack.callback(sys.setprofile, None)
-                sys.setprofile(watch_builtin_calls)
+        with _watching_for_nondeterministic_builtins(on_call=set_limitation):
             first_outcome = next(explore(run_on_copy))  # takes the first option of each ``History.choose``
-        for _ in range(_REPEATS):
+        for _ in range(_RANDOMNESS_CHECK_RUNS):
             outcome = next(explore(run_on_copy))
             if outcome != first_outcome:
-                self.limitation = limitation
+                set_limitation()
                 return
 
-    def _apply(self, state: _Instance, operation: Operation) -> State | Impossible:
+    def _apply_to_copy(
+        self, state: _HashableInstance, operation: Operation
+    ) -> _HashableInstance | Impossible:
         """Run an operation on a copy of an instance.
 
         The search tries many orders from one instance, so ``state`` itself must not change. This also sets
-        ``error`` if the model raises, and ``limitation`` if the call is random or uses the time.
+        ``last_error`` if the model raises, and ``limitation`` if the call is random or uses the time.
 
         Returns:
-            The one ``_Instance`` after the call, or IMPOSSIBLE if the call does not produce the recorded
-            result. (``State`` is an alias of ``Hashable``.) ``step`` collects these instances in a frozenset.
+            The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
         """
         index = operation.value
         assert isinstance(index, int)
         call = self._calls[index]
-        make_copy = self._copier(state)
+        make_copy = self._copier_for(state)
         instance = make_copy()
-        if index not in self._checked_for_randomness:
-            # If the model raises, the call stays unchecked until it next runs in some state. The exception is
-            # not lost, because the call is made again below.
-            with suppress(Exception):
-                self._detect_randomness(state, index)
-                self._checked_for_randomness.add(index)
-
+        self._detect_randomness_once(state, index)
         try:
-            result = self._run(instance, index)
+            result = self._invoke(instance, index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
-            self.error = f"{error!r} in {call.name}"
+            self.last_error = f"{error!r} in {call.name}"
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return state if operation.outcome == "info" else IMPOSSIBLE
-        if operation.outcome == "ok" and result != call.result:
-            # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the
-            # method's return type declares it. The model's result has not been sent, so compare both as JSON.
-            is_same_json = isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
-            if not is_same_json:
-                return IMPOSSIBLE
+        if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
+            return IMPOSSIBLE
         # A query cannot change the instance, so skip the cost of hashing and comparing it.
         if self.observes(operation):
             return state
         return self._intern(instance, before=state)
 
-    def _intern(self, instance: object, *, before: _Instance) -> _Instance:
+    def _intern(self, instance: object, *, before: _HashableInstance) -> _HashableInstance:
         """Wrap an instance that a call has just run on. Reuse the wrapper of an equal one, to save memory.
 
         Args:
             before: The state of which ``instance`` was a copy before the call.
         """
-        after = _Instance(instance)
-        # Instances are compared by their keys, which depend on the order of items. Copying alone can reorder
-        # a set, so the call has also changed nothing if the key equals that of an untouched copy.
-        if after == before or after.key == self._key_of_copy(before):
+        after = _HashableInstance(instance)
+        # Copying alone can reorder a set and change the key. So also compare with an untouched copy.
+        is_unchanged = after == before or after.key == self._key_of_copy(before)
+        if is_unchanged:
             return before
-        if after not in self._instances:
-            self._instances[after] = after
+        if after not in self._interned:
+            self._interned[after] = after
             # Charge the estimated memory of the new instance to the limit of the search.
             self._budget.states += _STATES_PER_INSTANCE + _count_items(instance) // _ITEMS_PER_STATE
-        return self._instances[after]
+        return self._interned[after]
 
-    def _run(self, instance: object, index: int) -> object:
-        """Make the recorded call with this index on an instance, and return its result."""
-        args, kwargs = self._copy_arguments[index]()
+    def _invoke(self, instance: object, index: int) -> object:
+        """Make the recorded call with this index on an instance, and return its result.
+
+        Set ``limitation`` if the call uses the time or timers of a state machine.
+        """
+        args, kwargs = self._argument_copiers[index]()
         try:
             method = getattr(instance, self._calls[index].name)
             return method(*args, **kwargs)
@@ -717,6 +735,38 @@ class _ClassModel:
         return False
 
 
+def _create_copier(state: _HashableInstance) -> Callable[[], Any]:
+    """Return a function that makes a new copy of the wrapped instance each time it is called."""
+    return copier(state.value)
+
+
+def _matches_recorded_result(instance: object, result: object, call: _Call) -> bool:
+    """Return whether the result that an instance of the model has produced is that of the recorded call."""
+    if result != call.result:
+        # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the method's
+        # return type declares it. The model's result has not been sent, so compare both as JSON.
+        return isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
+    return True
+
+
+@contextmanager
+def _watching_for_nondeterministic_builtins(on_call: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_call`` whenever the body calls a nondeterministic built-in method, such as ``set.pop``.
+
+    This installs a profiler. If the user's own profiler is running, it does nothing.
+    """
+
+    def profile(_frame: object, event: str, function: object) -> None:
+        if event == "c_call" and _is_nondeterministic(function):
+            on_call()
+
+    with ExitStack() as stack:
+        if sys.getprofile() is None:
+            stack.callback(sys.setprofile, None)
+            sys.setprofile(profile)
+        yield
+
+
 def _is_nondeterministic(builtin: object) -> bool:
     """Return whether a built-in method pops an arbitrary item from a set, or draws a random number."""
     owner = getattr(builtin, "__self__", None)
@@ -726,12 +776,12 @@ def _is_nondeterministic(builtin: object) -> bool:
     return isinstance(owner, random.Random) and name in ("random", "getrandbits")
 
 
-def _key_of(instance: object) -> Hashable:
+def _comparison_key(instance: object) -> Hashable:
     """Return a key that is equal for instances of a model that behave alike."""
     if isinstance(instance, StateMachine):
         attributes = vars(instance)
         # The repr distinguishes dicts that are equal but have their keys in different orders.
-        return _Hashed((attributes, repr(attributes), instance.last_event()))
+        return _HashedByRepr((attributes, repr(attributes), instance.last_event()))
     return fingerprint(instance)
 
 

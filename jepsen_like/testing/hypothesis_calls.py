@@ -19,11 +19,18 @@ from hypothesis.reporting import with_reporter
 
 from ..checkers.verdict import NothingToCheck
 
-__all__ = ["Calls", "draw_integer", "is_rejection", "leave_example", "observe_calls", "target_coverage"]
+__all__ = [
+    "HypothesisCalls",
+    "draw_integer",
+    "forget_current_example",
+    "is_rejection",
+    "observe_hypothesis_calls",
+    "target_coverage",
+]
 
 
 @dataclass
-class Calls:
+class HypothesisCalls:
     """The calls that one run made to Hypothesis."""
 
     notes: list[str] = field(default_factory=list)  # from ``note`` and ``data.draw``; only in a final run
@@ -31,22 +38,13 @@ class Calls:
 
 
 @contextmanager
-def observe_calls() -> Iterator[Calls]:
-    """Yield a ``Calls`` that collects the notes of one run (the body), and whether it has drawn data.
-
-    An *example* is one set of generated values. Hypothesis keeps the state of the current example in a
-    ``BuildContext``.
-    """
-    calls = Calls()
+def observe_hypothesis_calls() -> Iterator[HypothesisCalls]:
+    """Let one run (the body) call Hypothesis. Collect its notes, and whether it has drawn data."""
+    calls = HypothesisCalls()
     with ExitStack() as stack:
-        # ``note`` and ``assume`` need an example, so make an empty one outside Hypothesis. ``is_final``
-        # enables its notes (see below). ``wrapped_test`` is a required argument, for which any function will
-        # do.
         if not currently_in_test_context():
-            no_data = ConjectureData.for_choices([])
-            stack.enter_context(BuildContext(no_data, is_final=True, wrapped_test=observe_calls))
-        context = _current_build_context.value
-        assert context is not None
+            stack.enter_context(_empty_example())
+        context = _current_example()
         # Hypothesis prints notes only in the final run of an example, the one that it reports. Collect them
         # instead, so that they can be attached to the failure.
         if context.is_final:
@@ -59,6 +57,20 @@ def observe_calls() -> Iterator[Calls]:
             yield calls
         finally:
             calls.has_drawn = len(context.data.choices) > choices_before
+
+
+def _current_example() -> BuildContext:
+    """Return Hypothesis's state of the example (the set of generated values) that is in progress."""
+    context = _current_build_context.value
+    assert context is not None
+    return context
+
+
+def _empty_example() -> BuildContext:
+    """Return an example without data, in which ``note`` and ``assume`` work outside a Hypothesis test."""
+    no_data = ConjectureData.for_choices([])
+    # ``is_final`` enables the notes. ``wrapped_test`` is a required argument, for which any function will do.
+    return BuildContext(no_data, is_final=True, wrapped_test=observe_hypothesis_calls)
 
 
 @contextmanager
@@ -79,7 +91,7 @@ def _keeping_highest_scores(example: ConjectureData) -> Iterator[None]:
             scores[label] = max(earlier_score, new_score)
 
 
-def leave_example() -> None:
+def forget_current_example() -> None:
     """Forget the example in progress. A fork server's own example has nothing to do with its runs."""
     _current_build_context.value = None
 
@@ -90,9 +102,7 @@ def draw_integer(low: int, high: int) -> int:
     Hypothesis often copies a value from one draw of a strategy to another, to test equal inputs. If fault
     schedules were drawn through a strategy, five of six would therefore nearly repeat an earlier one.
     """
-    context = _current_build_context.value
-    assert context is not None
-    return context.data.draw_integer(low, high)
+    return _current_example().data.draw_integer(low, high)
 
 
 def is_rejection(error: BaseException) -> bool:

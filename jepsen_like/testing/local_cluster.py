@@ -17,6 +17,7 @@ from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.bridges.trio_thread import TrioThread
+from tercet.net.client.rpc import RpcClient
 from tercet.sim.testbed.fault_handle import FaultHandle
 
 from ..real.network import ProxyNetwork, RunClock
@@ -52,7 +53,7 @@ class LocalCluster:
         self._flags = tuple(flags)
         self._program = tuple(program)
         #: Stops the members and the Trio thread, and deletes the data.
-        self._stack = ExitStack()
+        self._cleanup = ExitStack()
         #: The members' processes. ``__enter__`` sets this and ``_loop``.
         self._processes: ProcessCluster
         #: Runs the relays and all asynchronous calls.
@@ -70,18 +71,23 @@ class LocalCluster:
             self._processes = stack.enter_context(
                 ProcessCluster(directory, len(self.members), self._flags, self._program)
             )
-            # Each member advertises the port of a TCP relay to its peers instead of its own port. All traffic
-            # between members then passes through the relays, where ``cut`` can block it.
-            for name in self.members:
-                relay = self._network.peer_relay(name, self._processes.peer_ports[name])
-                self._processes.advertised[name] = relay.port
-                self._loop.start_soon(relay.run)
+            self._start_relays()
             for name in self.members:
                 self._processes.start(name, self.members)
-            self._wait_for(self.members)
+            self._wait_until_serving(self.members)
             # Everything has started, so leave the cleanup to ``close``. After an error, it happens here.
-            self._stack = stack.pop_all()
+            self._cleanup = stack.pop_all()
         return self
+
+    def _start_relays(self) -> None:
+        """Start a TCP relay for each member, whose port the member advertises to its peers as its own.
+
+        All traffic between members then passes through the relays, where ``cut`` can block it.
+        """
+        for name in self.members:
+            relay = self._network.peer_relay(name, self._processes.peer_ports[name])
+            self._processes.advertised[name] = relay.port
+            self._loop.start_soon(relay.run)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -90,7 +96,7 @@ class LocalCluster:
 
     def close(self) -> None:
         """Stop all members and delete their data."""
-        self._stack.close()
+        self._cleanup.close()
 
     # Inspection.
 
@@ -101,7 +107,7 @@ class LocalCluster:
 
     def endpoint(self, member: str) -> str:
         """Return the client URL of one member."""
-        return self._processes.url(self._check_member(member))
+        return self._processes.url(self._require_member(member))
 
     @property
     def leader(self) -> str:
@@ -110,7 +116,7 @@ class LocalCluster:
 
     def log(self, member: str) -> str:
         """Return the last lines of a member's log."""
-        return self._processes.tail(self._check_member(member))
+        return self._processes.tail(self._require_member(member))
 
     # Faults.
 
@@ -120,8 +126,8 @@ class LocalCluster:
         Returns:
             A handle that heals the partition.
         """
-        one_side = [self._check_member(member)]
-        other_side = [self._check_member(name) for name in others or self.members]
+        one_side = [self._require_member(member)]
+        other_side = [self._require_member(name) for name in others or self.members]
         # A link has one direction, so both directions are cut. By default, ``other_side`` includes ``member``
         # itself, which does no harm because there is no link from a member to itself.
         links = self._network.links(one_side, other_side) + self._network.links(other_side, one_side)
@@ -136,12 +142,12 @@ class LocalCluster:
 
     def pause(self, member: str) -> FaultHandle:
         """Suspend a member's process with SIGSTOP. Healing the returned handle resumes it."""
-        self._processes.kill(self._check_member(member), signal.SIGSTOP)
+        self._processes.kill(self._require_member(member), signal.SIGSTOP)
         return self._add_fault(lambda: self._processes.kill(member, signal.SIGCONT))
 
     def crash(self, member: str) -> FaultHandle:
         """Kill a member with SIGKILL. Healing the returned handle restarts it and waits until it serves."""
-        self._processes.kill(self._check_member(member))
+        self._processes.kill(self._require_member(member))
         self._loop.call(self._processes.wait_exited, member)
         return self._add_fault(lambda: self._restart(member))
 
@@ -155,7 +161,7 @@ class LocalCluster:
         for fault in reversed(self._faults):
             fault.heal()
         self._faults.clear()
-        self._wait_for(self.members)
+        self._wait_until_serving(self.members)
 
     # Reuse between tests.
 
@@ -170,37 +176,23 @@ class LocalCluster:
         """
         self.heal()
         self._loop.call(self._processes.wait_converged)
-        return self._loop.call(self._try_clear)
+        return self._loop.call(self._prepare_for_reuse)
 
-    async def _try_clear(self) -> bool:
-        """Like ``_clear``, but return False if a request fails, as it does when authentication is on."""
+    async def _prepare_for_reuse(self) -> bool:
+        """Delete all keys and leases. Return whether that succeeds and the number of members is unchanged."""
         try:
-            return await self._clear()
-        except TercetError:
+            async with self._processes.client() as client:
+                # In etcd's API, the range from "\0" to "\0" means all keys.
+                await client.delete(_ALL_KEYS, range_end=_ALL_KEYS)
+                await _revoke_all_leases(client)
+                members = await client.members()
+        except TercetError:  # for example, because the test has turned authentication on
             return False
-
-    async def _clear(self) -> bool:
-        """Delete all keys and revoke all leases. Return whether the number of members is unchanged."""
-        async with self._processes.client() as client:
-            # In etcd's API, the range from "\0" to "\0" means all keys.
-            await client.delete(_ALL_KEYS, range_end=_ALL_KEYS)
-            response = await client.call(
-                "/etcdserverpb.Lease/LeaseLeases",
-                rpc.LeaseLeasesRequest(),
-                rpc.LeaseLeasesResponse.FromString,
-            )
-            for lease in response.leases:
-                await client.call(
-                    "/etcdserverpb.Lease/LeaseRevoke",
-                    rpc.LeaseRevokeRequest(ID=lease.ID),
-                    rpc.LeaseRevokeResponse.FromString,
-                )
-            members = await client.members()
         return len(members) == len(self.members)
 
     # Internals.
 
-    def _check_member(self, member: str) -> str:
+    def _require_member(self, member: str) -> str:
         """Return ``member``, or raise ``ValueError`` if no member has that name."""
         if member not in self.members:
             raise ValueError(unknown_name_message("member", member, self.members))
@@ -214,14 +206,26 @@ class LocalCluster:
 
     def _restart(self, member: str) -> None:
         self._processes.start(member, self.members)
-        self._wait_for([member])
+        self._wait_until_serving([member])
 
-    def _wait_for(self, members: Sequence[str]) -> None:
+    def _wait_until_serving(self, members: Sequence[str]) -> None:
         """Wait until these members serve requests. Raise ``ClusterFailed`` if one has exited."""
         for name in members:
             if name not in self._processes.running():
                 raise ClusterFailed(f"{name} exited unexpectedly:\n{self._processes.tail(name)}")
             self._loop.call(self._processes.healthy, name)
+
+
+async def _revoke_all_leases(client: RpcClient) -> None:
+    response = await client.call(
+        "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse.FromString
+    )
+    for lease in response.leases:
+        await client.call(
+            "/etcdserverpb.Lease/LeaseRevoke",
+            rpc.LeaseRevokeRequest(ID=lease.ID),
+            rpc.LeaseRevokeResponse.FromString,
+        )
 
 
 class SpareCluster:
@@ -233,7 +237,11 @@ class SpareCluster:
 
     @contextmanager
     def lend(self) -> Iterator[LocalCluster]:
-        """Yield an empty cluster. On exit, raise the errors of ``LocalCluster.finish``."""
+        """Yield an empty cluster. Afterward, keep it for the next test if it is reusable, or else stop it.
+
+        Raises:
+            ClusterFailed: After the test, a member has exited, does not serve, or has diverged.
+        """
         # The cluster may outlive this block, so it is started without ``with`` and closed explicitly.
         cluster = self._spare or LocalCluster().__enter__()
         self._spare = None

@@ -29,19 +29,20 @@ from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
 from tercet.sim.schedules import format_fault, read_fault
 
-__all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan"]
+__all__ = ["FileSystem", "TestPlan", "choose_preemption", "read_plan", "sorted_by_time"]
 
 #: What a power cut may lose: as much as on ext4 or XFS, or everything that POSIX allows.
 FileSystem: TypeAlias = Literal["common", "posix"]
 
-_PREEMPTION = re.compile(
+_PREEMPTION_PATTERN = re.compile(
     r"(?P<kind>[\w-]+):(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
     r"(=(?P<microseconds>\d+))?~(?P<site>[\w.:-]+)(\*(?P<visit>[1-9]\d*))?"
 )
-_MODES = {str(mode.name).lower(): mode for mode in Preempt}
-_CODE_SHARE = 0.2  # of the runs, which also preempt inside Python code
-_DELAY_SHARE = 0.75  # of the runs of a test with faults, in which each preemption takes time
-_STALL_SHARE = 0.33  # of the runs that may have pauses, in which threads and processes also stall
+_PREEMPT_MODES_BY_NAME = {str(mode.name).lower(): mode for mode in Preempt}
+# The probabilities with which a random run gets each optional mode of preemption.
+_P_PREEMPT_IN_CODE = 0.2  # it also preempts inside Python code
+_P_DELAYS = 0.75  # each preemption takes time; only in a test with faults
+_P_STALLS = 0.33  # threads and processes also stall; only in a run that may have pauses
 
 
 class TestPlan(msgspec.Struct, frozen=True):
@@ -62,7 +63,7 @@ class TestPlan(msgspec.Struct, frozen=True):
             parts.append("pct")
         if self.file_system == "posix":
             parts.append("posix")
-        modes = [name for name, mode in _MODES.items() if mode in self.preempt]
+        modes = [name for name, mode in _PREEMPT_MODES_BY_NAME.items() if mode in self.preempt]
         if modes:
             parts.append("preempt=" + "+".join(modes))
         parts += [_format_fault(fault) for fault in self.schedule]
@@ -80,12 +81,12 @@ def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: 
     # Every run preempts at the calls of locks, queues, files and sockets.
     mode = Preempt.CALLS
     # Preempting inside Python code is several times slower, so only some runs do it.
-    if rng.random() < _CODE_SHARE:
+    if rng.random() < _P_PREEMPT_IN_CODE:
         mode |= Preempt.CODE
-    if may_delay and rng.random() < _DELAY_SHARE:
+    if may_delay and rng.random() < _P_DELAYS:
         mode |= Preempt.DELAYS
     # A stall stops a thread or a process for seconds, so it needs a test that allows pauses.
-    if "pause" in kinds and rng.random() < _STALL_SHARE:
+    if "pause" in kinds and rng.random() < _P_STALLS:
         mode |= Preempt.STALLS
     return mode
 
@@ -101,7 +102,7 @@ def _format_fault(fault: Fault) -> str:
     return f"{fault.kind}:{fault.targets[0]}/{fault.thread}{rounds}{microseconds}~{fault.site}{visit}"
 
 
-def in_order(faults: Iterable[Fault]) -> Schedule:
+def sorted_by_time(faults: Iterable[Fault]) -> Schedule:
     """Sort faults, with or without triggers, by their times."""
     return tuple(sorted(faults, key=msgspec.structs.astuple))
 
@@ -117,13 +118,13 @@ def read_plan(text: str) -> TestPlan:
     fault_texts = []
     for part in parts:
         if part.startswith("preempt="):
-            preempt |= _parse_modes(part.removeprefix("preempt="))
+            preempt |= _parse_preempt_modes(part.removeprefix("preempt="))
         # These two flags are looked up below. Any other part must be a fault.
         elif part not in ("pct", "posix"):
             fault_texts.append(part)
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
-    schedule = in_order(_parse_fault(fault_text) for fault_text in fault_texts)
+    schedule = sorted_by_time(_parse_fault(fault_text) for fault_text in fault_texts)
     return TestPlan(
         seed=int(seed),
         schedule=schedule,
@@ -133,13 +134,13 @@ def read_plan(text: str) -> TestPlan:
     )
 
 
-def _parse_modes(text: str) -> Preempt:
+def _parse_preempt_modes(text: str) -> Preempt:
     """Parse kinds of preemption, such as "calls+code"."""
     modes = Preempt.NEVER
     for name in text.split("+"):
-        if name not in _MODES:
-            raise ValueError(unknown_name_message("kind of preemption", name, _MODES))
-        modes |= _MODES[name]
+        if name not in _PREEMPT_MODES_BY_NAME:
+            raise ValueError(unknown_name_message("kind of preemption", name, _PREEMPT_MODES_BY_NAME))
+        modes |= _PREEMPT_MODES_BY_NAME[name]
     return modes
 
 
@@ -149,7 +150,7 @@ def _parse_preemption(text: str) -> Preemption:
     The example delays thread 2 of host a for 50 µs at its third visit of ``jobs.py:31:acquire``. The rounds,
     the delay and the visit are optional.
     """
-    match = _PREEMPTION.fullmatch(text)
+    match = _PREEMPTION_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(
             f"expected preempt:HOST/THREAD+ROUNDS=MICROSECONDS~FILE:LINE:CALL*VISIT, got {text!r}"

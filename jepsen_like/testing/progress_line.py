@@ -13,11 +13,11 @@ from typing import Final
 
 __all__ = ["ProgressLine"]
 
-_DELAY_SECONDS: Final = 3.0
+_FIRST_DRAW_SECONDS: Final = 3.0
 _REFRESH_SECONDS: Final = 0.25
-_ERASE: Final = "\x1b[K"  # from the cursor to the end of the line
+_ERASE_TO_END_OF_LINE: Final = "\x1b[K"
 #: Saves the cursor, prints the text without wrapping it, and restores the cursor.
-_AT_CURSOR: Final = "\x1b7\x1b[?7l" + _ERASE + "{}\x1b[?7h\x1b8"
+_PRINT_AT_CURSOR: Final = "\x1b7\x1b[?7l" + _ERASE_TO_END_OF_LINE + "{}\x1b[?7h\x1b8"
 
 
 class ProgressLine:
@@ -30,10 +30,9 @@ class ProgressLine:
     def __init__(self, terminal: int | None, clock: Callable[[], float] = monotonic) -> None:
         self._terminal = terminal
         self._clock = clock
-        #: When the test began.
-        self._begun = clock()
+        self._started_at = clock()
         #: The earliest time of the next refresh.
-        self._next_refresh = self._begun + _DELAY_SECONDS
+        self._next_refresh_at = self._started_at + _FIRST_DRAW_SECONDS
         #: The terminal shows text of this object.
         self._is_shown = False
         #: The finished runs of all phases.
@@ -55,19 +54,19 @@ class ProgressLine:
         if self._terminal is None:
             return
         now = self._clock()
-        if now < self._next_refresh:
+        if now < self._next_refresh_at:
             return
-        self._next_refresh = now + _REFRESH_SECONDS
-        seconds = now - self._begun
+        self._next_refresh_at = now + _REFRESH_SECONDS
+        seconds = now - self._started_at
         runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
         text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
         # Write to the terminal directly, because pytest captures ``sys.stdout``. The escape codes put the
         # cursor back, so pytest's next output continues its own line.
-        os.write(self._terminal, _AT_CURSOR.format(text).encode())
+        os.write(self._terminal, _PRINT_AT_CURSOR.format(text).encode())
         self._is_shown = True
 
     def close(self) -> None:
         """Erase the line."""
         if self._terminal is not None and self._is_shown:
-            os.write(self._terminal, _ERASE.encode())
+            os.write(self._terminal, _ERASE_TO_END_OF_LINE.encode())
             self._is_shown = False

@@ -6,8 +6,7 @@ it. Runs happen in the user's pytest process, unless the test has one of these:
 - A *command*: a Python program that runs as a simulated process with its own copies of modules. Those cannot
   be unloaded.
 - A *real server*, such as PostgreSQL.
-- A *set-up*: a function that runs once, and whose files and server data each run starts from. It is unrelated
-  to the class ``Setup``, which is the configuration of the world.
+- A *set-up*: a function that runs once, and whose files and server data each run starts from.
 
 Under pytest, such a test gets a *fork server*: a second pytest process that forks a child for each run. Both
 processes have a ``Runner``. In the methods that make runs, ``trace`` receives the binary trace of the
@@ -49,16 +48,16 @@ from .error_transfer import (
 )
 from .fixtures import Fixtures
 from .fork_server import ForkServer, ForkServerFailed, Response, serve
-from .hypothesis_calls import leave_example
+from .hypothesis_calls import forget_current_example
 from .plan import TestPlan
 from .progress_line import ProgressLine
 from .runs import (
     Output,
-    Setup,
     SimulationResult,
-    avoiding_hangs,
+    WorldConfig,
     create_world,
-    raise_if_timeout,
+    raise_if_pytest_timeout,
+    retry_if_preemption_hangs,
     run_in_world,
 )
 
@@ -68,7 +67,8 @@ __all__ = ["AsyncTest", "PytestSession", "Runner"]
 
 AsyncTest: TypeAlias = Callable[..., Awaitable[object]]
 
-#: No run of a search has this seed. With an equal seed, a run would generate the set-up's UUIDs again.
+#: This plan runs the set-up instead of the test. No run of a search has its seed. With an equal seed, a run
+#: would generate the set-up's UUIDs again.
 _SET_UP_PLAN: Final = TestPlan(2**32)
 
 
@@ -88,21 +88,21 @@ class PytestSession(NamedTuple):
     directory: Path | None = None
 
 
-class _StartsCommand(BaseException):
+class _NeedsForkServer(BaseException):
     """Ends a run in the user's process, before a command loads modules that cannot be unloaded."""
 
 
-class _Request(NamedTuple):
+class _RunRequest(NamedTuple):
     """One run, for a child of the fork server."""
 
     plan: TestPlan  # ``_SET_UP_PLAN`` runs the set-up instead of the test
     has_trace: bool
     records_calls: bool
-    generated: bytes  # the pickled arguments from ``@given``
+    generated_arguments: bytes  # the pickled arguments from ``@given``
     unsafe_sites: set[str]  # see ``Preemptor``
 
 
-class _Warning(NamedTuple):
+class _WarningDescription(NamedTuple):
     """A warning that a forked run has issued."""
 
     message: str
@@ -111,18 +111,18 @@ class _Warning(NamedTuple):
     line: int
 
 
-class _Outcome(NamedTuple):
-    """The response to a ``_Request``."""
+class _RunOutcome(NamedTuple):
+    """The response to a ``_RunRequest``."""
 
     #: The result without its error. None if the run raised ``error`` instead of returning.
     result: SimulationResult | None
     error: ErrorDescription | None
     trace: bytes
     log: str
-    warnings: list[_Warning]
+    warnings: list[_WarningDescription]
 
 
-class _Inherited(NamedTuple):
+class _InheritedState(NamedTuple):
     """The state that a child passes to the fork server, from which all later children inherit it."""
 
     saved_world: SavedWorld | None  # the result of the set-up
@@ -136,7 +136,7 @@ class Runner:
         set_up_function: The function whose result each run starts from, or None.
         world_config: The hosts, the servers and the time limit of each run.
         arguments: The test's arguments by name, except for ``world``.
-        generated: The names of those that ``@given`` supplies.
+        generated_names: The names of those that ``@given`` supplies.
         session: None outside pytest. All runs then happen in this process.
         directory: A real directory for the data of servers, if this process makes runs with them.
     """
@@ -145,18 +145,18 @@ class Runner:
         self,
         test: AsyncTest,
         set_up_function: AsyncTest | None,
-        world_config: Setup,
+        world_config: WorldConfig,
         arguments: dict[str, Any],
-        generated: tuple[str, ...],
+        generated_names: tuple[str, ...],
         session: PytestSession | None,
         directory: Path | None,
     ) -> None:
         self._set_up_function = set_up_function
-        self._directory = directory
+        self._server_directory = directory
         self._test = test
         self._world_config = world_config
         self._arguments = arguments
-        self._generated = generated
+        self._generated_names = generated_names
         self._session = session
         #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
@@ -167,9 +167,9 @@ class Runner:
         #: The result of the set-up, in the process that makes or forks the runs.
         self._saved_world: SavedWorld | None = None
         #: The warnings of forked runs that this process has repeated. pytest would keep each repetition.
-        self._warned: set[_Warning] = set()
+        self._reissued_warnings: set[_WarningDescription] = set()
         #: In the fork server, the exception classes from before the first run.
-        self._shared_classes: set[type[BaseException]] = set()
+        self._shared_exception_classes: set[type[BaseException]] = set()
         #: In the fork server, what the commands of earlier runs have imported.
         self._import_cache = ImportCache()
 
@@ -180,11 +180,11 @@ class Runner:
             return self._session.fork_server
         return None
 
-    def play(
+    def run_plan(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None = None, *, records_calls: bool = False
     ) -> SimulationResult:
         """Run the test once, with its own fixtures and generated data. See ``run_test``."""
-        result = self._play(plan, trace, records_calls)
+        result = self._run_here_or_forked(plan, trace, records_calls)
         self.progress.add_run()
         return result
 
@@ -200,64 +200,69 @@ class Runner:
         # With ``@given``, each example gets here, but only the first one runs the set-up.
         if server is not None and server.is_set_up:
             return None
-        _require_no_generated_parameters(self._set_up_function, self._generated)
+        _require_no_generated_parameters(self._set_up_function, self._generated_names)
         self.progress.phase = "set-up"
-        # This special plan makes ``_run`` call the set-up instead of the test, and save the world afterward.
-        result = self._play(_SET_UP_PLAN, trace=None, records_calls=False)
+        result = self._run_here_or_forked(_SET_UP_PLAN, trace=None, records_calls=False)
         if result.is_rejected:
             raise ValueError("assume() has discarded the set-up, which runs only once")
         if result.error is not None:
-            # Repeat the run to record its calls for the report, which is too slow to do every time. If the
-            # repetition happens to pass, report the original failure.
-            repeated = self._play(_SET_UP_PLAN, trace=None, records_calls=True)
-            return result if repeated.error is None else repeated
+            return self._repeat_failed_set_up(result)
         if server is not None:
             server.is_set_up = True
         return None
 
-    def _play(
+    def _repeat_failed_set_up(self, failure: SimulationResult) -> SimulationResult:
+        """Run the set-up again to record its calls for the report, which is too slow to do every time.
+
+        Return the new run, or ``failure`` if the new run happens to pass.
+        """
+        repeated = self._run_here_or_forked(_SET_UP_PLAN, trace=None, records_calls=True)
+        return failure if repeated.error is None else repeated
+
+    def _run_here_or_forked(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
         """Make a run in this process, or in the fork server once the test has turned out to need it.
 
-        If a run hangs because a thread was preempted, ``avoiding_hangs`` repeats it without that preemption.
+        If a run hangs because a thread was preempted, it is repeated without that preemption.
         """
         if self.fork_server is None:
             try:
-                return avoiding_hangs(plan, lambda: self._play_here(plan, trace, records_calls))
-            except _StartsCommand:
+                return retry_if_preemption_hangs(plan, lambda: self._run_here(plan, trace, records_calls))
+            except _NeedsForkServer:
                 # The test has tried to start a command, which needs the fork server. This run and all later
                 # ones therefore happen there.
                 pass
-        return avoiding_hangs(plan, lambda: self._play_forked(plan, trace, records_calls))
+        return retry_if_preemption_hangs(plan, lambda: self._run_forked(plan, trace, records_calls))
 
     def show_output(self, result: SimulationResult) -> None:
         """Pass the output and log of a forked run to pytest, unless every run's output is shown anyway."""
         if self._session is not None and not self._session.shows_all_output:
-            self._print(result.output)
+            self._pass_output_to_pytest(result.output)
 
-    def _print(self, output: Output) -> None:
+    def _pass_output_to_pytest(self, output: Output) -> None:
+        """Print a forked run's output, which pytest captures, and add its log to the test's report."""
         assert self._session is not None
         sys.stdout.write(output.stdout)
         sys.stderr.write(output.stderr)
         if output.log:
             self._session.add_log(output.log)
 
-    def _play_here(
+    def _run_here(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
         """Make a run in the user's process, with new fixtures.
 
         Raises:
-            _StartsCommand: The test has tried to start a command, so it needs the fork server.
+            _NeedsForkServer: The test has tried to start a command, so it needs the fork server.
         """
         arguments = self._fresh_arguments()
-        result = self._run(arguments, plan, trace, records_calls, on_command=self._switch_to_fork_server)
-        # ``self.fork_server`` was None before the run, and only ``_switch_to_fork_server`` changes that. If
-        # it is set now, that callback has raised ``_StartsCommand``, but the test or one of its programs has
-        # caught the exception. Raise it again.
+        result = self._run_test_or_set_up(
+            arguments, plan, trace, records_calls, on_command=self._switch_to_fork_server
+        )
+        # The test or one of its programs may have caught the exception from ``_switch_to_fork_server``.
         if self.fork_server is not None:
-            raise _StartsCommand
+            raise _NeedsForkServer
         return result
 
     def _fresh_arguments(self) -> dict[str, Any]:
@@ -265,7 +270,9 @@ class Runner:
         new_fixtures = {} if self._session is None else self._session.fixtures.for_next_run()
         # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
         arguments = {name: new_fixtures.get(name, value) for name, value in self._arguments.items()}
-        for name in self._generated:  # one example runs in several worlds, and each may consume its input
+        for (
+            name
+        ) in self._generated_names:  # one example runs in several worlds, and each may consume its input
             arguments[name] = _copy_containers(self._arguments[name])
         return arguments
 
@@ -276,9 +283,9 @@ class Runner:
         """
         if self._session is not None:
             self._session.fork_server.is_needed = True
-            raise _StartsCommand
+            raise _NeedsForkServer
 
-    def _run(
+    def _run_test_or_set_up(
         self,
         arguments: dict[str, Any],
         plan: TestPlan,
@@ -299,37 +306,51 @@ class Runner:
         if self._set_up_function is not None and plan == _SET_UP_PLAN:
             function = self._set_up_function
             runs_set_up = True
-            # The set-up may take only some of the test's fixtures.
-            parameters = inspect.signature(function).parameters
-            arguments = {name: value for name, value in arguments.items() if name in parameters}
+            arguments = _arguments_accepted_by(function, arguments)
 
         async def once(world: SimulatedWorld) -> None:
             await function(**arguments, world=world)
 
-        world = create_world(self._world_config, plan, trace)
-        world._kernel.on_command = on_command
-        world._server_directory = self._directory
-        # The data that the set-up leaves in the real servers becomes their initial data in later runs.
-        world._saves_servers = runs_set_up
-        if self._saved_world is not None:
-            world._continue_from(self._saved_world)
+        world = self._create_world(plan, trace, on_command, runs_set_up=runs_set_up)
         result = run_in_world(once, world, self._world_config, plan, records_calls=records_calls)
         if runs_set_up and result.error is None:
             self._saved_world = world._save()
         return result
 
+    def _create_world(
+        self,
+        plan: TestPlan,
+        trace: Callable[[bytes], None] | None,
+        on_command: Callable[[], None],
+        *,
+        runs_set_up: bool,
+    ) -> SimulatedWorld:
+        """Return the world for one run. It starts with the files and data of the set-up, if that has run.
+
+        Args:
+            on_command: Called just before the run starts a command.
+        """
+        world = create_world(self._world_config, plan, trace)
+        world._kernel.on_command = on_command
+        world._server_directory = self._server_directory
+        # The data that the set-up leaves in the real servers becomes their initial data in later runs.
+        world._saves_servers = runs_set_up
+        if self._saved_world is not None:
+            world._continue_from(self._saved_world)
+        return world
+
     # -- forked runs, in the user's process -------------------------------------------------------
 
-    def _play_forked(
+    def _run_forked(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
         """Let a child of the fork server make a run, and reproduce its output, warnings and error here."""
         assert self._session is not None
-        request = _Request(
+        request = _RunRequest(
             plan=plan,
             has_trace=trace is not None,
             records_calls=records_calls,
-            generated=self._pickle_generated(),
+            generated_arguments=self._pickle_generated_arguments(),
             # These are the lines at which a preemption has hung an earlier run. The child must avoid them.
             unsafe_sites=Preemptor.unsafe_sites,
         )
@@ -337,7 +358,7 @@ class Runner:
             response = self._session.fork_server.request(request, self.progress.refresh)
         except BaseException as interruption:
             # If pytest-timeout has interrupted the wait, say which plan was running.
-            raise_if_timeout(interruption, plan)
+            raise_if_pytest_timeout(interruption, plan)
             raise
         return self._unpack_response(response, plan, trace)
 
@@ -352,16 +373,16 @@ class Runner:
         """
         assert self._session is not None
         # An empty response means that the child has died. Its output is the only clue to the reason.
-        if not response.value:
-            self._print(Output(response.stdout, response.stderr))
-            raise _death_of_child(response, plan)
-        outcome: _Outcome = pickle.loads(response.value)
+        if not response.pickled_value:
+            self._pass_output_to_pytest(Output(response.stdout, response.stderr))
+            raise _child_died_error(response, plan)
+        outcome: _RunOutcome = pickle.loads(response.pickled_value)
         output = Output(response.stdout, response.stderr, outcome.log)
-        # Normally only the output of the reported run is printed, later. But an aborted run, which has no
-        # result, ends the search below, so print its output now.
-        if self._session.shows_all_output or outcome.result is None:
-            self._print(output)
-        self._repeat_warnings(outcome.warnings)
+        # An aborted run ends the search, so no report will print its output later.
+        is_aborted = outcome.result is None
+        if self._session.shows_all_output or is_aborted:
+            self._pass_output_to_pytest(output)
+        self._reissue_warnings(outcome.warnings)
         if trace is not None and outcome.trace:
             trace(outcome.trace)
         error = None if outcome.error is None else rebuild_error(outcome.error)
@@ -371,17 +392,17 @@ class Runner:
         # The error and the output have traveled separately from the result.
         return replace(outcome.result, error=error, output=output)
 
-    def _repeat_warnings(self, issued: list[_Warning]) -> None:
+    def _reissue_warnings(self, issued: list[_WarningDescription]) -> None:
         """Issue the warnings of a forked run in this process, each only once for the whole test."""
         for warning in issued:
-            if warning not in self._warned:
-                self._warned.add(warning)
+            if warning not in self._reissued_warnings:
+                self._reissued_warnings.add(warning)
                 category = rebuild_class(warning.category)
                 warnings.warn_explicit(warning.message, category, warning.file, warning.line)
 
-    def _pickle_generated(self) -> bytes:
+    def _pickle_generated_arguments(self) -> bytes:
         """Pickle the arguments from ``@given`` for the fork server, or raise ``TypeError``."""
-        values = {name: self._arguments[name] for name in self._generated}
+        values = {name: self._arguments[name] for name in self._generated_names}
         reason = "a test with commands, servers or a set-up runs in another process"
         # ``st.data()`` draws from Hypothesis during the run, but Hypothesis stays in this process.
         if any(isinstance(value, DataObject) for value in values.values()):
@@ -395,47 +416,45 @@ class Runner:
 
     def serve(self, connection: Connection) -> None:
         """Make the runs that the user's process requests, until it closes the connection."""
-        # This process has loaded the same test as the user's process, and has made no run yet. So the user's
-        # process probably has all exception classes that exist now, and can use them to rebuild errors.
-        self._shared_classes = exception_classes()
+        # No run has happened yet, so the user's process probably has the same exception classes as this one.
+        self._shared_exception_classes = exception_classes()
         # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache
         # The simulator searches all loaded modules for functions to replace, such as ``time.time``. Do that
         # once here, or each child would repeat it.
         patches.prepare()
-        serve(connection, self._run_in_child, self._inherit)
+        serve(connection, self._run_in_child, self._adopt_child_state)
 
-    def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
+    def _run_in_child(self, request: _RunRequest) -> tuple[_RunOutcome, _InheritedState]:
         """Make a run in a forked child. Return the response, and the state that the server inherits."""
         # This process exits after one run, so the simulator may skip its cleanup.
         Kernel.is_single_run_process = True
-        # If the test has ``@given``, Hypothesis has called it in the server too, and still regards that
-        # example as in progress. Forget it, because this run takes its generated arguments from the request.
-        leave_example()
+        # With ``@given``, the server is inside an example of its own. This run uses the request's instead.
+        forget_current_example()
         # The request lists the lines at which preempting a thread has hung an earlier run. Avoid them.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         outcome = self._run_for_request(request)
         # The server keeps the result of the set-up and the new imports, so that later children have them.
         saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
-        return outcome, _Inherited(saved_world, warm_up=self._import_cache.added)
+        return outcome, _InheritedState(saved_world, warm_up=self._import_cache.added)
 
-    def _run_for_request(self, request: _Request) -> _Outcome:
+    def _run_for_request(self, request: _RunRequest) -> _RunOutcome:
         """Make the requested run, and return its result, error, trace, log and warnings in picklable form."""
-        arguments = self._arguments | pickle.loads(request.generated)
+        arguments = self._arguments | pickle.loads(request.generated_arguments)
         log = _capture_log()
         trace_chunks: list[bytes] = []
         trace = trace_chunks.append if request.has_trace else None
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
-                result = self._run(arguments, request.plan, trace, request.records_calls)
+                result = self._run_test_or_set_up(arguments, request.plan, trace, request.records_calls)
                 error = result.error
                 result = replace(result, error=None)  # pickle cannot transfer the error
             except BaseException as raised:
                 # A failing test returns a result, so this error has aborted the run, as a hang does. It is
                 # sent without a result, and the user's process raises it.
                 error = raised
-        return _Outcome(
+        return _RunOutcome(
             result=result,
             error=None if error is None else self._describe_error(error),
             trace=b"".join(trace_chunks),
@@ -445,13 +464,13 @@ class Runner:
 
     def _describe_error(self, error: BaseException) -> ErrorDescription:
         assert self._session is not None
-        return describe_error(error, self._shared_classes, shows_locals=self._session.shows_locals)
+        return describe_error(error, self._shared_exception_classes, shows_locals=self._session.shows_locals)
 
-    def _describe_warning(self, warning: warnings.WarningMessage) -> _Warning:
-        category = describe_class(warning.category, self._shared_classes)
-        return _Warning(str(warning.message), category, warning.filename, warning.lineno)
+    def _describe_warning(self, warning: warnings.WarningMessage) -> _WarningDescription:
+        category = describe_class(warning.category, self._shared_exception_classes)
+        return _WarningDescription(str(warning.message), category, warning.filename, warning.lineno)
 
-    def _inherit(self, inherited: _Inherited) -> None:
+    def _adopt_child_state(self, inherited: _InheritedState) -> None:
         """In the server, adopt a child's saved world and imports, so that later children start with them."""
         if inherited.saved_world is not None:
             self._saved_world = inherited.saved_world
@@ -460,10 +479,16 @@ class Runner:
             patches.prepare()
 
 
-def _require_no_generated_parameters(set_up_function: AsyncTest, generated: tuple[str, ...]) -> None:
+def _arguments_accepted_by(function: AsyncTest, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return those of the arguments for which the function has a parameter."""
+    parameters = inspect.signature(function).parameters
+    return {name: value for name, value in arguments.items() if name in parameters}
+
+
+def _require_no_generated_parameters(set_up_function: AsyncTest, generated_names: tuple[str, ...]) -> None:
     """Raise ``TypeError`` if the set-up function takes one of the arguments that ``@given`` generates."""
     parameters = inspect.signature(set_up_function).parameters
-    names = [name for name in generated if name in parameters]
+    names = [name for name in generated_names if name in parameters]
     if names:
         raise TypeError(f"the set-up runs only once, so it cannot receive {min(names)} from @given")
 
@@ -482,7 +507,7 @@ def _capture_log() -> io.StringIO:
     return stream
 
 
-def _death_of_child(response: Response, plan: TestPlan) -> ForkServerFailed:
+def _child_died_error(response: Response, plan: TestPlan) -> ForkServerFailed:
     """Return the error for a forked child that has exited without a response."""
     if response.exit_code < 0:
         how = f"was ended by signal {-response.exit_code} ({signal.strsignal(-response.exit_code)})"

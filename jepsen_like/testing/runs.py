@@ -24,7 +24,7 @@ from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 
-from .hypothesis_calls import is_rejection, observe_calls
+from .hypothesis_calls import is_rejection, observe_hypothesis_calls
 from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -32,24 +32,25 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 __all__ = [
     "NotAwaited",
     "Output",
-    "Setup",
+    "RunPlan",
     "SimulatedTest",
     "SimulationResult",
     "TimedOut",
-    "avoiding_hangs",
+    "WorldConfig",
     "create_world",
-    "raise_if_timeout",
+    "raise_if_pytest_timeout",
+    "retry_if_preemption_hangs",
     "run_in_world",
     "run_test",
 ]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
-_NEVER_AWAITED = "coroutine .* was never awaited"
-_OLD_DATE = "System time is way off"  # urllib3 expects a host's date to make certificates invalid
+_NEVER_AWAITED_WARNING = "coroutine .* was never awaited"
+_OLD_DATE_WARNING = "System time is way off"  # from urllib3
 
 
-class Setup(msgspec.Struct, frozen=True, kw_only=True):
+class WorldConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of a test's world; see ``simulate``."""
 
     members: int
@@ -97,14 +98,21 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     output: Output = Output()  # pytest itself captures that of a run in its own process
 
     def repeats(self, other: SimulationResult) -> bool:
-        """Return whether this run did the same as ``other``."""
+        """Return whether this run has the same digest, duration and timeline as ``other``."""
         if (self.digest, self.seconds) != (other.digest, other.seconds):
             return False
         return _without_note_threads(self.timeline) == _without_note_threads(other.timeline)
 
 
+#: Runs a test once with a plan.
+RunPlan: TypeAlias = Callable[[TestPlan], SimulationResult]
+
+
 def _without_note_threads(events: list[TimelineEvent]) -> list[TimelineEvent]:
-    """Return the events with the thread removed from each note. Only a run that records calls sets it."""
+    """Return the events with the thread removed from each note, so that two runs can be compared.
+
+    A note names its thread only in a run that records calls.
+    """
     return [replace(event, thread="") if isinstance(event, NoteEvent) else event for event in events]
 
 
@@ -116,33 +124,35 @@ class TimedOut(BaseException):
     """pytest-timeout has ended the test. Hypothesis would take its own error for a failure of the run."""
 
 
-def raise_if_timeout(error: BaseException, plan: TestPlan) -> None:
+def raise_if_pytest_timeout(error: BaseException, plan: TestPlan) -> None:
     """Raise ``TimedOut`` if the signal handler of pytest-timeout has raised the error during this plan."""
     modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
     if "pytest_timeout" in modules:
         raise TimedOut(f"{error} The run in progress was --tercet-replay '{plan}'") from None
 
 
-def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
-    """Return an error for the first coroutine that was never awaited. Re-emit all other warnings.
+def _is_never_awaited(warning: warnings.WarningMessage) -> bool:
+    return re.match(_NEVER_AWAITED_WARNING, str(warning.message)) is not None
 
-    Args:
-        caught: The warnings that were intercepted during a run. Without the re-emission, pytest would never
-            show the others.
-    """
-    first_error = None
+
+def _reissue_warnings(caught: list[warnings.WarningMessage]) -> None:
+    """Issue the intercepted warnings of a run again for pytest, except those about a missing ``await``."""
     for warning in caught:
-        text = str(warning.message)
-        if not re.match(_NEVER_AWAITED, text):
+        if not _is_never_awaited(warning):
             warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
-        elif first_error is None:
-            first_error = NotAwaited(f"{text}: add `await` at {warning.filename}:{warning.lineno}")
-    return first_error
+
+
+def _missing_await_error(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
+    """Return an error for the first warning about a coroutine that was never awaited, or None."""
+    for warning in caught:
+        if _is_never_awaited(warning):
+            return NotAwaited(f"{warning.message}: add `await` at {warning.filename}:{warning.lineno}")
+    return None
 
 
 def run_test(
     test: SimulatedTest,
-    setup: Setup,
+    config: WorldConfig,
     plan: TestPlan,
     trace: Callable[[bytes], None] | None = None,
     *,
@@ -150,57 +160,59 @@ def run_test(
 ) -> SimulationResult:
     """Run the test once. For a deterministic test, the result depends only on ``plan``.
 
-    If a preemption makes the run hang, ``avoiding_hangs`` repeats it in a new world.
+    If a preemption makes the run hang, ``retry_if_preemption_hangs`` repeats it in a new world.
 
     ``trace`` receives the trace of all members and does not affect the run. ``records_calls`` fills in
     ``timeline_with_calls``, which is slow.
     """
 
     def run_in_new_world() -> SimulationResult:
-        world = create_world(setup, plan, trace)
-        return run_in_world(test, world, setup, plan, records_calls=records_calls)
+        world = create_world(config, plan, trace)
+        return run_in_world(test, world, config, plan, records_calls=records_calls)
 
-    return avoiding_hangs(plan, run_in_new_world)
+    return retry_if_preemption_hangs(plan, run_in_new_world)
 
 
-def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> SimulationResult:
-    """Return ``run()``. If it hangs during a preemption, repeat it without preemptions in that line.
+def retry_if_preemption_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> SimulationResult:
+    """Return ``run()``. If it hangs while a thread is preempted, forbid that preemption and retry.
 
-    The loop ends, because each repetition excludes at least one more line.
+    The simulator itself may cause such a hang: the preempted thread may hold a lock in C code, or another
+    thread may wait for it in a busy loop. The line of the preemption is added to ``Preemptor.unsafe_sites``,
+    so no later run of this process preempts there. Each retry forbids a new line, so the loop ends.
 
     Args:
         plan: The plan that ``run`` executes.
+
+    Raises:
+        ProgramHung: The run hangs, and no preemption explains that.
     """
     while True:
         try:
             return run()
         except ProgramHung as hung:
-            # ``preempted_at`` has the lines at which threads were preempted when the run hung.
-            # ``unsafe_sites`` is a set for the whole process, which has the lines that the simulator must not
-            # choose for a preemption.
-            new_sites = hung.preempted_at - Preemptor.unsafe_sites
-            if not plan.preempt or not new_sites:  # no preemption explains the hang
+            new_unsafe_sites = hung.preempted_at - Preemptor.unsafe_sites
+            if not plan.preempt or not new_unsafe_sites:
                 hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
                 raise
-            # The simulator itself may have caused the hang: a preempted thread may hold a lock in C code, or
-            # another thread may wait for it in a busy loop. So exclude these lines, and retry.
             Preemptor.unsafe_sites.update(hung.preempted_at)
 
 
-def create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None) -> SimulatedWorld:
+def create_world(
+    config: WorldConfig, plan: TestPlan, trace: Callable[[bytes], None] | None
+) -> SimulatedWorld:
     """Return the world for one run. ``trace`` receives the binary trace of its members, if it is not None."""
     world = SimulatedWorld(
         plan.seed,
-        members=setup.members,
-        clients=setup.clients,
-        servers=setup.servers,
-        shared_packages=setup.shared_packages,
+        members=config.members,
+        clients=config.clients,
+        servers=config.servers,
+        shared_packages=config.shared_packages,
         schedule=plan.schedule,
         pct=plan.pct,
         preempt=plan.preempt,
-        limit=setup.limit,
+        limit=config.limit,
         file_system=plan.file_system,
-        machines=setup.machines,
+        machines=config.machines,
         trace=trace,
     )
     # The search has derived the schedule from another run, so it may name a host that this run does not
@@ -210,34 +222,27 @@ def create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | 
 
 
 def run_in_world(
-    test: SimulatedTest, world: SimulatedWorld, setup: Setup, plan: TestPlan, *, records_calls: bool
+    test: SimulatedTest, world: SimulatedWorld, config: WorldConfig, plan: TestPlan, *, records_calls: bool
 ) -> SimulationResult:
     """Run the test once. An error of the test is returned in the result, not raised.
 
     Args:
-        world: A new world that ``create_world`` has made from ``setup`` and ``plan``.
+        world: A new world that ``create_world`` has made from ``config`` and ``plan``.
         records_calls: Also record the programs' file, lock and SQL calls, which is slow.
     """
     call_log = world._record_calls() if records_calls else None
-    error: BaseException | None = None
-    with observe_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:
-        try:
-            world.run(test)
-        except (KeyboardInterrupt, SystemExit, ProgramHung):
-            raise  # a hang ends the search, because shrinking it would be too slow
-        except BaseException as raised:  # pytest.fail raises a BaseException
-            # A timeout of pytest ends the search too, and is no failure of this plan.
-            raise_if_timeout(raised, plan)
-            error = raised
+    with observe_hypothesis_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:
+        error = _run_and_catch(test, world, plan)
     # ``hypothesis.assume`` raises an exception to discard a run, which is not a failure of the test.
     is_rejected = error is not None and is_rejection(error)
     if is_rejected:
         error = None
     elif not error:
+        _reissue_warnings(caught_warnings)
         # A forgotten ``await`` fails a test that would otherwise pass.
-        error = _find_unawaited(caught_warnings)
+        error = _missing_await_error(caught_warnings)
     return replace(
-        _observations(world, setup, plan),
+        _result_from_world(world, config, plan),
         error=error,
         is_rejected=is_rejected,
         timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
@@ -246,18 +251,33 @@ def run_in_world(
     )
 
 
+def _run_and_catch(test: SimulatedTest, world: SimulatedWorld, plan: TestPlan) -> BaseException | None:
+    """Run the test in the world, and return its error, or None if it passes.
+
+    Errors that must end the whole search are raised instead: Ctrl-C, an exit, a hang and a timeout of pytest.
+    """
+    try:
+        world.run(test)
+    except (KeyboardInterrupt, SystemExit, ProgramHung):
+        raise  # shrinking a hang would be too slow
+    except BaseException as error:  # pytest.fail raises a BaseException
+        raise_if_pytest_timeout(error, plan)
+        return error
+    return None
+
+
 @contextmanager
 def _recording_warnings() -> Iterator[list[warnings.WarningMessage]]:
     """Collect the warnings of the body in the yielded list, instead of showing them."""
     with warnings.catch_warnings(record=True) as caught:
         # A forgotten ``await`` fails the test, so record that warning even if it was shown before.
-        warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
+        warnings.filterwarnings("always", message=_NEVER_AWAITED_WARNING, category=RuntimeWarning)
         # urllib3 warns if the date is long ago, as that of a simulated host may be.
-        warnings.filterwarnings("ignore", message=_OLD_DATE)
+        warnings.filterwarnings("ignore", message=_OLD_DATE_WARNING)
         yield caught
 
 
-def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> SimulationResult:
+def _result_from_world(world: SimulatedWorld, config: WorldConfig, plan: TestPlan) -> SimulationResult:
     """Return what a world has recorded during its run, as a result without an error."""
     # ``active_seconds`` is the time during which faults could start: until the test called
     # ``wait_until_healed``, or else until its end. ``activity`` lists the programs' I/O operations.
@@ -271,7 +291,7 @@ def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> Simula
         timeline=world.timeline,
         names=world._names(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
-        servers=tuple(setup.servers),
+        servers=tuple(config.servers),
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,

@@ -68,7 +68,7 @@ class ClusterConfig:
             ValueError: A fault is malformed, or names a host other than n1 to n9, c1 to c9 and "leader".
         """
         client_count = len(workload) + 1  # one more client makes the final reads
-        schedule = tuple(_wrap_targets(faults, self.members, client_count))
+        schedule = tuple(_map_targets_to_existing_hosts(faults, self.members, client_count))
         plan = Plan(
             seed=self.seed,
             nodes=self.members,
@@ -92,7 +92,7 @@ def _duration_seconds(workload: Workload, schedule: Schedule) -> float:
     return (max(end_times_ms, default=0) + _TAIL_MS) / 1000
 
 
-def _wrap_targets(faults: Iterable[Fault], members: int, clients: int) -> Iterator[Fault]:
+def _map_targets_to_existing_hosts(faults: Iterable[Fault], members: int, clients: int) -> Iterator[Fault]:
     """Yield the faults with their targets mapped onto the hosts that exist: n4 is n1 among 3 members.
 
     Omit a fault on a link if both of its ends map to the same host.
@@ -166,7 +166,8 @@ class Run:
         linearizability = self._timeline.verdict
         if linearizability.verdict != "invalid":
             return []
-        return self._outcome.violations[:1]  # it comes before the violations of all other checks
+        # The outcome lists the checker's violation before those of all other checks.
+        return self._outcome.violations[:1]
 
     def __str__(self) -> str:
         return self._describe(self._timeline)

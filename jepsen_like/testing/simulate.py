@@ -36,13 +36,14 @@ from tercet.sim.host_os.preemption import Preempt, Preemption
 from tercet.sim.host_os.servers.programs import require_valid_servers
 from tercet.sim.schedules import require_valid_schedule
 
+from .budget import Shard
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
 from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
 from .runner import AsyncTest, PytestSession, Runner
-from .runs import Setup, SimulationResult
-from .search import Search, Shard, for_simulations
+from .runs import SimulationResult, WorldConfig
+from .search import Search, settings_for_simulations
 from .summary import Summary
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -53,10 +54,15 @@ _SEEDS_PER_EXAMPLE = range(2)
 #: If ``assume`` discards the run without faults, seeds up to this one are tried instead.
 _BASELINE_SEED_MAX = 20
 #: A real server may wake its clients in another order, so a plan is tried this often to repeat a failure.
-_SERVER_TRIES = 3
-_FILE_NAME_MAX = 200
+_TRIES_WITH_REAL_SERVERS = 3
+_FILE_STEM_CHARS_MAX = 200
 #: Faults cause these errors, so the frames of the library that raised one would not help the user.
-_EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
+_ERRORS_CAUSED_BY_FAULTS = (
+    TercetError,
+    trio.TooSlowError,
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+)
 _INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
 
 
@@ -136,7 +142,7 @@ def simulate(
         raise ValueError(f"shared_packages must be a list of names, such as [{shared_packages!r}]")
     if setup is not None and members:
         raise ValueError("a set-up does not keep the keys of members; write them at the start of the test")
-    world_config = Setup(
+    world_config = WorldConfig(
         members=members,
         clients=clients,
         limit=limit,
@@ -208,7 +214,7 @@ class DecoratedTest:
     def __init__(
         self,
         name: str,
-        world_config: Setup,
+        world_config: WorldConfig,
         kinds: tuple[str, ...],
         file_system: FileSystem,
         seeds: int | Iterable[int] | None,
@@ -237,19 +243,19 @@ class DecoratedTest:
         #: The part of the search that this process makes. The default is the whole search.
         self.shard = Shard()
         #: The wall time for which the search goes on. If None, its usual budget applies.
-        self.seconds: float | None = None
-        #: The plugin repeats a test with ``@given`` until ``seconds`` have passed. This counts from 0.
+        self.search_seconds: float | None = None
+        #: The plugin repeats a test with ``@given`` for ``search_seconds``. This counts from 0.
         self.repetition = 0
         #: Collects what the searches have covered, for the plugin. If None, each search prints its own.
         self.summary: Summary | None = None
         #: The text of the only plan to run. If None, the test makes a search.
-        self.replay: str | None = None
+        self.replay_plan_text: str | None = None
         #: The directory for the HTML page and the trace of a failure. If None, they are not saved.
-        self.folder: Path | None = None
+        self.artifact_directory: Path | None = None
         #: Returns the HTML page of a failure, given the test's name, the run, its error and the commands.
         self.render_page: Callable[[str, SimulationResult, BaseException, list[str]], str] | None = None
         #: The value of the option ``--hypothesis-seed``, or None.
-        self.forced_seed: object = None
+        self.command_line_seed: object = None
         #: Gives access to pytest's fixtures and to the fork server.
         self.session: PytestSession | None = None
         #: The command that runs this test in a new interpreter.
@@ -257,9 +263,9 @@ class DecoratedTest:
 
         # These describe the test's use of Hypothesis, which is known only after all its decorators have run.
         #: The argument of ``@hypothesis.seed``, or None.
-        self.hypothesis_seed: object = None
+        self.decorator_seed: object = None
         #: The names of the parameters that ``@given`` supplies.
-        self.generated: tuple[str, ...] = ()
+        self.generated_names: tuple[str, ...] = ()
         #: Whether ``register_with_hypothesis`` has processed the test.
         self.is_registered = False
 
@@ -279,12 +285,12 @@ class DecoratedTest:
                 set_up_function=self.set_up_function,
                 world_config=self.world_config,
                 arguments=arguments,
-                generated=self.generated,
+                generated_names=self.generated_names,
                 session=self.session,
                 directory=directory,
             )
-            # The fork server is a second pytest process that executes the same test, so it gets here too. It
-            # does not search, but makes the runs that the user's process requests over this connection.
+            # The fork server is a second pytest process that executes the same test, so it gets here too.
+            # Only that process has a connection. It does not search, but makes the runs that are requested.
             if self.session is not None and self.session.connection is not None:
                 runner.serve(self.session.connection)
                 # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
@@ -293,8 +299,8 @@ class DecoratedTest:
             failed_set_up = runner.run_set_up()
             if failed_set_up is not None:
                 runner.show_output(failed_set_up)
-                raise _set_up_error(failed_set_up)
-            self._search(runner, settings)
+                raise _set_up_error_with_report(failed_set_up)
+            self._search_and_report(runner, settings)
 
     def _server_directory(self) -> AbstractContextManager[Path | None]:
         """Return a context manager that provides a real directory for the data of servers such as PostgreSQL.
@@ -308,7 +314,7 @@ class DecoratedTest:
             return _temporary_directory()
         return nullcontext()
 
-    def _search(self, runner: Runner, settings: hypothesis.settings) -> None:
+    def _search_and_report(self, runner: Runner, settings: hypothesis.settings) -> None:
         """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
         runner.progress.phase = "searching"
         summary = self.summary or Summary()
@@ -317,7 +323,7 @@ class DecoratedTest:
             failure = self._find_failure(runner, settings, summary, failures)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
             # A long search may already have collected failures, which must not be lost.
-            self._list_failures(failures, interruption)
+            self._note_collected_failures(failures, interruption)
             raise
         if failure is None:
             self._print_summary(summary)
@@ -325,7 +331,7 @@ class DecoratedTest:
 
         runner.progress.phase = "reporting"
         error = self._error_with_report(runner, failure)
-        self._list_failures(failures, error)
+        self._note_collected_failures(failures, error)
         error = error.with_traceback(_trim_traceback(error))
         # The runs may share one interpreter, so the real cause may be state that an earlier run has left,
         # such as a global variable. In that case, report the leak, and chain the failure to it.
@@ -336,8 +342,9 @@ class DecoratedTest:
 
     def _print_summary(self, summary: Summary) -> None:
         """Print what a passing search has covered, unless the pytest plugin does that."""
-        # The plugin has set ``self.summary``. With ``@given``, there would be a line for each example.
-        if self.summary is None and not _is_called_by_given():
+        plugin_prints_it = self.summary is not None
+        # With ``@given``, there would be a line for each example.
+        if not plugin_prints_it and not _is_called_by_given():
             print(f"{self.name} passed: {summary}", file=sys.stderr)
 
     def _find_leaked_state(
@@ -348,15 +355,13 @@ class DecoratedTest:
         Return None if nothing suggests that.
         """
         # A replay is the only run in its interpreter, and so is each run in a child of the fork server.
-        if self.replay is not None or runner.fork_server is not None:
+        if self.replay_plan_text is not None or runner.fork_server is not None:
             return None
         # The check repeats the run in a new interpreter, where ``@given`` would generate other arguments.
         if _is_called_by_given():
             return None
-        # If ``find_leak`` cannot start a new interpreter, it repeats the test's first run here. A failure of
-        # that run shows a leak only if it had passed before, which is the case if the summary has counted it.
-        has_first_run_passed = summary.runs > 0
-        return find_leak(failure, has_first_run_passed, runner.play, self.pytest_command)
+        has_first_run_passed = summary.runs > 0  # the summary does not count a first run that fails
+        return find_leak(failure, has_first_run_passed, runner.run_plan, self.pytest_command)
 
     def _error_with_report(self, runner: Runner, failure: SimulationResult) -> BaseException:
         """Return the error to raise for a failing run, with the report for the user in its notes.
@@ -371,7 +376,7 @@ class DecoratedTest:
         failed_run = repeated_run if repeated_run.error else failure
         error = failed_run.error
         assert error is not None
-        if self.replay is not None:
+        if self.replay_plan_text is not None:
             _note_unfired_fault(error, repeated_run)
         if reproduction.tries > 1:
             tries = reproduction.tries
@@ -387,40 +392,26 @@ class DecoratedTest:
     def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
         """Return the run to describe in the report of a failure, with its trace and the number of tries.
 
-        This normally runs the failing plan again, to record details that the search omits. It returns the
-        original run instead if ``_should_repeat`` declines, or if the test has real servers and the last try
-        passes.
+        This normally runs the failing plan again, to record details that the search omits.
         """
-        original = _Reproduction(failure, trace=[])
-        reproduction = _repeat(runner, failure) if self._should_repeat(failure) else original
-        if not self.world_config.servers:
-            return reproduction
-
-        # A real server, such as PostgreSQL, is not fully deterministic. Try a few times to get a run that
-        # fails just like the original. If ``_should_repeat`` has declined, ``reproduction`` is the original,
-        # so the loop ends without a run.
-        tries = 1
-        while tries < _SERVER_TRIES:
-            if reproduction.result.error and reproduction.result.repeats(failure):
-                break
-            tries += 1
-            reproduction = _repeat(runner, failure)
-        if reproduction.result.error is None:  # its timeline would not show the failure
-            reproduction = original
-        return reproduction._replace(tries=tries)
+        if not self._should_repeat(failure):
+            return _Reproduction(failure, trace=[])
+        if self.world_config.servers:
+            return _repeat_with_real_servers(runner, failure)
+        return _repeat_with_recording(runner, failure)
 
     def _should_repeat(self, failure: SimulationResult) -> bool:
         """Return whether to repeat a failing run for its report. Only a test with ``@given`` may skip it."""
         if not _is_called_by_given():
             return True
-        # In a search, as opposed to a replay, many examples fail while Hypothesis shrinks their data.
-        # Repeating the run of each would be slow.
-        if self.replay is None:
+        # Many examples fail while Hypothesis shrinks their data. Repeating the run of each would be slow.
+        is_searching = self.replay_plan_text is None
+        if is_searching:
             return False
         # A run that has called ``data.draw`` would draw other values the second time.
         return not failure.has_drawn
 
-    def _list_failures(self, failures: DistinctFailures, error: BaseException) -> None:
+    def _note_collected_failures(self, failures: DistinctFailures, error: BaseException) -> None:
         """Add the failures of a long search to the error that ends the test."""
         if failures.by_signature:
             note = format_failure_list(list(failures.by_signature.values()), self._replay_command)
@@ -443,7 +434,9 @@ class DecoratedTest:
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
-            hash_seeds = _hash_seeds()  # a range of seeds to try, if Python has drawn an unknown one
+            hash_seeds = (
+                _hash_seeds_for_replay()
+            )  # a range of seeds to try, if Python has drawn an unknown one
         return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
 
     def _save_artifacts(
@@ -451,18 +444,16 @@ class DecoratedTest:
     ) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it.
 
-        The page is an HTML view of the run. Without a ``folder``, nothing is saved.
+        The page is an HTML view of the run. Without an ``artifact_directory``, nothing is saved.
 
         Args:
             trace: The chunks of the cluster members' binary trace. It may be empty.
         """
         commands = [self._replay_command(result.plan)]
-        if self.folder is None:
+        if self.artifact_directory is None:
             return commands
-        _, _, name = self._test_id().rpartition("::")
-        if self.shard.total > 1:  # several shards can fail at the same time, and need different files
-            name += f" shard {self.shard.number}"
-        path = self.folder / _file_stem(name)
+        name = self._artifact_name()
+        path = self.artifact_directory / _file_stem(name)
         if trace:
             path.with_suffix(".trace").write_bytes(b"".join(trace))
             commands.append(f"tercet trace play {os.path.relpath(path)}.trace")
@@ -472,6 +463,13 @@ class DecoratedTest:
             path.with_suffix(".html").write_text(page, encoding="utf-8", errors="replace")
             commands.append(f"python -m webbrowser {path.resolve().as_uri()}.html")
         return commands
+
+    def _artifact_name(self) -> str:
+        """Return the test's name without its file or class, and with the shard if there are several."""
+        _, _, name = self._test_id().rpartition("::")
+        if self.shard.total > 1:  # several shards can fail at the same time, and need different files
+            name += f" shard {self.shard.number}"
+        return name
 
     def _find_failure(
         self,
@@ -486,8 +484,8 @@ class DecoratedTest:
             summary: Receives the runs.
             failures: Receives all failures if the search has a time limit, and so goes on after the first.
         """
-        if self.replay is not None:
-            return self._replay_plan(runner, read_plan(self.replay), summary)
+        if self.replay_plan_text is not None:
+            return self._replay_plan(runner, read_plan(self.replay_plan_text), summary)
         # A search begins with a *baseline*: a run without faults, whose operations show where to put faults.
         baseline = _run_baseline(runner)
         if baseline.error is not None:
@@ -506,7 +504,7 @@ class DecoratedTest:
         search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
         # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
         # Crash points are left out, because they would add runs to each of the many examples.
-        return search.with_seeds(self._seeds_for_example(), tries_crash_points=False)
+        return search.run_with_seeds(self._seeds_for_example(), tries_crash_points=False)
 
     def _search_whole_test(
         self,
@@ -523,16 +521,16 @@ class DecoratedTest:
             summary: Receives the runs.
             failures: Receives all failures if the search has a time limit, and so goes on after the first.
         """
-        has_time_limit = self.seconds is not None
+        has_time_limit = self.search_seconds is not None
         collected_failures = failures if has_time_limit else None
         search = self._create_search(runner, baseline, summary, shard=self.shard, failures=collected_failures)
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
             # A few random runs rarely crash a host right at a write or a sync, so also try those moments.
-            return search.with_seeds(self.seeds, tries_crash_points=True)
+            return search.run_with_seeds(self.seeds, tries_crash_points=True)
         # The test's own ``@seed`` takes precedence over the option ``--hypothesis-seed``.
-        seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
-        return search.with_hypothesis(settings, self.name, seed, self.seconds)
+        seed = self.command_line_seed if self.decorator_seed is None else self.decorator_seed
+        return search.run_with_hypothesis(settings, self.name, seed, self.search_seconds)
 
     def _create_search(
         self,
@@ -554,7 +552,7 @@ class DecoratedTest:
             runner.progress.phase = "shrinking"
 
         return Search(
-            run=runner.play,
+            run=runner.run_plan,
             baseline=baseline,
             kinds=self.kinds,
             members=self.world_config.members,
@@ -575,9 +573,9 @@ class DecoratedTest:
         faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
         require_valid_schedule(faults, seconds=self.world_config.limit)
         # A real server is not fully deterministic, so one pass does not show that the failure is gone.
-        tries_max = _SERVER_TRIES if self.world_config.servers else 1
+        tries_max = _TRIES_WITH_REAL_SERVERS if self.world_config.servers else 1
         for tries in range(1, tries_max + 1):
-            result = runner.play(plan)
+            result = runner.run_plan(plan)
             if result.error is not None:
                 if tries > 1:
                     print(f"The replay failed only in try {tries}: a real server varies.", file=sys.stderr)
@@ -614,22 +612,22 @@ def _temporary_directory() -> Iterator[Path]:
 def _file_stem(test_name: str) -> str:
     """Return a file name without a suffix for a test: its letters and digits, separated by hyphens."""
     stem = re.sub(r"[^a-zA-Z0-9]+", "-", test_name).strip("-")
-    return stem[:_FILE_NAME_MAX]
+    return stem[:_FILE_STEM_CHARS_MAX]
 
 
 def _run_baseline(runner: Runner) -> SimulationResult:
     """Run the test without faults, with seed 0. If ``hypothesis.assume`` discards the run, try more seeds."""
-    baseline = runner.play(TestPlan(seed=0))
+    baseline = runner.run_plan(TestPlan(seed=0))
     # With ``@given``, the example's data is the likely reason for a discard, so other seeds would not help.
     if _is_called_by_given():
         return baseline
     # A discarded run may have stopped early, and would not show the test's duration.
     while baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
-        baseline = runner.play(TestPlan(seed=baseline.plan.seed + 1))
+        baseline = runner.run_plan(TestPlan(seed=baseline.plan.seed + 1))
     return baseline
 
 
-def _set_up_error(result: SimulationResult) -> BaseException:
+def _set_up_error_with_report(result: SimulationResult) -> BaseException:
     """Return the error of a set-up, with its report."""
     error = result.error
     assert error is not None
@@ -638,24 +636,39 @@ def _set_up_error(result: SimulationResult) -> BaseException:
     return error.with_traceback(_trim_traceback(error))
 
 
-def _repeat(runner: Runner, failure: SimulationResult) -> _Reproduction:
+def _repeat_with_recording(runner: Runner, failure: SimulationResult) -> _Reproduction:
     """Run a failing plan again, and record the members' trace and the programs' file, lock and SQL calls.
 
     Recording is too slow for the search, so only the run for the report does it.
     """
     trace: list[bytes] = []
-    result = runner.play(failure.plan, trace.append, records_calls=True)
+    result = runner.run_plan(failure.plan, trace.append, records_calls=True)
     preempts_in_code = Preempt.CODE in failure.plan.preempt
     if preempts_in_code and not result.repeats(failure):
         # To preempt threads inside Python code, the simulator observes their function calls. That is slow, so
         # it stops after a fixed number of calls. Recording adds calls of its own, so the preemptions may end
         # earlier than in the failing run. Repeat the run without recording.
         trace.clear()
-        result = runner.play(failure.plan, trace.append, records_calls=False)
+        result = runner.run_plan(failure.plan, trace.append, records_calls=False)
     return _Reproduction(result, trace)
 
 
-def _hash_seeds() -> str:
+def _repeat_with_real_servers(runner: Runner, failure: SimulationResult) -> _Reproduction:
+    """Repeat a failing plan with recording, up to a few times, until a run fails just like ``failure``.
+
+    A real server, such as PostgreSQL, is not fully deterministic. If no try matches, return the last one, or
+    the original run if the last one has passed.
+    """
+    for tries in range(1, _TRIES_WITH_REAL_SERVERS + 1):
+        reproduction = _repeat_with_recording(runner, failure)._replace(tries=tries)
+        if reproduction.result.error and reproduction.result.repeats(failure):
+            return reproduction
+    if reproduction.result.error is None:  # its timeline would not show the failure
+        return _Reproduction(failure, trace=[], tries=_TRIES_WITH_REAL_SERVERS)
+    return reproduction
+
+
+def _hash_seeds_for_replay() -> str:
     """Return this process's hash seed, or a range to try if Python drew one, which cannot be recovered."""
     seed = os.environ.get("PYTHONHASHSEED", "")
     return seed if seed.isdigit() else "1-10"
@@ -694,15 +707,10 @@ def _trim_traceback(error: BaseException) -> TracebackType | None:
     For an error that faults are expected to cause, such as a timeout, also cut off the frames after the
     user's last one, and hide the cancellation from which it arose.
     """
-    frames = []
-    trace = error.__traceback__
-    while trace is not None:
-        frames.append(trace)
-        trace = trace.tb_next
-    user_frames = [frame for frame in frames if not _is_internal_frame(frame)]
+    user_frames = [entry for entry in _traceback_entries(error) if not _is_internal_frame(entry)]
     if not user_frames:
         return error.__traceback__
-    if isinstance(error, _EXPECTED_ERRORS):
+    if isinstance(error, _ERRORS_CAUSED_BY_FAULTS):
         # This shortens the traceback in place.
         user_frames[-1].tb_next = None
         # Trio implements a timeout by cancellation, whose traceback would only repeat this one.
@@ -711,9 +719,22 @@ def _trim_traceback(error: BaseException) -> TracebackType | None:
     return user_frames[0]
 
 
+def _traceback_entries(error: BaseException) -> Iterator[TracebackType]:
+    """Yield the entries of an error's traceback, from the outermost to the innermost."""
+    entry = error.__traceback__
+    while entry is not None:
+        yield entry
+        entry = entry.tb_next
+
+
 def _is_internal_frame(trace: TracebackType) -> bool:
     module = str(trace.tb_frame.f_globals.get("__name__"))
     return module.startswith(_INTERNAL_MODULES)
+
+
+def _settings_of(test: object) -> hypothesis.settings:
+    """Return the settings that ``@settings`` has stored in a test function, or else the default ones."""
+    return getattr(test, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
 
 
 def _synchronous_wrapper(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
@@ -731,8 +752,8 @@ def _synchronous_wrapper(test: AsyncTest, simulation: DecoratedTest) -> Callable
     @wraps(test)
     def run(*args: Any, **fixtures: Any) -> None:
         __tracebackhide__ = True
-        settings = getattr(run, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
-        simulation.hypothesis_seed = getattr(run, "_hypothesis_internal_use_seed", None)
+        settings = _settings_of(run)
+        simulation.decorator_seed = getattr(run, "_hypothesis_internal_use_seed", None)
         # ``args`` covers only the first parameters, if any. The others are passed by name.
         positional = dict(zip(parameter_names, args, strict=False))
         simulation.run(test, positional | fixtures, settings)
@@ -758,13 +779,11 @@ def register_with_hypothesis(test: Any) -> None:
     if simulation.is_registered:  # pytest collects a parametrized test several times
         return
     simulation.is_registered = True
-    # ``@settings`` stores its argument in this attribute. Turn off the deadline and the health checks that a
-    # slow simulation would fail.
-    user_settings = getattr(test, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
-    test._hypothesis_internal_use_settings = for_simulations(user_settings)
+    # Replace the user's ``@settings``: a slow simulation would fail the deadline and some health checks.
+    test._hypothesis_internal_use_settings = settings_for_simulations(_settings_of(test))
     if is_hypothesis_test(test):
         # The test has ``@given``. Note which of its parameters are generated, as opposed to fixtures.
-        simulation.generated = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
+        simulation.generated_names = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
     else:
         # Hypothesis's pytest plugin accepts ``@settings`` and ``@seed`` only on a test with these attributes.
         test.is_hypothesis_test = True

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from .plan import FileSystem
 from .runs import SimulationResult
 
-__all__ = ["POWER_CUTS", "Stage", "describe_assumption", "stages_for"]
+__all__ = ["POWER_CUTS", "Stage", "describe_disk_assumption", "stages_for"]
 
 #: The kinds of fault in which a host loses its unsynced writes.
 POWER_CUTS: Final = frozenset(
@@ -35,14 +35,14 @@ class Stage(NamedTuple):
     Attributes:
         kinds: The kinds of fault that its runs may have.
         weight: Its share of the search, relative to the other stages.
-        crash: The kind of fault that it tries at each crash point, if that is one of ``kinds``.
+        crash_kind: The kind of fault that it tries at each crash point, if that is one of ``kinds``.
     """
 
     name: str
     kinds: tuple[str, ...]
     file_system: FileSystem
     weight: float
-    crash: str = ""
+    crash_kind: str = ""
 
 
 def stages_for(
@@ -64,36 +64,37 @@ def stages_for(
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # The test either uses no files or has no power cuts, so one stage suffices, which kills the programs
-        # at their crash points. Its weight, 9, is the sum of the three weights in
-        # ``_stages_with_power_cuts``, so the stage without faults below gets a similar share in both cases.
-        stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash="kill")]
+        # No writes can be lost, so one stage suffices. Its weight is that of all stages in the other branch.
+        stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash_kind="kill")]
     if kinds and baseline.has_threads:
-        # Look for races between threads first. A test that starts commands (simulated processes) takes
-        # seconds per run, so keep this stage short there, or it would delay the crashes for long.
-        weight = 0.5 if baseline.has_commands else 2
-        stages.insert(0, Stage("no faults", kinds=(), file_system=stages[0].file_system, weight=weight))
+        stages.insert(0, _stage_for_thread_races(baseline, stages[0].file_system))
     return stages
+
+
+def _stage_for_thread_races(baseline: SimulationResult, file_system: FileSystem) -> Stage:
+    """Return a stage without faults, whose runs differ only in the order of their threads and tasks."""
+    # A test that starts commands (simulated processes) takes seconds per run. Keep this stage short there, or
+    # it would delay the crashes for long.
+    weight = 0.5 if baseline.has_commands else 2
+    return Stage("no faults", kinds=(), file_system=file_system, weight=weight)
 
 
 def _stages_with_power_cuts(kinds: tuple[str, ...], weakest_file_system: FileSystem) -> list[Stage]:
     """Return up to three stages for a test whose files a power cut can damage, the mildest faults first.
 
-    The ``weight`` of a stage is its relative share of the search, and ``crash`` is the kind of fault that it
-    tries at each crash point. The file system "common" has the guarantees of ext4 and XFS, and "posix" only
-    the weaker ones of POSIX.
+    The file system "common" has the guarantees of ext4 and XFS, and "posix" only the weaker ones of POSIX.
     """
     stages = []
     without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
     if without_power_cuts:
-        stages.append(Stage("kills", without_power_cuts, file_system="common", weight=4, crash="kill"))
-    stages.append(Stage("power cuts", kinds, file_system="common", weight=3, crash="power-cut"))
+        stages.append(Stage("kills", without_power_cuts, file_system="common", weight=4, crash_kind="kill"))
+    stages.append(Stage("power cuts", kinds, file_system="common", weight=3, crash_kind="power-cut"))
     if weakest_file_system == "posix":
-        stages.append(Stage("POSIX", kinds, file_system="posix", weight=2, crash="power-cut"))
+        stages.append(Stage("POSIX", kinds, file_system="posix", weight=2, crash_kind="power-cut"))
     return stages
 
 
-def describe_assumption(result: SimulationResult) -> list[str]:
+def describe_disk_assumption(result: SimulationResult) -> list[str]:
     """Return lines that say what a shrunk failure assumes about the disk. Without a crash, there are none.
 
     Shrinking has normally tried to replace each power cut with a kill, and POSIX's rules with those of a

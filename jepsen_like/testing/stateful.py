@@ -43,8 +43,8 @@ __all__ = ["ClusterMachine"]
 T = TypeVar("T")
 
 _KEYS: Final = ("k/0", "k/1")
-_REQUEST_SECONDS: Final = 0.1  # a slower request continues in the background
-_RECOVERY_SECONDS: Final = 30.0
+_REQUEST_WAIT_SECONDS: Final = 0.1  # a slower request continues in the background
+_FINAL_READ_TIMEOUT_SECONDS: Final = 30.0
 _LIMIT_SECONDS: Final = 86_400  # of virtual time
 
 _keys = st.sampled_from(_KEYS)
@@ -58,6 +58,17 @@ def _is_async_rule(method: object) -> bool:
     """Return whether this is an async function that Hypothesis has marked as a rule or an invariant."""
     is_marked = any(name.startswith("hypothesis_stateful") for name in getattr(method, "__dict__", ()))
     return is_marked and callable(method) and inspect.iscoroutinefunction(inspect.unwrap(method))
+
+
+def _require_synchronous_rules(machine_class: type) -> None:
+    """Raise ``TypeError`` for an async rule. Hypothesis would not await it, so it would always pass."""
+    async_rules = inspect.getmembers(machine_class, _is_async_rule)
+    if async_rules:
+        name, _ = async_rules[0]
+        raise TypeError(
+            f"{name} is async, so Hypothesis would never run its body: make it a plain method that calls "
+            "self.run(async_function)"
+        )
 
 
 class ClusterMachine(RuleBasedStateMachine):
@@ -83,31 +94,24 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        # Hypothesis calls a rule without awaiting it, so an async rule would pass without doing anything.
-        async_rules = inspect.getmembers(type(self), _is_async_rule)
-        if async_rules:
-            name, _ = async_rules[0]
-            raise TypeError(
-                f"{name} is async, so Hypothesis would never run its body: make it a plain method that calls "
-                "self.run(async_function)"
-            )
+        _require_synchronous_rules(type(self))
         self.world = SimulatedWorld(
             self.seed, members=self.members, machines=self.machines, limit=_LIMIT_SECONDS
         )
         #: The calls of the built-in rules, which ``teardown`` checks.
         self._history = History()
         #: Supplies a unique value for each write.
-        self._values = count(1)
+        self._unique_values = count(1)
         #: The functions for the simulation's thread to run. None stops it.
-        self._requests: SimpleQueue[Callable[[], Awaitable[object]] | None] = SimpleQueue()
+        self._functions_to_run: SimpleQueue[Callable[[], Awaitable[object]] | None] = SimpleQueue()
         #: The outcome of each function, and at last that of the simulation itself.
-        self._responses: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
+        self._outcomes: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
         #: Runs the simulation. The first call of ``run`` starts it.
         self._thread = threading.Thread(target=self._simulate, name="simulation", daemon=True)
         #: The simulation has returned or failed.
-        self._ended = False
+        self._has_ended = False
         #: A context manager that makes Hypothesis's current example available in that thread.
-        self._example = context_for_thread()
+        self._example_context = context_for_thread()
         #: Runs the requests that outlast their rules. ``_serve`` sets it.
         self._nursery: trio.Nursery
 
@@ -121,43 +125,42 @@ class ClusterMachine(RuleBasedStateMachine):
             Exception: A member or a background program failed, which ends the simulation.
             RuntimeError: The simulation has ended.
         """
-        if self._ended:
+        if self._has_ended:
             raise RuntimeError("the simulation has ended")
         if self._thread.ident is None:  # it has not started yet
             self._thread.start()
         # Hand the function to the simulation's thread, and block until it responds. ``unwrap`` returns the
         # function's result or raises its error.
-        self._requests.put(partial(function, *args))
-        result: T = self._responses.get().unwrap()
+        self._functions_to_run.put(partial(function, *args))
+        result: T = self._outcomes.get().unwrap()
         return result
 
     def _simulate(self) -> None:
-        """In the simulation's thread, run the world to its end, and send its outcome as the last response."""
-        with self._example():
+        """In the simulation's thread, run the world to its end, and put its outcome in the queue."""
+        with self._example_context():
             result = outcome.capture(self.world.run, self._serve)
-        self._ended = True
-        self._responses.put(result)
+        self._has_ended = True
+        self._outcomes.put(result)
 
-    def _next_request(self) -> Any:
+    def _next_function(self) -> Any:
         """Block until a rule calls ``run``, and return its function. Return None when it is time to stop."""
         with harness():  # blocks the event loop on purpose, so the watchdog must not count it
-            return self._requests.get()
+            return self._functions_to_run.get()
 
     async def _serve(self, _: SimulatedWorld) -> None:
         """As the world's main task, run each function from ``run`` and send back its result or error."""
         async with trio.open_nursery() as self._nursery:
-            # ``_next_request`` deliberately blocks the whole event loop until a rule calls ``run``, so that
-            # no virtual time passes between rules. It returns None when the simulation is to stop.
-            while request := self._next_request():
+            # This blocks the whole event loop, so that no virtual time passes between rules.
+            while function := self._next_function():
                 result: outcome.Outcome[object]
                 try:
-                    result = outcome.Value(await request())
+                    result = outcome.Value(await function())
                 except BaseException as error:  # pytest.fail raises a BaseException
                     result = outcome.Error(error)
                 # If a member or a background program has failed, this task has been cancelled. Then send
                 # nothing here, so that the rule receives the simulation's error instead.
                 await trio.lowlevel.checkpoint_if_cancelled()
-                self._responses.put(result)
+                self._outcomes.put(result)
             # Abandon the requests that still run in the background.
             self._nursery.cancel_scope.cancel()
 
@@ -169,7 +172,7 @@ class ClusterMachine(RuleBasedStateMachine):
     @rule(key=_keys, member=_members)
     def kv_put(self, key: str, member: str) -> None:
         """Write a unique value through a member."""
-        self.run(self._start_request, member, "put", key, str(next(self._values)))
+        self.run(self._start_request, member, "put", key, str(next(self._unique_values)))
 
     @rule(fault=_faults)
     def inject_fault(self, fault: Fault) -> None:
@@ -197,7 +200,7 @@ class ClusterMachine(RuleBasedStateMachine):
             done.set()
 
         self._nursery.start_soon(request)
-        with trio.move_on_after(_REQUEST_SECONDS):
+        with trio.move_on_after(_REQUEST_WAIT_SECONDS):
             await done.wait()
 
     async def _inject(self, fault: Fault) -> None:
@@ -208,7 +211,7 @@ class ClusterMachine(RuleBasedStateMachine):
         """Wait for all faults to end, and then record a read of every key from every member."""
         await self.world.wait_until_healed()
         for member in self.world.members:
-            async with connect(Cluster.client_url(member), timeout=_RECOVERY_SECONDS) as db:
+            async with connect(Cluster.client_url(member), timeout=_FINAL_READ_TIMEOUT_SECONDS) as db:
                 for key in _KEYS:
                     await self._history.record(db.get, key)
 
@@ -244,9 +247,9 @@ class ClusterMachine(RuleBasedStateMachine):
     def _stop(self) -> None:
         """Stop the simulation if it has started, and raise its error if it has failed."""
         if self._thread.ident is not None:
-            self._requests.put(None)  # asks the thread to stop
+            self._functions_to_run.put(None)  # asks the thread to stop
             self._thread.join()
-            # The thread's last response is the outcome of the simulation, unless ``run`` has already taken
-            # it. ``unwrap`` raises if it is an error.
-            while not self._responses.empty():
-                self._responses.get().unwrap()
+            # The queue has the outcome of the simulation, unless ``run`` has already taken it. ``unwrap``
+            # raises if it is an error.
+            while not self._outcomes.empty():
+                self._outcomes.get().unwrap()

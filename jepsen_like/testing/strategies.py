@@ -26,8 +26,8 @@ __all__ = ["clusters", "fault_schedules", "faults", "workloads"]
 
 _OPERATIONS: Final = ("get", "put", "cas", "delete", "list", "swap", "stale-get", "range", "txn")
 _SLOT_MS: Final = 100  # steps start at multiples of this, so that clients often run concurrently
-_BURST_MAX: Final = 3  # the steps of one client that are due at the same time
-_BURSTS_MAX: Final = 6  # for each client
+_STEPS_PER_BURST_MAX: Final = 3  # the steps of one client that are due at the same time
+_BURSTS_PER_CLIENT_MAX: Final = 6
 
 
 def clusters(members: Sequence[int] = (1, 3, 5)) -> st.SearchStrategy[ClusterConfig]:
@@ -67,15 +67,7 @@ def faults(
     """
     if not hosts:
         raise ValueError("expected at least one host")
-    # Some kinds of fault apply only to cluster members, and ``parse_kinds`` offers those only with the flag
-    # ``MEMBERS``. Only a cluster has a leader, so ``leader`` implies that the hosts are members.
-    environment = Environment.SIMULATOR
-    if leader:
-        environment |= Environment.MEMBERS
-    names = list(parse_kinds(kinds, environment))
-    # A fault on a link needs a pair of hosts.
-    if len(hosts) == 1:
-        names = [name for name in names if KINDS[name].targets != "pair"]
+    names = _applicable_kinds(kinds, hosts, has_leader=leader)
     if not names:
         return st.nothing()
     weighted_names = weighted_kinds(names)
@@ -90,6 +82,18 @@ def faults(
         return generate_fault(rng, kind, tuple(hosts), window_ms, leader=leader, open_ended=True)
 
     return fault()
+
+
+def _applicable_kinds(kinds: str, hosts: Sequence[str], *, has_leader: bool) -> list[str]:
+    """Return the kinds of fault that the text ``kinds`` selects, and that can apply to these hosts."""
+    # Some kinds apply only to cluster members. Only a cluster has a leader, so its hosts are members.
+    environment = Environment.SIMULATOR
+    if has_leader:
+        environment |= Environment.MEMBERS
+    names = list(parse_kinds(kinds, environment))
+    if len(hosts) == 1:  # a fault on a link needs a pair of hosts
+        return [name for name in names if KINDS[name].targets != "pair"]
+    return names
 
 
 def fault_schedules(
@@ -135,8 +139,8 @@ def workloads(
     # A burst is a few requests of one client that are due at the same time. Bursts start on a coarse grid of
     # time slots, so that those of different clients often coincide and run concurrently.
     slots = st.integers(0, int(seconds * 1000) // _SLOT_MS)
-    bursts = st.builds(_burst, slots, st.lists(requests, min_size=1, max_size=_BURST_MAX))
-    client_steps = st.lists(bursts, min_size=1, max_size=_BURSTS_MAX).map(_merge_bursts)
+    bursts = st.builds(_burst, slots, st.lists(requests, min_size=1, max_size=_STEPS_PER_BURST_MAX))
+    client_steps = st.lists(bursts, min_size=1, max_size=_BURSTS_PER_CLIENT_MAX).map(_merge_bursts)
     return st.lists(client_steps, min_size=1, max_size=clients).map(tuple)
 
 

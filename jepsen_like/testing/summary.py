@@ -29,99 +29,106 @@ class Summary:
         #: The runs that Hypothesis has not discarded.
         self.runs = 0
         #: The kinds of fault and preemption that have taken effect in any run.
-        self._fired: set[str] = set()
+        self._fired_kinds: set[str] = set()
         #: The resources that runs have used although they are not simulated.
-        self._trusted: set[str] = set()
+        self._trusted_resources: set[str] = set()
         #: The file systems that runs with power cuts have assumed.
-        self._file_systems: set[str] = set()
+        self._assumed_file_systems: set[str] = set()
         #: For each kind of crash, the points at which it could be tried, and those at which it has happened.
         self._possible_by_crash: dict[str, set[Hashable]] = {}
         self._tried_by_crash: dict[str, set[Hashable]] = {}
         #: The crash points of the run without faults, and those at which any kind of crash has happened.
-        self._points: set[CrashPoint] = set()
-        self._crashed: set[CrashPoint] = set()
+        self._baseline_points: set[CrashPoint] = set()
+        self._crashed_points: set[CrashPoint] = set()
         #: The source lines that write or send after ``wait_until_healed``.
-        self._late_lines: set[SourceLine] = set()
+        self._lines_after_healing: set[SourceLine] = set()
 
     def add_run(self, result: SimulationResult) -> None:
         """Count a run, unless ``hypothesis.assume`` has discarded it."""
         if result.is_rejected:
             return
         self.runs += 1
-        self._fired |= result.fired
-        self._fired.update(preemption.kind for preemption in result.preemptions)
-        self._trusted |= result.trusted
+        self._fired_kinds |= result.fired
+        self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
+        self._trusted_resources |= result.trusted
         # The assumed file system matters only if a power cut could lose writes.
         if result.uses_files and POWER_CUTS & result.fired:
-            self._file_systems.add(result.plan.file_system)
+            self._assumed_file_systems.add(result.plan.file_system)
 
-    def add_possible(self, crash: str, points: Iterable[Hashable]) -> None:
+    def add_possible_points(self, crash: str, points: Iterable[Hashable]) -> None:
         """Record the points at which ``crash``, such as "kill during recovery", could be tried."""
         self._possible_by_crash.setdefault(crash, set()).update(points)
 
-    def add_tried(self, crash: str, point: Hashable) -> None:
+    def add_tried_point(self, crash: str, point: Hashable) -> None:
         """Record that ``crash`` has happened at a point."""
         self._tried_by_crash.setdefault(crash, set()).add(point)
 
-    def add_points(self, points: Iterable[CrashPoint]) -> None:
+    def add_baseline_points(self, points: Iterable[CrashPoint]) -> None:
         """Record crash points of the run without faults."""
-        self._points.update(points)
+        self._baseline_points.update(points)
 
-    def add_late_points(self, points: Iterable[CrashPoint]) -> None:
+    def add_points_after_healing(self, points: Iterable[CrashPoint]) -> None:
         """Record the crash points that follow ``wait_until_healed``, and so cannot be tried."""
-        self._late_lines |= _lines_of(points)
+        self._lines_after_healing |= _lines_of(points)
 
-    def add_crash(self, point: CrashPoint) -> None:
-        """Record that some kind of crash has happened at one of the points of ``add_points``."""
-        self._crashed.add(point)
+    def add_crashed_point(self, point: CrashPoint) -> None:
+        """Record that some kind of crash has happened at one of the points of ``add_baseline_points``."""
+        self._crashed_points.add(point)
 
     def __str__(self) -> str:
         """Return the number of runs, the coverage of crash points, the faults and any caveats in one line."""
         parts = ["1 run" if self.runs == 1 else f"{self.runs:,} runs"]
         parts += self._describe_crash_coverage()
-        if len(self._fired) > _FAULT_NAMES_MAX:
-            parts.append(f"{len(self._fired)} kinds of fault fired")
+        if len(self._fired_kinds) > _FAULT_NAMES_MAX:
+            parts.append(f"{len(self._fired_kinds)} kinds of fault fired")
         else:
-            parts.append(f"faults that fired: {', '.join(sorted(self._fired)) or 'none'}")
+            parts.append(f"faults that fired: {', '.join(sorted(self._fired_kinds)) or 'none'}")
         # Warn that no power cut was tried with POSIX's weaker guarantees.
-        if self._file_systems and "posix" not in self._file_systems:
+        if self._assumed_file_systems and "posix" not in self._assumed_file_systems:
             parts.append("power cuts assumed ext4 or XFS")
-        if self._trusted:
-            parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted))}")
+        if self._trusted_resources:
+            parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted_resources))}")
         return "; ".join(parts)
 
     def _describe_crash_coverage(self) -> list[str]:
         """Return phrases that say at how many source lines and crash points the search has crashed."""
         phrases = []
-        point_coverage = f"{len(self._crashed):,} of {len(self._points):,} crash points"
-        source_lines = _lines_of(self._points)
+        point_coverage = f"{len(self._crashed_points):,} of {len(self._baseline_points):,} crash points"
+        source_lines = _lines_of(self._baseline_points)
         if source_lines:
-            line_coverage = f"{len(_lines_of(self._crashed)):,} of {len(source_lines):,} lines of your code"
+            line_coverage = (
+                f"{len(_lines_of(self._crashed_points)):,} of {len(source_lines):,} lines of your code"
+            )
             phrases.append(f"crashed at {line_coverage} that write or send ({point_coverage})")
-        elif self._points:  # only libraries have led to them, and no line of the user's own code
+        elif self._baseline_points:  # only libraries have led to them, and no line of the user's own code
             phrases.append(f"crashed at {point_coverage}")
-        untestable_lines = self._late_lines - source_lines
+        untestable_lines = self._lines_after_healing - source_lines
         if untestable_lines:
             phrases.append(f"lines that run only after wait_until_healed: {len(untestable_lines):,}")
+        return phrases
+
+    def _describe_tried_points(self) -> list[str]:
+        """Return a phrase such as "kill 3 of 8" for each kind of crash that has any points."""
+        phrases = []
+        for crash, possible in self._possible_by_crash.items():
+            if possible:
+                tried = self._tried_by_crash.get(crash, ())
+                phrases.append(f"{crash} {len(tried):,} of {len(possible):,}")
         return phrases
 
     def details(self) -> list[str]:
         """Return the lines for verbose output, which list the crash points, source lines and faults."""
         lines = []
-        counts = []
-        for crash, possible in self._possible_by_crash.items():
-            if possible:
-                tried = self._tried_by_crash.get(crash, ())
-                counts.append(f"{crash} {len(tried):,} of {len(possible):,}")
+        counts = self._describe_tried_points()
         if counts:
             lines.append(f"crash points tried: {', '.join(counts)}")
-        source_lines = _lines_of(self._points) | self._late_lines
-        missed_lines = source_lines - _lines_of(self._crashed)
+        source_lines = _lines_of(self._baseline_points) | self._lines_after_healing
+        missed_lines = source_lines - _lines_of(self._crashed_points)
         if missed_lines:
             lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed_lines)))}")
         # With fewer kinds, the one-line summary already names them.
-        if len(self._fired) > _FAULT_NAMES_MAX:
-            lines.append(f"faults that fired: {', '.join(sorted(self._fired))}")
+        if len(self._fired_kinds) > _FAULT_NAMES_MAX:
+            lines.append(f"faults that fired: {', '.join(sorted(self._fired_kinds))}")
         return lines
 
 

@@ -18,7 +18,7 @@ from tercet.sim.violation import PropertyViolation
 
 from ..mutations import MUTATIONS
 from ..testing.scripted import ClusterConfig, Workload
-from ..testing.search import for_simulations
+from ..testing.search import settings_for_simulations
 from ..testing.strategies import clusters, fault_schedules, workloads
 
 __all__ = ["Attempt", "find_planted_bug"]
@@ -54,7 +54,7 @@ def find_planted_bug(name: str, hypothesis_seed: int, examples: int, *, internal
     quiet = settings(max_examples=examples, phases=phases, database=None, verbosity=Verbosity.quiet)
 
     @seed(hypothesis_seed)
-    @for_simulations(quiet)
+    @settings_for_simulations(quiet)
     @given(clusters(), workloads(), fault_schedules())
     def test(cluster: ClusterConfig, workload: Workload, faults: Schedule) -> None:
         attempt.runs += 1

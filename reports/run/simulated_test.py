@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.jepsen_like.testing.failure_report import count_faults, format_source, pending_waits
+from tercet.jepsen_like.testing.failure_report import format_fault_count, format_source, pending_waits
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.timeline import (
@@ -63,8 +63,8 @@ def render_test_page(
         charts.append(heading + _chart(window, result, events))
     source = escape("\n".join(format_source(table_events)))
     parts = {
-        "TITLE": escape(f"{name} fails {count_faults(result.timeline)}"),
-        "HEADING": escape(f"{name} fails {count_faults(result.timeline)}").replace("_", "_<wbr>"),
+        "TITLE": escape(f"{name} fails {format_fault_count(result.timeline)}"),
+        "HEADING": escape(f"{name} fails {format_fault_count(result.timeline)}").replace("_", "_<wbr>"),
         "REASON": escape(f"{type(cause).__name__}: {headline}".removesuffix(": ")),
         "DETAILS": f"<pre>{escape(details)}</pre>" if details else "",
         "WAITS": _waits(table_events),

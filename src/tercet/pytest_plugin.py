@@ -206,7 +206,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     simulation = _simulation_of(item)
     if simulation is None:
         return
-    from tercet.jepsen_like.testing.search import Shard
+    from tercet.jepsen_like.testing.budget import Shard
     from tercet.jepsen_like.testing.summary import Summary
     from tercet.sim.host_os import patches
 
@@ -221,13 +221,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     else:
         simulation.shard = Shard()
         simulation.name = item.nodeid
-    simulation.replay = option("--tercet-replay")
-    simulation.seconds = option("--tercet-seconds") if simulation.replay is None else None
-    simulation.forced_seed = option("--hypothesis-seed", None)
+    simulation.replay_plan_text = option("--tercet-replay")
+    simulation.search_seconds = option("--tercet-seconds") if simulation.replay_plan_text is None else None
+    simulation.command_line_seed = option("--hypothesis-seed", None)
     simulation.summary = Summary()
     simulation.repetition = 0
     cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
-    simulation.folder = None if cache is None else cache.mkdir("tercet")
+    simulation.artifact_directory = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
     simulation.pytest_command = _command_for(item, simulation.name)
     simulation.session = _session_for(item, simulation.pytest_command)
@@ -317,8 +317,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     with closing(simulation.session.fork_server), closing(simulation.session.progress):
         yield
         # With ``@given``, Hypothesis decides when the test ends. Repeat it to fill ``--tercet-seconds``.
-        if simulation.generated and simulation.seconds:
-            while time.monotonic() - started_at < simulation.seconds:
+        if simulation.generated_names and simulation.search_seconds:
+            while time.monotonic() - started_at < simulation.search_seconds:
                 simulation.repetition += 1
                 item.runtest()
     lines = [str(simulation.summary)]

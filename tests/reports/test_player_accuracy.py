@@ -13,7 +13,7 @@ import pytest
 import tercet
 from tercet.core.trace import Conditions, Note, Trace, read_trace
 from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.lessons.lesson import course, load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, play_of
@@ -70,7 +70,7 @@ def failed_run(fault: str = "") -> tuple[SimulationResult, Trace]:
         raise AssertionError("the test fails")
 
     parts: list[bytes] = []
-    result = run_test(test, Setup(members=3, clients=0, limit=60), read_plan("0"), parts.append)
+    result = run_test(test, WorldConfig(members=3, clients=0, limit=60), read_plan("0"), parts.append)
     assert isinstance(result.error, AssertionError)
     return result, read_trace(b"".join(parts))
 

@@ -19,7 +19,7 @@ from hypothesis import settings
 import tercet
 from tercet.jepsen_like.testing import search
 from tercet.jepsen_like.testing.plan import TestPlan
-from tercet.jepsen_like.testing.runs import Setup, run_test
+from tercet.jepsen_like.testing.runs import WorldConfig, run_test
 
 #: Like a database, it makes its calls from many lines.
 LIBRARY = "from pathlib import Path\ndef save(name):\n" + "    Path(name).write_text('x')\n" * 10
@@ -44,7 +44,7 @@ def lines_that_write(program: Callable[[], object]) -> set[str]:
     async def test(world: tercet.SimulatedWorld) -> None:
         await world.clients[0].run(program)
 
-    result = run_test(test, Setup(members=0, clients=1, limit=10), TestPlan())
+    result = run_test(test, WorldConfig(members=0, clients=1, limit=10), TestPlan())
     assert result.error is None
     lines = [io.line for io in result.activity]
     return {"" if line is None else linecache.getline(line.file, line.number).strip() for line in lines}

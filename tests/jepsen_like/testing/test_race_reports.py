@@ -22,9 +22,10 @@ from msgspec.structs import replace
 
 import tercet
 from tercet.jepsen_like.testing import search
+from tercet.jepsen_like.testing.budget import SearchBudget
 from tercet.jepsen_like.testing.failure_report import format_failure
 from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.run.simulated_test import render_test_page
 from tercet.sim.timeline import (
     CrashEvent,
@@ -43,7 +44,7 @@ def run(*programs: Callable[[], object], plan: str = "0") -> SimulationResult:
         for started in [world.host("app").start(program) for program in programs]:
             await started.wait()
 
-    setup = Setup(members=0, clients=0, limit=60)
+    setup = WorldConfig(members=0, clients=0, limit=60)
     result = run_test(test, setup, read_plan(plan), records_calls=True)
     assert result.error is None
     assert result.repeats(run_test(test, setup, read_plan(plan)))
@@ -176,10 +177,11 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     async def body(world: tercet.SimulatedWorld) -> None:
         await world.clients[0].run(program)
 
-    budget = search._Budget
-    monkeypatch.setattr(search, "_Budget", lambda runs, seconds: budget(runs, seconds, count().__next__))
+    monkeypatch.setattr(
+        search, "SearchBudget", lambda runs, seconds: SearchBudget(runs, seconds, count().__next__)
+    )
     test: Any = settings(database=None, derandomize=True)(tercet.simulate(clients=1, faults="kill")(body))
-    test.tercet_simulation.seconds = 40  # readings of the clock
+    test.tercet_simulation.search_seconds = 40  # readings of the clock
     with pytest.raises(AssertionError) as caught:
         test()
     listed = re.findall(
@@ -227,7 +229,7 @@ def test_fault_that_starts_in_a_thread_of_a_program_takes_no_time() -> None:
         world.play([tercet.Fault(0, "power-cut-all", 500, event="write", host="b", is_before=True)])
         await trio.sleep(1.2)
 
-    result = run_test(test, Setup(members=0, clients=0, limit=60), read_plan("0"))
+    result = run_test(test, WorldConfig(members=0, clients=0, limit=60), read_plan("0"))
     assert result.error is None
     (power_cut,) = [event for event in result.timeline if isinstance(event, FaultEvent)]
     crashes = {event.host: event.at for event in result.timeline if isinstance(event, CrashEvent)}

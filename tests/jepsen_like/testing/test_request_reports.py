@@ -18,7 +18,7 @@ import trio
 import tercet
 from tercet.jepsen_like.testing.failure_report import format_failure
 from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.run.simulated_test import render_test_page
 from tercet.sim.testbed import traffic
 from tercet.sim.timeline import FaultEvent, ProgramCallEvent, RequestEvent, TimelineEvent, relevant_events
@@ -62,7 +62,7 @@ def run(scenario: Callable[[tercet.SimulatedWorld], Awaitable[object]]) -> Simul
         await trio.sleep(1)
         await scenario(world)
 
-    setup = Setup(members=0, clients=0, limit=60)
+    setup = WorldConfig(members=0, clients=0, limit=60)
     result = run_test(test, setup, read_plan("0"), records_calls=True)
     assert result.repeats(run_test(test, setup, read_plan("0")))
     assert pickle.loads(pickle.dumps(result.timeline_with_calls)) == result.timeline_with_calls
@@ -165,7 +165,7 @@ def test_fault_inside_a_library_names_the_users_line() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         await world.host("a").run(work)
 
-    result = run_test(test, Setup(members=0, clients=0, limit=60), read_plan("0,kill@0+20:a~write1:a"))
+    result = run_test(test, WorldConfig(members=0, clients=0, limit=60), read_plan("0,kill@0+20:a~write1:a"))
     (fault,) = [event for event in result.timeline if isinstance(event, FaultEvent)]
     assert " in write at library.py:1, called from work at test_request_reports.py:" in fault.description
 

@@ -17,7 +17,7 @@ import trio
 import tercet
 from tercet.jepsen_like.testing.failure_report import pending_waits
 from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import Setup, run_test
+from tercet.jepsen_like.testing.runs import WorldConfig, run_test
 from tercet.sim.timeline import RequestEvent
 
 pytestmark = pytest.mark.needs("psql", "redis-server", "cc")
@@ -56,7 +56,7 @@ def redis(*commands: str) -> None:
 
 
 def run(kind: str, test: Callable[[tercet.SimulatedWorld], Awaitable[None]]) -> list[RequestEvent]:
-    setup = Setup(members=0, clients=0, limit=60, servers={"db": kind})
+    setup = WorldConfig(members=0, clients=0, limit=60, servers={"db": kind})
     result = run_test(test, setup, read_plan("0"), records_calls=True)
     assert result.error is None
     return [event for event in result.timeline_with_calls or () if isinstance(event, RequestEvent)]

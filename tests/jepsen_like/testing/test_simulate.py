@@ -17,7 +17,7 @@ import tercet
 from tercet.jepsen_like.testing.earlier_runs import StateLeaked
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import SimulationResult
-from tercet.jepsen_like.testing.search import shrink
+from tercet.jepsen_like.testing.shrinking import shrink
 from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 from tercet.sim.faults.catalog import Fault
 
@@ -216,9 +216,9 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
         await trio.sleep(1)
 
     for plan in ("0,pause@1+1:c1", "0"):
-        test.tercet_simulation.replay = plan  # type: ignore[attr-defined]
+        test.tercet_simulation.replay_plan_text = plan  # type: ignore[attr-defined]
         test()
-    test.tercet_simulation.replay = "0,pause@1+1:web"  # type: ignore[attr-defined]
+    test.tercet_simulation.replay_plan_text = "0,pause@1+1:web"  # type: ignore[attr-defined]
     with pytest.raises(ValueError, match="is invalid: unknown host 'web'; choices: c1"):
         test()
 
@@ -342,7 +342,7 @@ def test_long_timeline_keeps_early_faults_and_the_calls_that_contradict_each_oth
 
 
 def test_shrinking_makes_no_run_after_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tercet.jepsen_like.testing.search._SHRINK_CPU_SECONDS", -1.0)
+    monkeypatch.setattr("tercet.jepsen_like.testing.shrinking._SHRINK_CPU_SECONDS", -1.0)
     plan = TestPlan(7, (Fault(0, "pause", 9, ("c1",)),))
     failed = SimulationResult(plan=plan, error=ValueError(), digest="", seconds=1, hosts=("c1",), timeline=[])
     assert shrink(lambda plan: pytest.fail("a run was made"), failed) is failed

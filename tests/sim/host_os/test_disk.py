@@ -83,7 +83,7 @@ def test_replacing_a_file_without_both_syncs_fails_and_replays(sync_file: bool, 
         test()
     report = failure.value.__notes__[-1]
     assert "with 1 injected fault" in report
-    test.tercet_simulation.replay = report.partition("--tercet-replay '")[2].partition("'")[0]
+    test.tercet_simulation.replay_plan_text = report.partition("--tercet-replay '")[2].partition("'")[0]
     with pytest.raises(failure.type):
         test()
 

@@ -27,7 +27,7 @@ import trio.lowlevel
 
 import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
-from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.preemption import Preempt, Preemptor
@@ -36,7 +36,7 @@ from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
 from .thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
 
-SETUP = Setup(members=0, clients=1, limit=600)
+SETUP = WorldConfig(members=0, clients=1, limit=600)
 MODES = (Preempt.CALLS, Preempt.CALLS | Preempt.DELAYS, Preempt.CALLS | Preempt.CODE, ~Preempt.STALLS)
 
 

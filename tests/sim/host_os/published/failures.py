@@ -22,7 +22,7 @@ def finds(error: Any, match: str, *, faults_max: int) -> Callable[[Any], Callabl
             plan = failure.value.__notes__[-1].partition("--tercet-replay '")[2].partition("'")[0]
             print(f"\n{test.__name__}: {str(failure.value)[:90]!r} with the plan {plan}")
             assert len(read_plan(plan).schedule) <= faults_max
-            test.tercet_simulation.replay = plan
+            test.tercet_simulation.replay_plan_text = plan
             with pytest.raises(failure.type, match=match or None):
                 test()
 

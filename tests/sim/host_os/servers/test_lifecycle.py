@@ -16,7 +16,7 @@ import trio
 import tercet
 from tercet.jepsen_like.testing.crash_points import crash_points
 from tercet.jepsen_like.testing.plan import TestPlan
-from tercet.jepsen_like.testing.runs import Setup, run_test
+from tercet.jepsen_like.testing.runs import WorldConfig, run_test
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.servers import lockstep
 from tercet.sim.host_os.servers.programs import ServerError
@@ -140,7 +140,7 @@ def test_idle_servers_rarely_run(new_world, monkeypatch):
 
 @needs_servers
 def test_server_has_no_crash_points():
-    setup = Setup(members=0, clients=0, limit=10, servers={"cache": "redis"})
+    setup = WorldConfig(members=0, clients=0, limit=10, servers={"cache": "redis"})
     result = run_test(commands("PING"), setup, TestPlan(seed=1))
     assert result.error is None
     assert {point.io.host for point in crash_points(result, result.hosts)} == {"app"}

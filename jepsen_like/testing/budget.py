@@ -1,0 +1,58 @@
+"""The limits of a search: how many runs it may make, and which of them belong to this process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from math import inf
+from typing import NamedTuple, TypeVar
+
+__all__ = ["SearchBudget", "Shard"]
+
+T = TypeVar("T")
+
+
+class Shard(NamedTuple):
+    """One of ``total`` processes that divide a search. ``number`` starts at 1."""
+
+    number: int = 1
+    total: int = 1
+
+    def share_of(self, items: list[T]) -> list[T]:
+        """Return the items that belong to this shard: every ``total``-th one."""
+        return items[self.number - 1 :: self.total]
+
+
+class SearchBudget:
+    """The limit of a search in runs and in time, and how much of it has been spent.
+
+    Args:
+        runs: The maximum number of runs, > 0.
+        seconds: The maximum time, as measured by ``clock``.
+        runs_min: The time limit does not end a search before this many runs.
+    """
+
+    def __init__(
+        self,
+        runs: float,
+        seconds: float = inf,
+        clock: Callable[[], float] = time.monotonic,
+        runs_min: int = 1,
+    ) -> None:
+        self.runs_max = runs
+        #: The runs that have been charged to this budget.
+        self.runs_made = 0
+        self._runs_min = runs_min
+        self._seconds_max = seconds
+        self._clock = clock
+        self._started_at = clock()
+
+    @property
+    def spent(self) -> float:
+        """The fraction that has been spent of the runs or of the time, whichever is larger. 1 is all."""
+        fraction_of_runs = self.runs_made / self.runs_max
+        elapsed_seconds = self._clock() - self._started_at
+        fraction_of_time = elapsed_seconds / self._seconds_max
+        # Keep the fraction of the time below 1 until the minimum number of runs has been made.
+        fraction_of_time = min(fraction_of_time, self.runs_made / self._runs_min)
+        return max(fraction_of_runs, fraction_of_time)

@@ -1,0 +1,249 @@
+"""Shrink the plan of a failing run by delta debugging.
+
+Hypothesis's shrinker needs hundreds or thousands of runs, because it does not know which faults fired, or
+that another seed may need fewer of them.
+
+This module uses these terms:
+
+- A *plan* is the seed and the fault schedule that determine a run.
+- A fault with a *trigger* starts at the ``count``-th ``event`` of a host, ``lag`` ms later, instead of at a
+  fixed time. The events are counted from the time ``at``. A fault has *fired* if it has taken effect.
+- A *preemption* delays one thread at a line of code.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Hashable, Iterator
+from itertools import combinations
+from math import ceil
+from typing import Final
+
+from msgspec.structs import replace
+
+from tercet.net.common.exception_groups import only_leaf
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.host_os.preemption import Preempt
+
+from ..shrink import shrink_schedule
+from .fork_server import cpu_seconds
+from .plan import TestPlan, sorted_by_time
+from .runs import RunPlan, SimulationResult
+
+__all__ = ["error_type", "shrink"]
+
+#: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
+_ATTEMPTS_PER_FAULT: Final = 5
+#: The shrinker tries this many other seeds to reproduce a failure on a common file system.
+_COMMON_FILE_SYSTEM_SEEDS: Final = 50
+_TRIGGER_SHIFT_MAX: Final = 3  # the shrinker moves a trigger by at most this many operations
+_DELTA_DEBUG_RUNS: Final = 60  # for each pass
+#: The first pass gets extra runs for each preemption, up to this many preemptions.
+_PREEMPTIONS_WITH_EXTRA_RUNS_MAX: Final = 60
+_EXTRA_RUNS_PER_PREEMPTION: Final = 4
+#: A run that polls until the time limit takes seconds, and shrinking makes hundreds of runs.
+_SHRINK_CPU_SECONDS: Final = 60.0
+#: With more preemptions left, ``_variants_with_one_fault_fewer`` would take too many runs.
+_PREEMPTIONS_TO_VARY_MAX: Final = 8
+
+
+def error_type(error: BaseException) -> type:
+    """Return the type of an error, or that of the only exception in a group."""
+    return type(only_leaf(error))
+
+
+def shrink(
+    run: RunPlan, failure: SimulationResult, error_key: Callable[[BaseException], Hashable] = error_type
+) -> SimulationResult:
+    """Return the simplest run that was found to fail like ``failure``: with fewer and weaker faults.
+
+    Args:
+        run: Runs the test with a plan.
+        failure: The failing run to start from.
+        error_key: Two errors count as the same failure if this function returns equal values for them.
+    """
+    shrinker = _Shrinker(run, failure, error_key)
+    shrinker.make_preemptions_explicit()
+    shrinker.remove_faults()
+    shrinker.adopt_variants_repeatedly(_variants_with_simpler_trigger)
+    shrinker.prefer_milder_data_loss()
+    shrinker.prefer_ordinary_scheduler()
+    return shrinker.smallest
+
+
+class _Shrinker:
+    """Runs simpler variants of a failing plan, and adopts each one that fails in the same way."""
+
+    def __init__(
+        self, run: RunPlan, failure: SimulationResult, error_key: Callable[[BaseException], Hashable]
+    ) -> None:
+        assert failure.error is not None
+        #: The simplest failing run so far.
+        self.smallest = failure
+        self._run = run
+        self._error_key = error_key
+        #: A variant fails in the same way if its error has this key.
+        self._original_error_key = error_key(failure.error)
+        #: No variant is run after this value of ``cpu_seconds``.
+        self._deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
+
+    def _adopt_if_failing(self, plan: TestPlan) -> bool:
+        """Run a plan, and make the run ``smallest`` if it fails in the same way. Return whether it does."""
+        # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
+        if cpu_seconds() > self._deadline:
+            return False
+        result = self._run(plan)
+        if result.error is None or self._error_key(result.error) != self._original_error_key:
+            return False
+        self.smallest = result
+        return True
+
+    def _adopt_first_failing_variant(self, variants_of: Callable[[TestPlan], Iterator[TestPlan]]) -> bool:
+        """Adopt the first variant of the smallest plan that still fails. Return whether there is one."""
+        for plan in variants_of(self.smallest.plan):
+            is_adopted = self._adopt_if_failing(plan)
+            if is_adopted:
+                return True
+        return False
+
+    def adopt_variants_repeatedly(self, variants_of: Callable[[TestPlan], Iterator[TestPlan]]) -> None:
+        """Keep adopting variants of the smallest plan, until none of its variants fails."""
+        has_shrunk = True
+        while has_shrunk:
+            has_shrunk = self._adopt_first_failing_variant(variants_of)
+
+    def make_preemptions_explicit(self) -> None:
+        """Move the preemptions that the seed chose into the schedule, where they shrink like other faults.
+
+        If ``plan.preempt`` is set, the seed chooses preemptions during the run, so they are not in the
+        schedule. This first tries the plan without them. If that passes, it tries the plan with the
+        preemptions of the failing run as explicit faults.
+        """
+        failure = self.smallest
+        if not failure.plan.preempt:
+            return
+        without_preemptions = replace(failure.plan, preempt=Preempt.NEVER)
+        if not failure.preemptions:  # none has fired, so the run would be the same
+            self.smallest = replace(failure, plan=without_preemptions)
+            return
+        fails_without_preemptions = self._adopt_if_failing(without_preemptions)
+        if not fails_without_preemptions:
+            schedule = sorted_by_time({*failure.plan.schedule, *failure.preemptions})
+            self._adopt_if_failing(replace(without_preemptions, schedule=schedule))
+
+    def remove_faults(self) -> None:
+        """Remove and weaken faults by delta debugging. Then try to remove more with other seeds."""
+        # A run may have many preemptions, each of which takes a few runs to remove.
+        preemption_count = min(len(self.smallest.preemptions), _PREEMPTIONS_WITH_EXTRA_RUNS_MAX)
+        self._delta_debug(runs_max=_DELTA_DEBUG_RUNS + _EXTRA_RUNS_PER_PREEMPTION * preemption_count)
+
+        fault_count = len(self.smallest.plan.schedule)
+        self._remove_faults_by_varying_timing()
+        if len(self.smallest.plan.schedule) < fault_count:  # the remaining faults may now shrink further
+            self._delta_debug(runs_max=_DELTA_DEBUG_RUNS)
+
+    def _remove_faults_by_varying_timing(self) -> None:
+        """Remove faults one at a time, as long as the test still fails with some other seed or timing.
+
+        This takes several runs for each fault or preemption, so it stops if the run has many preemptions.
+        """
+        while len(self.smallest.preemptions) <= _PREEMPTIONS_TO_VARY_MAX:
+            has_shrunk = self._adopt_first_failing_variant(_variants_with_one_fault_fewer)
+            if not has_shrunk:
+                break
+
+    def _delta_debug(self, *, runs_max: int) -> None:
+        """Remove and weaken the faults of the smallest plan, with at most this many runs."""
+        # The callback stores each success in ``smallest``, so the return value is not needed.
+        shrink_schedule(self.smallest.plan, self._adopt_if_failing, runs=runs_max)
+
+    def prefer_milder_data_loss(self) -> None:
+        """Try a kill instead of each power cut, and the rules of ext4 and XFS instead of those of POSIX.
+
+        A failure that remains can happen on more systems.
+        """
+        if self.smallest.uses_files:
+            self.adopt_variants_repeatedly(_variants_with_milder_data_loss)
+        else:
+            # The file system is irrelevant. "common" is the default, which the plan's text omits.
+            self._adopt_if_failing(replace(self.smallest.plan, file_system="common"))
+
+    def prefer_ordinary_scheduler(self) -> None:
+        """If the plan schedules tasks by random priorities (``pct``), try it without that."""
+        if self.smallest.plan.pct:
+            self._adopt_if_failing(replace(self.smallest.plan, pct=False))
+
+
+def _with_fault_replaced(plan: TestPlan, old: Fault, new: Fault) -> TestPlan:
+    others = [fault for fault in plan.schedule if fault is not old]
+    return replace(plan, schedule=sorted_by_time([*others, new]))
+
+
+def _variants_with_milder_data_loss(plan: TestPlan) -> Iterator[TestPlan]:
+    """Yield plans with a kill in place of a power cut, or with a common file system."""
+    for fault in plan.schedule:
+        if fault.kind == "power-cut":
+            yield _with_fault_replaced(plan, fault, replace(fault, kind="kill"))
+    if plan.file_system == "posix":
+        yield replace(plan, file_system="common")
+        for seed in range(_COMMON_FILE_SYSTEM_SEEDS):  # the seed decides what a power cut loses
+            yield replace(plan, seed=seed, file_system="common")
+
+
+def _variants_with_simpler_trigger(plan: TestPlan) -> Iterator[TestPlan]:
+    """Yield plans in which one triggered fault starts earlier, or affects only the triggering host."""
+    for fault in plan.schedule:
+        if not fault.event:  # it has no trigger
+            continue
+        # A triggered fault starts ``lag`` ms after the ``count``-th ``event`` since the time ``at``. So
+        # lowering any of these three numbers makes it start earlier.
+        variants = [
+            replace(fault, lag=0),
+            replace(fault, at=0),
+            replace(fault, count=ceil(fault.count / 2)),
+        ]
+        if fault.kind == "power-cut-all":
+            variants.append(replace(fault, kind="power-cut", targets=(fault.host,)))
+        for variant in variants:
+            if variant != fault:
+                yield _with_fault_replaced(plan, fault, variant)
+
+
+def _variants_with_one_fault_fewer(plan: TestPlan) -> Iterator[TestPlan]:
+    """Yield plans that lack one fault, and have another seed or triggers that have moved a little.
+
+    A fault shifts the order of tasks and the numbers of later messages. A failure may need it for that reason
+    alone, and then another seed or a moved trigger can take its place.
+    """
+    fault_count = len(plan.schedule)
+    for attempt in range(_ATTEMPTS_PER_FAULT * fault_count):
+        rng = stream(attempt, "shrink")
+        # Leave out each fault in turn.
+        for remaining_faults in combinations(plan.schedule, fault_count - 1):
+            shorter_plan = replace(plan, schedule=remaining_faults)
+            yield _with_other_seed_or_triggers(shorter_plan, attempt, rng)
+
+
+def _with_other_seed_or_triggers(plan: TestPlan, attempt: int, rng: random.Random) -> TestPlan:
+    """Return a variation of a plan. Even attempts change its seed, and odd attempts move its triggers.
+
+    The shrinker uses this after it has removed a fault, to look for a slightly different timing with which
+    the test still fails. ``attempt`` counts these tries from 0.
+    """
+    if not plan.schedule:  # there is no trigger to move, so every attempt takes a new seed
+        return replace(plan, seed=attempt)
+    if attempt % 2 == 0:
+        return replace(plan, seed=attempt // 2)  # the seeds 0, 1, 2 and so on
+    # About half of the odd attempts also change the seed.
+    seed = rng.choice((plan.seed, attempt))
+    moved = [_with_moved_trigger(rng, fault) for fault in plan.schedule]
+    return replace(plan, seed=seed, schedule=sorted_by_time(moved))
+
+
+def _with_moved_trigger(rng: random.Random, fault: Fault) -> Fault:
+    """Return the fault with its trigger a few operations earlier or later, if it has a trigger."""
+    if not fault.event:
+        return fault
+    shift = rng.randint(-_TRIGGER_SHIFT_MAX, _TRIGGER_SHIFT_MAX)
+    return replace(fault, count=max(1, fault.count + shift))
