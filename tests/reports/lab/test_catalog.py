@@ -105,6 +105,9 @@ def test_every_rule_of_the_lab_has_a_hint() -> None:
         each for each in resources.files("tercet.sim.model.lab").iterdir() if each.name.endswith(".py")
     ]
     source = "".join(module.read_text() for module in modules)
-    rules = set(re.findall(r'(?:RuleViolation|\.wait)\(\s*"([\w ]+)"', source))
+    rules = set(re.findall(r'(?:RuleViolation\(\s*|rule=)"([\w ]+)"', source))
+    for alternatives in re.findall(r'rule = "([\w ]+)" if \w+ else "([\w ]+)"', source):
+        rules.update(alternatives)
     assert len(rules) > 25
+    assert {"no change", "no response"} <= rules
     assert rules <= HINTS.keys()
