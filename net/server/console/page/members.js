@@ -13,7 +13,7 @@ const SNAPSHOT_TIMEOUT_MS = 600_000;
 const ALARMS = {
   NOSPACE:
     "This member's database exceeds its quota, so the cluster rejects writes. " +
-    "Delete keys or compact, then disarm the alarm.",
+    "Delete keys, compact, and then disarm the alarm.",
   CORRUPT:
     "This member's data differs from its peers', so the cluster rejects writes. " +
     "Replace this member, then disarm the alarm.",
