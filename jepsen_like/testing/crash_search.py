@@ -346,8 +346,8 @@ class _CrashSweep:
     ) -> Iterator[SimulationResult]:
         """Make a run for each sequence of crash points, and yield the results.
 
-        Stop when the whole sweep, including its earlier runs, has spent ``share`` of its allowance. The
-        sequences that were not tried remain in the iterator.
+        The *allowance* is the part of the search's budget that this sweep may spend. Stop when all runs of
+        the sweep together have spent ``share`` of it. The untried sequences remain in the iterator.
         """
         while self._has_allowance(share):
             points = next(sequences, None)
@@ -356,7 +356,10 @@ class _CrashSweep:
             yield self._crash_at(points, charge_to=self._budget)
 
     def _crash_shortly_after(self, point: CrashPoint) -> SimulationResult:
-        """Make a run with a crash a few ms after a point, when an fsync that began there has finished."""
+        """Make a run with a crash a few ms after ``point``, which is a host's last file call.
+
+        An fsync at that point has finished by then, so the crash exposes the data that is never synced.
+        """
         kind = self._stage.crash_kind
         fault = point.fault(kind, lag=_LAG_AFTER_LAST_CALL_MS)
         seed = self._seeds.choose_for_lagged_fault(kind)

@@ -200,7 +200,10 @@ def _with_context(lines: Sequence[SourceLine | None], context: int) -> Iterator[
 
 
 def format_fault_count(timeline: Sequence[TimelineEvent]) -> str:
-    """Return text such as "with 2 injected faults". It counts those that fired, including the test's own."""
+    """Return text such as "with 2 injected faults".
+
+    Every fault that has fired counts, whether the search has scheduled it or the test function has caused it.
+    """
     faults = [event for event in timeline if event.kind == "fault"]
     if not faults:
         return "without any injected fault"

@@ -539,6 +539,7 @@ class FaultPlacer:
         """Return the hosts on which this kind of fault can have an effect, or all hosts if there are none."""
         if kind in _DISK_KINDS and self._writing_hosts:
             return self._writing_hosts
+        # This kind kills one program and spares the others, so it needs a "shared" host, which runs several.
         if kind == "kill-process" and self._shared_hosts:
             return self._shared_hosts
         return self._hosts
@@ -586,15 +587,18 @@ class FaultPlacer:
     def _fault_without_trigger(
         self, rng: random.Random, rule: _ApplicableRule, io: HostIo, at: float
     ) -> Fault:
-        """Return a fault of random length that affects the host of ``io``, and starts at ``at`` seconds."""
+        """Return a fault of the rule's kind, of random length, that affects the host of the operation ``io``.
+
+        The fault starts at ``at`` seconds. The caller may add a *trigger*, which awaits an operation instead.
+        """
         targets = self._choose_targets(rng, rule.kind, io)
         fault = Fault(at=int(at * 1000), kind=rule.kind, targets=targets)
-        is_broadcast = rule.role == "broadcast"
+        is_broadcast = rule.role == "broadcast"  # ``io`` is one of a series of sends to several hosts
         fault = _with_random_duration_and_amount(
             rng, fault, self._longest_range_ms(), is_broadcast=is_broadcast
         )
         if rule.kind == "kill-process":
-            # The amount of this kind selects a process of the host, and 0 is the one that makes the call.
+            # For this kind, ``amount`` selects the process to kill. 0 selects the one that performs ``io``.
             return replace(fault, amount=0)
         return fault
 

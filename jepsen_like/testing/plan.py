@@ -108,7 +108,7 @@ def sorted_by_time(faults: Iterable[Fault]) -> Schedule:
 
 
 def read_plan(text: str) -> TestPlan:
-    """Parse the text form of a plan.
+    """Parse the text form of a plan: a seed, followed by options and faults, as in "7,pct,pause@120+400:c1".
 
     Raises:
         ValueError: The text is invalid. The message names the invalid part.
@@ -128,7 +128,7 @@ def read_plan(text: str) -> TestPlan:
     return TestPlan(
         seed=int(seed),
         schedule=schedule,
-        pct="pct" in parts,
+        pct="pct" in parts,  # tasks are scheduled by random priorities
         preempt=preempt,
         file_system="posix" if "posix" in parts else "common",
     )

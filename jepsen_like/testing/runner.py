@@ -426,15 +426,18 @@ class Runner:
         serve(connection, self._run_in_child, self._adopt_child_state)
 
     def _run_in_child(self, request: _RunRequest) -> tuple[_RunOutcome, _InheritedState]:
-        """Make a run in a forked child. Return the response, and the state that the server inherits."""
+        """Make a run in a child of the fork server.
+
+        Return the outcome for the user's process, and the state that the server keeps for later children.
+        """
         # This process exits after one run, so the simulator may skip its cleanup.
         Kernel.is_single_run_process = True
-        # With ``@given``, the server is inside an example of its own. This run uses the request's instead.
+        # With ``@given``, the server has forked inside a Hypothesis example, which is unrelated to this run.
         forget_current_example()
         # The request lists the lines at which preempting a thread has hung an earlier run. Avoid them.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         outcome = self._run_for_request(request)
-        # The server keeps the result of the set-up and the new imports, so that later children have them.
+        # Later children start from the world that the set-up has left, and reuse this run's new imports.
         saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
         return outcome, _InheritedState(saved_world, warm_up=self._import_cache.added)
 

@@ -238,7 +238,7 @@ def run_in_world(
     if is_rejected:
         error = None
     elif not error:
-        _reissue_warnings(caught_warnings)
+        _reissue_warnings(caught_warnings)  # so that pytest shows them
         # A forgotten ``await`` fails a test that would otherwise pass.
         error = _missing_await_error(caught_warnings)
     return replace(

@@ -166,7 +166,7 @@ class Run:
         linearizability = self._timeline.verdict
         if linearizability.verdict != "invalid":
             return []
-        # The outcome lists the checker's violation before those of all other checks.
+        # The list also has the violations that other checks have found, but that of linearizability is first.
         return self._outcome.violations[:1]
 
     def __str__(self) -> str:

@@ -136,11 +136,12 @@ class Search:
             seed: The argument of ``hypothesis.seed``, or None.
             seconds: The wall time of the search, > 0. With None, the settings determine its length.
         """
-        # If the user has set no budget, crash at every source line even if that exceeds the default one.
+        # Unless the user has set a budget, the search may exceed it to crash once at each line that does I/O.
         has_default_budget = seconds is None and user_settings.max_examples == _DEFAULT_MAX_EXAMPLES
         self._crash_search.must_cover_all_lines = has_default_budget
         budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
+        # Each stage tries its own kinds of fault, until the fraction ``stage_end`` of the budget is spent.
         for stage, stage_end in self._stages_with_ends():
             failure = self._crash_search.find_failure(stage, budget, stage_end)
             if failure is None:
@@ -148,7 +149,7 @@ class Search:
             if failure is not None:
                 return self._shrink(failure) if may_shrink else failure
 
-        # A search that collects its failures gets here even if runs have failed.
+        # Runs may have failed nevertheless: a search can be set to collect its failures instead of stopping.
         return self._first_collected_failure(may_shrink=may_shrink)
 
     def _first_collected_failure(self, *, may_shrink: bool) -> SimulationResult | None:

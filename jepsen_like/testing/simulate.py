@@ -307,7 +307,8 @@ class DecoratedTest:
 
         It provides None if this process does not start such servers.
         """
-        # Under pytest, only the fork server starts them, and only its session has a directory.
+        # Under pytest, the test has a session. Its directory is None except in the fork server, the helper
+        # process that forks the runs, because only that process starts such servers.
         if self.session is not None:
             return nullcontext(self.session.directory)
         if self.world_config.servers:
@@ -628,7 +629,7 @@ def _run_baseline(runner: Runner) -> SimulationResult:
 
 
 def _set_up_error_with_report(result: SimulationResult) -> BaseException:
-    """Return the error of a set-up, with its report."""
+    """Return the error of a failed run of the test's set-up function, with that run's timeline as a note."""
     error = result.error
     assert error is not None
     timeline = format_test_timeline(result.timeline_with_calls or result.timeline)

@@ -349,7 +349,8 @@ def _is_event_being_converted(name: str, active: Schema) -> bool:
     """Return whether stored events of the class ``name`` may still need an earlier release's conversion."""
     if EVENTS not in active.stored:
         return False
-    # Each unfinished step lists the classes of event that it converts as the parts of its shape.
+    # A *step* holds the conversions of one deployment, and remains until all stored events have been
+    # rewritten. The keys of ``step.shape.parts`` are the names of the event classes that it converts.
     return any(name in step.shape.parts for step in active.stored[EVENTS].steps)
 
 

@@ -374,6 +374,9 @@ class StampedCodec(Codec):
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value with the current stamp, and with the hidden attributes that its records had.
 
+        The *stamp* is a prefix that tells later readers which conversions the value needs. A *hidden*
+        attribute is stored, but the active class lacks it, as after a rollback.
+
         Args:
             previous: The stored row that the value replaces; None if there is none. A record that the call
                 has created takes its hidden attributes from the record at the same place in this row.
@@ -430,13 +433,14 @@ class StampedCodec(Codec):
     ) -> None:
         """Add the hidden attributes to each record in a value that is about to be stored.
 
-        A record that the call has read gets its own back. A new record inherits those of the stored record
-        that it replaces.
+        A *hidden* attribute is stored, but the active class lacks it, as after a rollback. A record that the
+        call has read gets its own back. A new record inherits those of the stored record that it replaces.
 
         Args:
             data: The value as plain data, which is changed in place.
             value: The same value as its declared type. Its objects tell which records the call has read.
             replaced: The plain data that is stored in the same position; None if there is none.
+            enclosing: The shapes of the records around the value, to which a recursive type refers.
         """
         shape, enclosing = resolve_shape(shape, data, enclosing)
         earlier_form = self._earlier_form(shape, data, value, replaced)

@@ -363,7 +363,8 @@ class Definition:
         self.conversions: dict[str, Callable[[Any], Any]] = {}
         #: The names of those functions, by the class that they convert and then by version.
         self._conversions_by_class: dict[Any, dict[int, str]] = {}
-        #: The records that the running call has read, with the stored attributes that this class lacks.
+        #: The records that the running call has read, each with the stored data from which it was decoded.
+        #: That data may have attributes that this class lacks, which a write of the record must preserve.
         self.stored_forms: StoredForms = {}
         self._field_types = get_type_hints(machine, include_extras=True)  # the type of each field
         self._field_names: list[str] = []  # the names of all fields, in the order of declaration

@@ -329,9 +329,12 @@ class Evaluator:
         """Make a class the active one, which runs its ``upgrade``.
 
         If that fails or must wait, the state machine is listed in ``batch.problems`` or ``batch.postponed``.
+        This generator yields the call that runs the user's code, and receives its outcome.
         """
         name = definition.name
         previous_schema = self.schemas.get(name)  # None: the state machine is new
+        # An ``upgrade`` may crash the leader. As a *suspect*, it runs only after the log has recorded the
+        # attempt, and is given up after repeated crashes.
         suspect = None
         if previous_schema is not None:
             reason = self._why_unreadable(definition, previous_schema)
@@ -347,7 +350,7 @@ class Evaluator:
         if outcome is Decision.GIVE_UP:
             batch.problems[name] = f"{activation.name} {GIVEN_UP}: change it, or raise the version"
             return
-        if isinstance(outcome, Decision):  # the upgrade has not run yet
+        if isinstance(outcome, Decision):  # any other decision makes the upgrade wait
             batch.postponed.append(name)
             return
         self._finish_activation(batch, definition, activation, outcome)
@@ -620,7 +623,8 @@ class Evaluator:
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> UserCodeJob:
         """Start or continue a request, and append the outcomes of its calls to ``progress``.
 
-        The request stays incomplete if the entry fills up or a call must wait. A later entry continues it.
+        The request stays incomplete if ``batch``, the log entry being built, fills up or a call must wait. A
+        later entry continues it. This generator yields each call of user code, and receives its outcome.
         """
         request = progress.request
         # A change of a subscription has the action CALL too, so only its options identify it.

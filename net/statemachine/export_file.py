@@ -82,7 +82,8 @@ class _Header(msgspec.Struct):
 def _value_fields(stored: bytes) -> dict[str, Any]:
     """Return the ``value``, ``stamp`` and ``raw`` that represent the bytes of a row in its line of the file.
 
-    ``raw`` is included only if an import could not reproduce the bytes from ``value``.
+    The *stamp* is a number at the start of the row that tells which conversions its value needs. ``value`` is
+    the rest as JSON. ``raw`` is included only if an import could not reproduce the bytes from ``value``.
     """
     stamp, data = split_stamp(stored)
     if stamp_prefix(stamp) + data != stored:

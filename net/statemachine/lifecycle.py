@@ -83,11 +83,11 @@ class Lifecycle:
 
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
-        #: The unfinished operation of each name that has one.
+        #: The unfinished import, renaming or deletion of each state machine that has one, by name.
         self.operations = stored_operations(rows)
-        #: The announced classes by state machine and member. The leader sets this before each request.
+        #: The class that each member runs, by state machine and member ID. The leader sets this per request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
-        #: The leader must call ``advance_operation`` in further entries.
+        #: An operation still has rows to move or delete, so the leader must call ``advance_operation``.
         self.has_work = self._next_name_to_advance() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
         self.has_changed_schemas = False
@@ -351,7 +351,10 @@ class Lifecycle:
         return groups
 
     def _index_event(self, name: str, event: Event) -> None:
-        """Record an imported event as the newest of its class, unless a newer one is recorded."""
+        """Add an imported event to the index that has the number of the newest event of each class.
+
+        A deployment uses that index to tell which classes still have retained events.
+        """
         key = short_key(event.type.encode())
         encoded_newest_number = self._rows[name + NEWEST_EVENTS].get(key)
         if encoded_newest_number is None or msgspec.msgpack.decode(encoded_newest_number) < event.number:

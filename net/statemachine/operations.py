@@ -63,7 +63,7 @@ _decode: Final = msgspec.msgpack.Decoder(Operation).decode
 
 
 def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
-    """Return the operation of each name that has one."""
+    """Return the unfinished import, renaming or deletion of each state machine that has one, by name."""
     rows = groups.get(OPERATIONS)
     if not rows:
         return {}

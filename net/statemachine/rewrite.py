@@ -194,16 +194,18 @@ class Rewriter:
         return max(earliest, self.paused_until)
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
-        """Return the batch that is due next, and its identity if it may have crashed an earlier leader.
+        """Return the next batch of stored values to convert, and a ``CrashSuspect`` or None.
 
-        With such an identity, the log must record the attempt before the batch runs. With None, it just runs.
+        A batch is a *suspect* if its conversions may have crashed an earlier leader. The log must then record
+        each attempt before the batch runs, so that the cluster can give it up after repeated crashes.
         """
         target = min(self._due_by_target, key=lambda target: self._due_by_target[target])
         position = self._start_of_next_batch(target)
         suspect = self._batch_suspect(scope.definition, target, position)
         if suspect is not None and self._was_attempted_by_earlier_leader(suspect, attempts):
-            # One of the next values may crash the member. Crashes are counted by the position at which a
-            # batch starts. A small batch could succeed just before that value, and the count would restart.
+            # Use the largest size, so that this batch again includes the value that causes the crash. Crashes
+            # are counted by a batch's starting position. If a smaller batch succeeded, the next one would
+            # start at a new position, with a new count.
             self._batch_size = VALUES_MAX
         self._last_suspect = suspect
         batch = RewriteBatch(scope, target=target, position=position, values_max=self._batch_size)
@@ -291,7 +293,10 @@ class Rewriter:
             self._batch_size = (self._batch_size + 1) // 2
 
     def _finish_target(self, target: str) -> None:
-        """Remove the steps of a target from the active schema, because no stored value needs them."""
+        """End the rewrite of ``target`` (a field, the events or the timers), whose values are all converted.
+
+        Its *steps*, the conversions that older values needed, are removed from the active schema.
+        """
         del self._due_by_target[target]
         schema = self._schemas[self._machine]
         stored = dict(schema.stored)

@@ -233,7 +233,8 @@ class Sessions:
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
         session.last_used = now
-        # The client never retries a command below ``first_pending``, so the session may reject those.
+        # The session rejects the sequence numbers below ``floor``, and so needs no results for them. The
+        # client never retries a command below ``first_pending``, so the floor can rise to that number.
         session.floor = max(session.floor, calls.first_pending)
 
         # Delete the oldest results while the client no longer needs them, or the session has too many.

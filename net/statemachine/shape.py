@@ -125,7 +125,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         return sorted(versions)
 
     def with_conversions_after(self, version: int) -> Shape:
-        """Return a copy of this shape without the conversions up to ``version``, also in its nested parts."""
+        """Return a copy with only the conversions to versions above ``version``, at every nesting level."""
         return replace(
             self,
             parts={name: part.with_conversions_after(version) for name, part in self.parts.items()},
@@ -249,7 +249,12 @@ class _ShapeBuilder(msgspec.Struct):
                     )
 
     def _record_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
-        """Return the shape of a class with attributes, such as a dataclass or a NamedTuple."""
+        """Return the shape of a *record*: a class with attributes, such as a dataclass or a NamedTuple.
+
+        Args:
+            info: The class, as ``msgspec.inspect`` describes it.
+            records: That description and those of the enclosing records, which reveal a recursive type.
+        """
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
         parts = {}
         for position, field in enumerate(info.fields):
@@ -258,7 +263,7 @@ class _ShapeBuilder(msgspec.Struct):
             parts[key] = self._attribute_shape(field, records)
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
-        # The tag is part of the kind, so that a record with another tag counts as another type.
+        # A tag tells the records of a union apart. As part of the kind, another tag makes it another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 

@@ -222,7 +222,8 @@ class Table(MutableMapping[K, V]):
             if row_key in self._live_values:  # it was assigned, or has already been decoded
                 yield row_key, self._live_values[row_key]
             elif self._stored_rows is not rows_at_start:
-                # ``data`` is stale: the loop has cleared the table, or in a unit test has called a method.
+                # The table has been reset, so ``data`` is stale. The loop has called ``clear`` or, in a unit
+                # test, a method of the state machine, after which its tables are reopened.
                 if self._has_item(row_key):
                     yield row_key, self._value_or_missing(row_key)
             elif row_key in self._deleted_keys:

@@ -254,8 +254,8 @@ def _encode_float(key: Any) -> bytes:
 
 
 def _encode_str(key: Any) -> bytes:
-    """Encode a string as UTF-8 with a terminating zero."""
-    if type(key) is not str:
+    """Encode a string as the type marker "s", its UTF-8 with zeros escaped, and a terminating zero."""
+    if type(key) is not str:  # saves a call in the common case; a subclass of str is accepted too
         _require_type(key, str)
     utf8 = str.encode(key)  # a subclass may override ``encode``
     return b"s%b\0" % utf8.replace(b"\0", _ESCAPED_ZERO)

@@ -88,10 +88,9 @@ class TimerQueue:
                 self._adjust_count(replaced, -1)
             if timer is not None:
                 self._adjust_count(timer, +1)
+                # A suspended timer must not fire, so the index omits it. Only the key of a row matters there.
                 if not timer.is_suspended:
-                    self._rows.write(
-                        self._due_group, _due_key(timer), _NIL
-                    )  # only the key of this row matters
+                    self._rows.write(self._due_group, _due_key(timer), _NIL)
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""

@@ -210,6 +210,7 @@ class HostThread:
                 await self._serve_requests()
         finally:
             # If the block was cut short, the real thread is still waiting for its turn, and has to end too.
+            # That is impossible for a frozen thread, which ``freeze`` has blocked forever.
             if not (self._has_returned or self._is_frozen):
                 self._kill_and_unwind()
             result = self._result
@@ -317,7 +318,8 @@ class HostThread:
         """Let the real thread run, and block Trio's thread until it waits again or ends.
 
         Returns:
-            Whether the thread will never run again, because it has returned or is frozen.
+            Whether the thread will never run again, because it has returned or is *frozen*. Python cannot
+            kill a thread, so ``freeze`` blocks one forever if it does not stop.
         """
         kernel = self.kernel
         # From here on, simulated system calls treat this thread as their caller.
@@ -515,7 +517,8 @@ class HostThread:
     def raise_pending_error(self) -> None:
         """Raise the exception that another thread has set with ``PyThreadState_SetAsyncExc``, if any.
 
-        The exception stays pending while the process's main thread is inside C code such as SQLite.
+        Python raises it only between instructions of Python code. So, like a signal handler, it stays pending
+        while the process is inside C code such as SQLite (``defers_handlers``).
         """
         if self.pending_error is not None and not self.state.defers_handlers:
             error = self.pending_error
@@ -575,6 +578,9 @@ async def _await_in_scope(
 
 def _raise_died_in_except_blocks(innermost: FrameType) -> None:
     """Make each of the program's frames in this thread raise ``ProcessDied`` at the next line that it runs.
+
+    The caller is about to raise that error. A frame that catches it continues in an ``except`` block, and
+    gets the error again there. So a killed program cannot go on.
 
     Args:
         innermost: The frame from which the stack is searched outward.

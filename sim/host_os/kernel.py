@@ -268,12 +268,12 @@ class Kernel(ThreadTable):
     def install_descriptor(self, descriptor: int, description: Description) -> None:
         """Make an unused descriptor number refer to ``description``.
 
-        The descriptor belongs to the description's process, or to the caller if several processes share the
-        description.
+        A *description* is an open file, pipe or socket. Normally only ``description.process`` can use it, and
+        gets the descriptor. Once a child has inherited it, several processes can, so the caller gets it.
         """
         self.descriptors[descriptor] = description
-        is_shared = bool(description.sharers)
-        holder = current_process() if is_shared else description.process
+        is_inherited = bool(description.sharers)
+        holder = current_process() if is_inherited else description.process
         self.holders[descriptor] = [holder]
         description.references += 1
 
@@ -360,7 +360,7 @@ class Kernel(ThreadTable):
             description.close()
             description.changed.fire()  # threads that wait on the closed descriptor must not wait forever
         elif is_inherited and closer is description.process:
-            # A description ends with ``description.process``, but other processes may still need it.
+            # The exit of ``description.process`` would close the description, which others still have open.
             self._move_to_remaining_holder(description)
 
     def _remove_holder(self, descriptor: int, process: Process) -> None:

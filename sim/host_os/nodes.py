@@ -171,12 +171,16 @@ class Directory(Node):
             node.links = 2 if isinstance(node, Directory) else 1  # a directory also has the entry "."
 
     def durable_copy(self, copies: dict[Node, Node]) -> Directory:
-        """Return a durable copy of this directory, with copies of all its entries."""
+        """Return a copy of this directory and of all its entries, of which a power cut could lose nothing.
+
+        Args:
+            copies: The copies made so far, by their original. Hard links thus share one copy.
+        """
         copy = super().durable_copy(copies)
         assert isinstance(copy, Directory)
         for name, node in self.entries.items():
             copy.add_preexisting(name, node.durable_copy(copies))
-        # Real names that programs have removed must stay hidden in the copy.
+        # If the directory shows a real one, the real entries that programs have removed must not reappear.
         copy._overridden_real_names |= self._overridden_real_names
         return copy
 

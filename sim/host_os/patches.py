@@ -289,7 +289,10 @@ def _load_module(spec: Any) -> object:
 
 
 def _adapt_private_copy(name: str, module: Any) -> None:
-    """Make a command's own copy of the module ``name`` use the simulated operating system."""
+    """Make a private copy of the module ``name`` use the simulated operating system.
+
+    A *command* is a Python program that a simulated host runs. It imports its own copies of modules.
+    """
     adapt = _ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
     if adapt is not None:
         adapt(module)
@@ -793,14 +796,18 @@ class _Patches:
 
     def install_for_package(self, imported: str) -> None:
         """Install the stand-ins of a package that the run in progress has just imported."""
+        # Resolving a package looks up the attributes to replace in it, and appends them to ``targets``.
         first_new_target = len(self.targets)
         self._resolve_packages(lambda package: package == imported)
         for owner, name, replacement in self.targets[first_new_target:]:
-            self._saved.append(_current_attribute(owner, name))
+            self._saved.append(_current_attribute(owner, name))  # the end of the run restores it
             setattr(owner, name, _value_to_install(replacement))
 
     def _resolve_packages(self, is_available: Callable[[str], bool]) -> None:
-        """Resolve the remaining stand-ins of the top-level packages for which ``is_available`` is true."""
+        """Look up the attributes that the stand-ins are to replace, and add them to ``targets``.
+
+        This covers the names not yet looked up, in each top-level package for which ``is_available`` is true.
+        """
         for qualified_name in list(self._unresolved):
             package = qualified_name.partition(".")[0]
             if is_available(package):

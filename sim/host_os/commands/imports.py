@@ -171,13 +171,20 @@ class Importer:
         This stands in for importlib's ``_lock_unlock_module``, which Python calls if an import finds a module
         whose top level is still running.
         """
-        if self._switcher.is_in_command and name not in self._switcher.shared:
+        # A command (a program on a simulated host) imports its own copy of each module that it does not share
+        # with the test. Those imports take simulated locks, and all others take importlib's real ones.
+        is_private_module = self._switcher.is_in_command and name not in self._switcher.shared
+        if is_private_module:
             _wait_for_import_lock(self._switcher.active, name)
         else:
             _real_lock_unlock_module(name)
 
     def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
-        """Stand in for ``PathFinder.find_spec``. For a command, the cache searches the real directories."""
+        """Stand in for ``PathFinder.find_spec``.
+
+        A *command* is a Python program on a simulated host. Each one imports its modules anew, so a cache
+        answers its searches of the real directories. The test's own imports use the original function.
+        """
         if not self._switcher.is_in_command:
             return _real_find_spec(name, path, target)
         if path is None:  # a top-level module

@@ -81,9 +81,9 @@ class Interpreter:
         self.zone = zone
         #: The default timeout of new sockets in seconds, or None.
         self.socket_timeout: float | None = None
-        #: The attributes of the standard library that this command has patched. Every switch swaps their
-        #: values with the ones stored here. So this holds the original values while the command is active,
-        #: and the command's own values while it is not.
+        #: The attributes of the standard library that this command has patched. Other processes must not see
+        #: the patches, so their values are swapped with these whenever the command starts or stops running.
+        #: This holds the original values while the command runs, and the command's own values otherwise.
         self.overrides: dict[Attribute, Any] = {}
         #: The command has imported a module since it became active, and so may have made new patches.
         self.may_have_new_patches = False

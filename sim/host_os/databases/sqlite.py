@@ -637,10 +637,10 @@ class _ConnectionMethods:
             target_session.call(copy_under_own_lock)  # SQLite uses both connections, so hold both locks
 
     def close(self) -> None:
-        """Close the connection, and end its session unless cursors remain."""
+        """Close the connection, and cancel the cleanup that would close it when its process ends."""
         _ConnectionMethods._close(self)
         session = _session_of(self)
-        # A remaining cursor can keep the files open, so the end of the process must still close it.
+        # The session performs that cleanup. A remaining cursor still needs it, as it can keep files open.
         if session is not None and not session.cursors:
             session.unregister()
 

@@ -564,10 +564,13 @@ ctypes.pythonapi.Py_IncRef(ctypes.py_object(_c_objects))
 
 
 def _c_function(function: Callable[..., int], *argument_types: Any) -> int | None:
-    """Return the address of a C function that calls ``function`` with a pointer and these further types."""
+    """Wrap ``function`` as a C callback for SQLite, and return the callback's address.
+
+    The callback returns an ``int``. Its parameters are a pointer, followed by ``argument_types``.
+    """
     prototype = CFUNCTYPE(c_int, c_void_p, *argument_types)
     pointer = prototype(function)
-    _c_objects.append(pointer)
+    _c_objects.append(pointer)  # the address is valid only while this object exists
     return ctypes.cast(pointer, c_void_p).value
 
 

@@ -311,7 +311,9 @@ class FileSystem:
         self._note_modification(node, old_size)
 
     def _journal_next_truncation(self, node: Node) -> int:
-        """Record in the journal that a file is about to be truncated, and return the stamp of that record.
+        """Record in the journal that a file is about to be truncated.
+
+        Return the record's *stamp*, which is its position in the order of all changes of the file system.
 
         Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation becomes
         durable with any later change in the journal, even if the file itself is never synced.

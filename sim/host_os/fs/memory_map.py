@@ -332,7 +332,10 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     _offset: int  # at which the map starts in that file
 
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
-        """Create a map. For a simulated file, that is a real map of the file's mirror."""
+        """Create a map.
+
+        Linux cannot map a simulated file. So this maps its *mirror*, a real file with the same contents.
+        """
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
         arguments = _arguments_by_name(args, options)
         is_shared = _is_shared_and_writable(arguments)
@@ -351,7 +354,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         length = _length_of_map(length, offset, file.inode.size)
         _require_access(file, is_shared)
         mirror = _mirror_of(file, file.inode, is_shared)
-        with harness():
+        with harness():  # allows access to real files
             self = _RealMap.__new__(cls, mirror.real_file.fileno(), length, *args, **options)
         self._mirror = mirror
         self._file = file
@@ -420,12 +423,13 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         self._file.sync()
 
     def resize(self, newsize: int, /) -> None:
-        """Change the length of the map and the size of its file. If the latter fails, undo the former."""
+        """Change the length of the map and the size of its file. An error leaves the map's old length."""
         mirror = self._begin_call()
         if mirror is None:  # the map has no simulated file
             _RealMap.resize(self, newsize)
             return
-        # ``_remap`` reloads the mirror from the simulated file, so first save the map's stores to that file.
+        # The map shows the mirror, a real copy of the simulated file. ``_remap`` overwrites that copy, so
+        # first save what the program has written to the map.
         mirror.flush(0, mirror.inode.size)
         old_length = len(self)
         self._remap(mirror, newsize)
@@ -438,8 +442,8 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def _remap(self, mirror: _Mirror, length: int) -> None:
         """Change the length of the map, but not the size of the simulated file.
 
-        The real method also resizes the mirror's real file, which can discard data. So that file gets its
-        size and contents back afterward, even if the method fails.
+        The map shows ``mirror``, a real file with the contents of the simulated one. The real ``resize`` also
+        resizes that file, which can discard data. So restore the file afterward, even if ``resize`` fails.
         """
         try:
             _RealMap.resize(self, length)

@@ -280,9 +280,10 @@ def _starts_in_own_directory(path: str) -> bool:
 
 
 def real_path_of(path: Any) -> str | None:
-    """Return where a file is on the real disk, or None unless it is a regular file of the real machine.
+    """Return the path on the real disk of the regular file that the calling host sees at ``path``.
 
-    The result is also None once the host has its own copy of the file.
+    A simulated host can read the files of the real machine. Return None for any other file, including a real
+    one that the host has replaced with its own copy.
     """
     node = find_real_node(path)
     return node.real_path if node is not None and node.kind == stat.S_IFREG else None

@@ -365,7 +365,7 @@ def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
     try:
         is_in_own_run = kernel is Kernel.current and is_guarded_thread()
         if is_in_own_run and owner.alive and kernel.calling_process() is owner:
-            find(descriptor)
+            find(descriptor)  # called only to begin the system call
     finally:
         # The descriptor is closed even if the system call raises, as it does when a fault kills the caller.
         kernel.close(descriptor, owner)

@@ -262,7 +262,8 @@ class _Supervisor:
     def _add_listener(self, poller: select.poll) -> None:
         """Receive the number of a new run and the listener of its filter, and start to poll that listener.
 
-        If the test's process has ended instead, close the socket to it.
+        The *listener* is the descriptor on which Linux delivers the system calls that the run's seccomp
+        filter intercepts. If the test's process has ended instead, close the socket to it.
         """
         run, descriptors, _, _ = socket.recv_fds(self._channel, _RUN_NUMBER_BYTES_MAX, maxfds=1)
         if not descriptors:  # every message has one, so this is the end of the stream
@@ -272,7 +273,7 @@ class _Supervisor:
         listener = descriptors[0]
         poller.register(listener, select.POLLIN)
         self._filters[listener] = _Filter(run=int(run), blocked_calls=set())
-        self._files_opened_by_simulator.clear()  # they were exempt only for the previous run
+        self._files_opened_by_simulator.clear()  # writes to them were allowed only in the previous run
 
     def _respond(self, listener: int) -> None:
         """Receive one system call from a filter's descriptor, and make Linux perform it or fail it."""

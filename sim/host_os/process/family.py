@@ -69,7 +69,8 @@ def _install_end_hooks(process: Process) -> None:
     Calling this again for the same process, as for each child of a parent, adds no second hook.
     """
     process.before_end = partial(_close_shared_descriptors, process)
-    hook_key = _update_relatives_at_end  # any constant that is unique to this hook
+    # ``on_end`` is a dict of hooks. Two ``partial`` objects are never equal, so the function is the key.
+    hook_key = _update_relatives_at_end
     process.on_end.setdefault(hook_key, partial(_update_relatives_at_end, process))
 
 

@@ -465,7 +465,8 @@ class Owners(trio.abc.Instrument):
         if kind == "weak reference":
             _wrap_callback(item, owner)  # the wrapper remembers the owner, so no record is needed
         elif kind == "generator":  # or coroutine
-            # An unstarted coroutine matters because Python would warn that it was never awaited.
+            # Most have no effect when they are freed. The exceptions are those with cleanup code, such as a
+            # ``finally`` block, and an unstarted coroutine, for which Python warns that it was never awaited.
             if _may_run_cleanup_code(item) or _is_unstarted_coroutine(item):
                 self._objects_of(owner).add(item)
         else:
@@ -521,15 +522,16 @@ class Owners(trio.abc.Instrument):
         """Record which process has created each new object that has a finalizer.
 
         The new objects are those in the garbage collector's youngest generation. This also empties that
-        generation, so that no object is recorded twice.
+        generation, so that no object is recorded twice. It then puts a *marker* there: an object that names
+        the owner of the objects that follow it.
         """
         if Kernel.is_single_run_process:  # it exits after this run, so it need not free any garbage
             self._scan_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
             self._mark_empty_generation()
             return
-        # The collection empties the generation. It also triggers ``_on_collection``, which does the scan
-        # before it and creates the next marker after it.
+        # A collection takes the same three steps: it empties the generation, and its callback
+        # ``_on_collection`` does the scan beforehand and creates the marker afterward.
         self._is_own_collection = True
         try:
             gc.collect(generation=0)

@@ -137,6 +137,7 @@ class Task(asyncio.Task[Any]):
     """The result of ``loop.create_task``. Its thread closes it if the process dies."""
 
     def __init__(self, coro: Any, *, name: Any = None, **options: Any) -> None:
+        # The default hash and name would differ between runs, so derive both from a count within the run.
         number, self._hash = _next_number_and_hash("Task")
         super().__init__(coro, name=name or f"Task-{number}", **options)  # the name appears in logs
         # Register the task with its simulated thread, which closes it if the process dies.

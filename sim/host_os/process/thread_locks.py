@@ -736,9 +736,10 @@ def _wait_for_lock(
         return False
     real_acquire = _real_acquire_lock if type(lock) is _Lock else _real_acquire_rlock
     # A lock that the run knows nothing about may be held by a thread outside the simulation. That thread
-    # needs real time to release it, so first wait briefly in real time.
-    is_new_lock_of_condition = call_kind is _CONDITION_SLEEP
-    is_simulated_lock = is_new_lock_of_condition or lock in table.held or lock in table.creation_sites
+    # needs real time to release it, so first wait briefly in real time. This does not apply to the private
+    # lock that ``Condition.wait`` creates in order to sleep on it until ``notify``.
+    is_sleep_of_condition = call_kind is _CONDITION_SLEEP
+    is_simulated_lock = is_sleep_of_condition or lock in table.held or lock in table.creation_sites
     if not is_simulated_lock:
         was_acquired = real_acquire(lock, timeout=_REAL_WAIT_SECONDS)
         if was_acquired:

@@ -113,11 +113,12 @@ def _initialize_shared_memory(shared: _SharedMemory, seed: int, wall_ns: int) ->
     # Redis seeds its random generators with the wall time at its start. To make them depend on the run's
     # seed, the server's wall clock starts early by a fraction of a second that the seed determines.
     shared.wall = wall_ns - seed % SECOND
-    shared.monotonic = SECOND
+    shared.monotonic = SECOND  # the same in every run
     shared.entropy = seed
     shared.simulator_pid = os.getpid()
     shared.next_pid = _FIRST_PID
-    # The new server runs without waiting for its turn, so neither semaphore is available at first.
+    # The simulator and the server take turns: the simulator waits on ``idle``, and the server on ``turn``.
+    # A new server already has the turn, so both semaphores start at 0.
     initial_value = 0
     _libc().sem_init(shared.idle, _SHARED_BETWEEN_PROCESSES, initial_value)
     _libc().sem_init(shared.processes[_MAIN_SLOT].turn, _SHARED_BETWEEN_PROCESSES, initial_value)

@@ -36,7 +36,7 @@ def process_options(**variables: str) -> dict[str, Any]:
     if "LD_LIBRARY_PATH" in os.environ:
         environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
     options: dict[str, Any] = {"env": environment, "stdin": subprocess.DEVNULL}
-    if os.geteuid() == 0:
+    if os.geteuid() == 0:  # PostgreSQL does not run as root, so switch to the user "nobody"
         options |= {"user": _NOBODY_ID, "group": _NOBODY_ID, "extra_groups": []}
     return options
 

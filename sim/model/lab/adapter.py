@@ -420,6 +420,7 @@ class Incarnation:
         try:
             self._host.deliver_response(self, request, result)
         except RuleViolation as violation:
+            # The caller is the student's handler, which could catch an exception that is raised here.
             self._raise_after_handler(violation)
 
     def _save(self) -> None:
@@ -457,8 +458,9 @@ class Incarnation:
     def _record_shortened_log_without_snapshot(self) -> None:
         """Record if a ``save`` writes a log that has lost its first entry, together with the old snapshot.
 
-        This is not yet a mistake: a follower also loses that entry if it conflicts with the leader's log.
-        The rules report it if the same handler goes on to set a new snapshot.
+        A compaction must save the shortened log and the new snapshot together, or a crash between the two
+        saves loses entries. But a follower also loses its first entry if that conflicts with the leader's
+        log. So the rules report a mistake only if the same handler goes on to set a new snapshot.
         """
         server = self.student_server
         before_handler = self.in_memory  # it is updated only when the running handler has returned
@@ -541,7 +543,8 @@ class Incarnation:
         A snapshot holds only committed entries. The lab does this so that the student's code need not.
         """
         server = self.student_server
-        if server.snapshot.last_index > self.in_memory.snapshot.last_index:
+        previous_snapshot = self.in_memory.snapshot  # ``in_memory`` is a copy from before the handler
+        if server.snapshot.last_index > previous_snapshot.last_index:
             server.commit_index = max(server.commit_index, server.snapshot.last_index)
 
     def _set_state_and_in_memory(self, core_log: Log, log_copy: list[Entry]) -> None:

@@ -171,6 +171,7 @@ class ElectionRules:
         after = node.state
         has_adopted_term = before.current_term < request.term and after.current_term == request.term
         if has_adopted_term:
+            # From now on, ``_check_denial`` knows that the server takes part in this term's election.
             self._terms_from_vote_request[node] = request.term
         # A vote or a leader from an earlier term does not count in the new one.
         had_not_voted = has_adopted_term or not before.voted_for
@@ -181,7 +182,8 @@ class ElectionRules:
             self._check_granted_vote(node, is_first_vote=had_not_voted, has_reset_timer=has_reset_timer)
             return
 
-        # A denial is no reason to reset the timer. Adopting a later term may be one, depending on the style.
+        # A denial must not reset the timer. But some correct solutions reset it whenever they adopt a later
+        # term, so check only a request from the server's own term.
         if has_reset_timer and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
         # An earlier vote or a known leader in this term justifies the denial. Otherwise, check the logs.

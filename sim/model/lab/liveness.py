@@ -412,7 +412,8 @@ class _LivenessPhase:
         change = _MembershipChange(self._world, members, server)
         if change.is_addition:
             self._run_only((*members, server))
-        # A new server runs, but the goals do not apply to it until the change is committed.
+        # ``_run_only`` has made a new server one of those that must make progress. Undo that, because it is
+        # not a member until the change is committed.
         self._goal_servers = members
         verb = "add" if change.is_addition else "remove"
         self.run_until_goal(

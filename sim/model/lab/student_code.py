@@ -236,10 +236,13 @@ class SharedState:
         """Undo all changes, so that the next run does not depend on this one."""
         owners = {id(owner): owner for owner in (*self._namespaces, *self._classes)}
         for variable in self._changed_variables():
-            if variable.owner_id in owners:  # not for a default argument, which changes only in place
+            # A global or a class attribute may have been assigned. A default argument, whose owner is a
+            # function, can only have been changed in place.
+            if variable.owner_id in owners:
                 self._restore_binding(owners[variable.owner_id], variable)
             self._restore_contents(variable)
-        # Some objects cannot be restored. Accept their current state, so that the next run is not blamed.
+        # Changes are detected by comparing fingerprints. Some objects cannot be restored, so take new
+        # fingerprints, or else the next run would be reported for the changes of this one.
         self._fingerprints = self._current_fingerprints()
 
     def _restore_binding(self, owner: object, variable: _Variable) -> None:

@@ -200,7 +200,8 @@ class LabWorld(World):
         resets_before = server.timer_reset_count
         saves_before = server.save_count
 
-        new_entries = None  # stays None if the server's state does not change
+        # The entries that the step adds to the log, perhaps none. It stays None if no state changes at all.
+        new_entries = None
         try:
             method(server, *arguments)
             new_entries = server.refresh_state()
@@ -211,7 +212,7 @@ class LabWorld(World):
         node.state = server.state
 
         if new_entries is not None:
-            self._delivered_at_last_change = self._delivered_count
+            self._delivered_at_last_change = self._delivered_count  # for the detection of message storms
             self.rules.check_state_change(server, before, persistent_before, new_entries)
         self._check_reaction(server, event, before, has_reset_timer=server.timer_reset_count != resets_before)
 

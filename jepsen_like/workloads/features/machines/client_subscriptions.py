@@ -227,7 +227,11 @@ class _CompetingConsumers:
         self.feature.check(start is not None and start >= acknowledged_before, text)
 
     async def _receive_stories(self, events: NamedSubscription[Story]) -> None:
-        """Receive stories in order and acknowledge some, until this consumer leaves or loses its lock."""
+        """Receive ``Story`` events in order and acknowledge some.
+
+        This ends when the consumer loses the subscription's lock, or *abandons* a story: it leaves without
+        acknowledging that story, which the next consumer must then receive again.
+        """
         position = events.position or 0  # never None, because the caller has entered the subscription
         self._check_and_record_start(position)
         while True:
@@ -235,7 +239,8 @@ class _CompetingConsumers:
                 position = await self._receive_story(events, after=position)
             except EventsLost:
                 # The cluster retains unacknowledged events. So this is legal only if the other consumer has
-                # taken over and acknowledged them, before this one has noticed the loss of its lock.
+                # taken over and acknowledged them, before this one has noticed the loss of its lock. The
+                # check raises in either case, which ends the loop.
                 await self._check_lock_was_lost(events, "unacknowledged events were dropped")
             is_last_story = _first_story_after(position) > self.progress.last_event
             if self._wants_to_abandon(is_last_story):
@@ -318,8 +323,11 @@ class _CompetingConsumers:
         raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
 
     async def _read_without_acknowledging(self, events: NamedSubscription[Story]) -> None:
-        """Receive stories for a while. If the client wrongly acknowledges one, the next consumer notices."""
-        # Events may be lost if the other consumer has taken over meanwhile.
+        """Receive further stories for a while, to test that the client does not acknowledge them by itself.
+
+        If it did, the next consumer would begin after those stories, and fail its check of the position.
+        """
+        # ``EventsLost`` is legal: the other consumer may have taken over and acknowledged the next events.
         with self.feature.clock.timeout(_READ_ON_SECONDS), suppress(EventsLost):
             async for _ in events:
                 pass

@@ -202,7 +202,7 @@ class _FeedModel:
     async def change_subscription(self) -> None:
         """Open, advance or remove a random subscription, and compare the response with the model."""
         request = self._random_change()
-        if request.action == rpc.SubscriptionRequest.REMOVE:  # needs no lock
+        if request.action == rpc.SubscriptionRequest.REMOVE:  # unlike the others, it needs no consumer's lock
             await self._remove(request)
         elif self.rng.random() < 0.1:
             await self._check_wrong_lock_is_rejected(request)

@@ -355,11 +355,12 @@ class _MeterModel:
 
         Args:
             count: The counter, as a query has read it.
-            last_event: The last event that this query has seen. The model has received it.
+            last_event: The number of the newest event at the time of that query. The model has already
+                received all events up to this one, and perhaps later ones.
         """
         check = self.feature.check
         event_count = len(self.results_in_events)
-        # Events after ``last_event`` may belong to increments that the query has not seen.
+        # Later events may belong to increments that ``count`` lacks, so the numbers cannot be compared then.
         has_later_events = self.last_event > last_event
         check(has_later_events or count == event_count, f"{count} calls have {event_count} events")
         for token, returned in self.returned_results.items():

@@ -222,7 +222,11 @@ class _Poller(AsyncIterator[None]):
         self._rounds_begun = 0
 
     async def __anext__(self) -> None:
-        """Pause, except before the first round. After the last pause, raise ``Indeterminate``."""
+        """Wait until the loop's body should run again. The first round begins immediately.
+
+        Each round is followed by the next of ``_POLL_PAUSES_SECONDS``. The last pause ends in a timeout,
+        which raises ``Indeterminate``.
+        """
         if self._rounds_begun > 0:
             await self._feature.clock.sleep(_POLL_PAUSES_SECONDS[self._rounds_begun - 1])
         if self._rounds_begun == len(_POLL_PAUSES_SECONDS):

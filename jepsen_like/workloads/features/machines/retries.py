@@ -343,12 +343,14 @@ class _Session:
     async def _check_expiry_is_justified(self, used_at: float) -> None:
         """Check that the cluster had a reason to expire this session, which was last used at ``used_at``.
 
-        The valid reasons are a limit on sessions or calls, a long idle time, and a change of the user.
+        The valid reasons are a limit on sessions or calls, a long idle time, and a change of the user. The
+        client becomes another user, who lacks the session, if a workload enables or disables authentication.
         """
         limits = (sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX)
+        # Some runs lower the cluster's limits so that ordinary calls reach them. Any expiry is then legal.
         if any(is_lowered_in_this_run(limit) for limit in limits):
-            return  # the calls may have reached that limit, so any expiry is legal
-        now = await call(self.feature, Gate.time)
+            return
+        now = await call(self.feature, Gate.time)  # the replicated time, like ``used_at``
         idle_seconds = now - used_at
         was_idle = may_have_expired(self.feature, age=idle_seconds, lifetime=sessions.IDLE_SECONDS)
         text = f"a session expired after {idle_seconds:.3f} s"

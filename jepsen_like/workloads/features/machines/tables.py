@@ -62,7 +62,10 @@ _CALL_DELAYS_SECONDS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
     },
 )
 async def run_machines(feature: FeatureClient) -> None:
-    """Run random programs on ``Ledger`` and compare them with the model, while ``exactly-once`` adds load."""
+    """Call commands of ``Ledger`` that read and write its tables at random, and compare them with a model.
+
+    The workload ``exactly-once`` runs concurrently to add load.
+    """
     # The model lasts for the whole run, even if this client is restarted.
     model: _LedgerModel = feature.recorder.shared.setdefault("g/machines/ledger", _LedgerModel())
     try:
@@ -134,12 +137,15 @@ class _LedgerModel:
         """Run a program on the cluster, and check that it reads the same as on a copy of the model's state.
 
         Args:
+            seed: Generates the *program*, a random series of reads and writes that one command performs.
             ending: The action of the command after the program, such as "commit" or "roll back".
 
         Returns:
             The number of commands that the cluster had applied before it ran the program.
         """
-        since = len(self.applied_seeds)  # the report lists the commands that follow these known ones
+        # Concurrent commands may be applied before this one. So the command reports the seeds of all that
+        # follow the ``since`` commands that the model knows, and the model replays them before comparing.
+        since = len(self.applied_seeds)
         attempt = partial(_call_ledger, feature, seed, since, ending=ending)
         report = await feature.expect_ok("run", attempt, key=ending, value=seed)
         position = self._replay_earlier_commands(feature, since, report)

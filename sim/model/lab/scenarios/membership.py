@@ -322,6 +322,7 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
     # The follower receives only the leader's last entry, which is the change.
     change_index = script.last_index(leader)
     script.deliver_entries(leader, follower, after_index=max(0, change_index - 1))
+    # If the follower has adopted the change, it now counts its majorities wrongly, which the rules report.
     _campaign_and_lead(script, server=follower, changed=removed)
 
 
