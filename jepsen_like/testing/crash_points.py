@@ -136,11 +136,14 @@ class PointSeeds:
         return seed
 
     def choose_for_lagged_fault(self, kind: str) -> int:
-        """Return the seed for a run in which a fault starts a few ms after a point of the baseline."""
-        # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
+        """Return the seed for a run in which a fault starts a few ms after a crash point.
+
+        The point comes from the baseline, the run without faults. Another seed may not reach it.
+        """
+        # A power cut is worth that risk, because the seed also decides which unsynced writes it loses.
         if kind in POWER_CUTS:
             return next(self._new_seeds)
-        return self._baseline_seed  # no other seed is sure to reach the point
+        return self._baseline_seed
 
 
 def _is_file_call(io: HostIo) -> bool:

@@ -123,7 +123,10 @@ class CrashSearch:
         return self._try_failing_calls(stage, call_fault_kinds, budget, allowance_end)
 
     def _points_by_crash_kind(self, stage: Stage) -> dict[str, list[CrashPoint]]:
-        """Return the points to try for each kind of crash that the stage allows and that has any."""
+        """Return the crash points to try in this stage of the search, by kind of crash.
+
+        A stage has one main kind, such as "kill". A kind is omitted if it is not allowed or has no points.
+        """
         candidates = {stage.crash_kind: self._points}
         if stage.crash_kind == "kill":
             # On a host with several programs, also kill only the one that makes the call. The others keep
@@ -213,11 +216,14 @@ class CrashSearch:
         return result
 
     def _plan_calls_to_fail(self, kinds: Sequence[str]) -> tuple[list[_CallToFail], list[_CallToFail]]:
-        """Return this shard's file calls to fail, and tell the summary that they exist.
+        """Return the file calls that the search should make fail, and report them to the coverage summary.
+
+        If the search is split over several shards, the result has only this shard's share.
 
         Returns:
-            Two lists. The first has one call for each source line and kind of fault, and the second has all
-            other calls. In both, the kinds alternate, so that a short search tries each of them.
+            Two lists. The first covers the code quickly: it has one call for each source line and kind of
+            fault. The second has the other calls. In both, the kinds alternate, so that a short search tries
+            each of them.
         """
         line_calls_by_kind: list[list[_CallToFail]] = []
         other_calls_by_kind: list[list[_CallToFail]] = []
@@ -386,9 +392,8 @@ class _CrashSweep:
     def _record_as_tried(self, points: CrashSequence) -> None:
         """Tell the summary that a run has crashed at one point, and possibly again in the recovery."""
         label = self._stage.crash_kind if len(points) == 1 else self._recovery_label
-        # The summary counts the points both for each kind of crash and for all kinds together.
-        self._summary.add_tried_point(label, _key_across_runs(points))
-        self._summary.add_crashed_point(points[0])
+        self._summary.add_tried_point(label, _key_across_runs(points))  # for the count of this label
+        self._summary.add_crashed_point(points[0])  # for the total over all kinds, without second crashes
 
     def _collect_recovery_points(self, first_point: CrashPoint, result: SimulationResult) -> None:
         """Remember where a second crash could interrupt the recovery of a run that crashed at one point."""

@@ -354,7 +354,7 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
 @cache  # so that the errors of two runs have the same type
 def rebuild_class(described: ClassDescription) -> Any:
     """Return the described exception class if this process has it, and otherwise a substitute for it."""
-    if described.is_shared:
+    if described.is_shared:  # otherwise, a class with that name in this process may be an unrelated one
         existing = _find_existing_class(described)
         if existing is not None:
             return existing

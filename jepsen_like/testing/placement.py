@@ -180,9 +180,8 @@ class DrawnRandom(random.Random):
         part_size = n // _RANGE_PARTS + 1
         part = self._randbelow(_RANGE_PARTS)
         offset = self._randbelow(part_size)
-        return min(
-            part * part_size + offset, n - 1
-        )  # ``part_size`` is rounded up, so the sum may be too large
+        # ``part_size`` is rounded up, so the sum may be too large.
+        return min(part * part_size + offset, n - 1)
 
     def random(self) -> float:
         """Return one of a few evenly spaced values from 0 up to, but excluding, 1."""
@@ -270,11 +269,14 @@ class _RoleTracker:
         self._replies_left: Counter[str] = Counter()
 
     def add_receive(self, receive: _Operation) -> None:
-        """Record a receive. On a host that writes files, the next send counts as a reply."""
+        """Record a receive. On a host that writes files, the next send counts as a reply.
+
+        The search aims power cuts at replies, which may acknowledge data that is not durable yet.
+        """
         host = receive.io.host
         self._last_receive[host] = receive
         if host in self._writing_hosts:
-            # Do not lower the count that an earlier write has set.
+            # After a write, more than one send counts as a reply. Keep that higher count.
             self._replies_left[host] = max(self._replies_left[host], 1)
 
     def add_write(self, write: _Operation) -> None:
@@ -554,10 +556,12 @@ class FaultPlacer:
     def _place_fault(
         self, rng: random.Random, rule: _ApplicableRule, previous: _PlacedFault | None
     ) -> _PlacedFault:
-        """Return a fault that starts at one of the rule's operations.
+        """Return a fault that starts at a random I/O operation of the baseline, the run without faults.
+
+        Most faults get a trigger, which waits for that operation during the run and then starts the fault.
 
         Args:
-            rule: The kind of fault, and the operations of the baseline at which it can start.
+            rule: The kind of fault, and the operations at which it can start.
             previous: If not None, the new fault starts during or soon after this one.
         """
         operations = rng.choice(rule.operations_by_host)
@@ -574,7 +578,7 @@ class FaultPlacer:
         fault = self._fault_without_trigger(rng, rule, operation.io, at)
 
         if Trait.ARMED in KINDS[rule.kind].traits:
-            # This kind needs no trigger, because it waits for ``amount`` operations by itself.
+            # This kind has a built-in trigger: it counts ``amount`` operations, and then takes effect.
             fault = replace(fault, amount=rng.randint(1, _TRIGGER_COUNT_MAX))
         elif rule.kind in CALL_FAULTS:
             # This kind makes one file call fail, so it must start just before that call, whatever ``at`` is.
@@ -651,7 +655,8 @@ def _starting_together_with(fault: Fault, other: Fault) -> Fault:
         duration=fault.duration,
         targets=fault.targets,
         amount=fault.amount,
-        is_before=False,  # only ``other`` may need to start before its file call takes effect
+        # ``other`` may start just before a file call in order to disrupt it. The new fault has no such need.
+        is_before=False,
     )
 
 

@@ -393,7 +393,8 @@ class DecoratedTest:
     def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
         """Return the run to describe in the report of a failure, with its trace and the number of tries.
 
-        This normally runs the failing plan again, to record details that the search omits.
+        This normally runs the failing plan again, to record details that the search omits. A run with real
+        servers is not fully deterministic, so it can take several tries to fail again.
         """
         if not self._should_repeat(failure):
             return _Reproduction(failure, trace=[])

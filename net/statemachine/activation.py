@@ -121,8 +121,8 @@ class Activation(Transaction):
     def _run_upgrade(self, plan: Plan) -> Outcome:
         """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields.
 
-        This also fills the fields that change between a dict and a table, and stores the initial values of
-        the new fields that ``upgrade`` has not used.
+        The writes also move the items of each dict that becomes a table or the reverse, and store the initial
+        values of the new fields that ``upgrade`` has not used.
         """
         new_version = self.scope.definition.schema.version
         machine = self._new_instance()
@@ -132,7 +132,8 @@ class Activation(Transaction):
             for version in range(self.previous_schema.version + 1, new_version + 1):
                 machine.upgrade(version)
         self._add_initial_values(fields, plan)
-        # The rows of the unreadable fields are deleted, so write their values even if they look unchanged.
+        # If the new type of a field cannot read the stored value, the activation deletes the field's rows. So
+        # the value of such a field must be written even if it looks unchanged.
         return self.build_outcome(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _carry_over_changed_fields(self, fields: dict[str, Any], plan: Plan) -> None:
@@ -167,7 +168,7 @@ class Activation(Transaction):
         Args:
             added: A new field that ``upgrade`` has neither read nor assigned.
         """
-        for name in plan.unreadable:
+        for name in plan.unreadable:  # the old fields whose data only ``upgrade`` can carry over
             kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
             # The two fields have the same kind of type, or one is a dict and the other a table.
             is_similar = len(kinds) == 1 or kinds == {"dict", TABLE}
@@ -288,7 +289,8 @@ def _steps_after_activation(
 ) -> tuple[Step, ...]:
     """Return the conversion steps that the stored events or timers need once a new class is active.
 
-    These are the unfinished steps of earlier deployments, plus one if the new class has further conversions.
+    A step holds the conversions of one deployment, and remains until the leader has applied it to all older
+    values. The result has the remaining steps, plus a new one if the new class has further conversions.
 
     Args:
         old: The schema that is active so far.
@@ -304,6 +306,7 @@ def _steps_after_activation(
             shapes_to_convert[name] = shape.with_conversions_after(old.version)
     if not shapes_to_convert:
         return unfinished_steps
-    # A step applies to the events or timers that a version below its ``stamp`` has written.
+    # The step applies to the events or timers that a version below ``stamp`` has written. Its "record" only
+    # serves as a container, with one part for each class of event or each command.
     new_step = Step(stamp=version, shape=Shape("record", parts=shapes_to_convert))
     return (*unfinished_steps, new_step)

@@ -77,10 +77,10 @@ class CrashSuspect(msgspec.Struct, frozen=True):
 
     @property
     def initial_failures(self) -> int:
-        """The number of failures with which the count of this suspect starts.
+        """The number of crashes that this code is assumed to have caused before the log records an attempt.
 
-        A call or a timer first runs without a record in the log. It becomes a suspect only if that run may
-        have failed, so it starts with 1. Every attempt of an upgrade is recorded, so it starts with 0.
+        The log records the attempts of a call or a timer only after its first run may have crashed a leader,
+        so that run counts as 1. It records those of an upgrade from the start, so no run is missing there.
         """
         return 0 if self.is_upgrade else 1
 
@@ -303,10 +303,14 @@ class Attempts:
         return last
 
     def _store(self, suspect: CrashSuspect, attempt: Attempt) -> None:
-        """Write the row of a suspect, and delete the expired rows of the others in its state machine."""
+        """Store the latest attempt to run ``suspect``, a call that may have crashed an earlier leader.
+
+        Each such call has one row. This also deletes the expired rows of the same state machine.
+        """
         for key, data in list(self._rows[suspect.group].items()):
             if key != suspect.key and _has_expired(_decode(data), attempt.time):
-                self.forget(CrashSuspect(suspect.group, key, is_upgrade=False))
+                expired = CrashSuspect(suspect.group, key, is_upgrade=False)  # an upgrade never expires
+                self.forget(expired)
         self._rows.write(suspect.group, suspect.key, msgspec.msgpack.encode(attempt))
 
 

@@ -110,7 +110,7 @@ class Converter:
         """Convert plain ``data`` to ``version``, and return the result.
 
         The conversion of the value itself runs first, if it has one, and then those of its elements or
-        attributes.
+        attributes. ``enclosing`` has the shapes of the records around it, to which a recursive type refers.
         """
         shape, enclosing = resolve_shape(shape, data, enclosing)
         function_name = shape.conversions.get(version)
@@ -152,8 +152,10 @@ class Converter:
     def _describe_exception(self, problem: Exception) -> str:
         """Return the end of the message for an exception of a conversion, with a hint if one applies."""
         text = f"raised {type(problem).__name__}: {problem}"
-        # Unlike fields, old events and timers are not given the defaults of attributes that were added later.
-        if self._is_json and isinstance(problem, KeyError):
+        # An old event or timer lacks the attributes that its class has gained since, so ``old[name]`` can
+        # fail. The value of a field would have received their defaults.
+        is_event_or_timer = self._is_json  # only these are stored as JSON
+        if is_event_or_timer and isinstance(problem, KeyError):
             text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
         return text
 
@@ -583,7 +585,11 @@ def _copy_plain_data(data: Any) -> Any:
 
 
 def _remove_hidden_attributes(shape: Shape, data: Any, enclosing: EnclosingRecords) -> None:
-    """Remove the hidden attributes from all records in plain ``data``, in place."""
+    """Remove the hidden attributes from all records in plain ``data``, in place.
+
+    An attribute is hidden if it is still stored, but the active class lacks it. ``enclosing`` has the shapes
+    of the records around ``data``, to which a recursive type refers.
+    """
     shape, enclosing = resolve_shape(shape, data, enclosing)
     if shape.is_record:
         enclosing = (*enclosing, shape)

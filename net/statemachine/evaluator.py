@@ -760,8 +760,11 @@ class Evaluator:
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
         """Run the only call of a request that is a retry, or that has an idempotency key or another option.
 
-        Return its JSON result or its failure. Return None, and set ``progress.wait_reason``, if it may not
-        run yet. ``function`` is None if the class lacks the method.
+        A client retries a request that got no response. The call may have crashed the earlier leader, so it
+        must wait until the log has recorded the new attempt. Return None while it waits, and otherwise its
+        JSON result or its failure. ``function`` is None if the class lacks the method.
+
+        This generator yields the call for its driver to execute, and receives the outcome.
         """
         request = progress.request
         calls = request.groups[0]
@@ -769,8 +772,8 @@ class Evaluator:
         keys = IdempotencyKeys(self._rows, calls.machine)
         keyed_call = None
         if options.idempotency_key:
-            # Look up the key before any check. A repetition must get the earlier outcome even if the class
-            # has lost the command since, or the caller has lost its lock.
+            # Look up the key before any check. A call with a known key must get the stored outcome even if
+            # the class has lost the command since, or the caller has lost its lock.
             keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
             earlier_outcome = keys.find(keyed_call)
             if earlier_outcome is not None:
@@ -780,7 +783,7 @@ class Evaluator:
         rejection = _why_rejected(progress, options, scope.definition, function)
         if rejection is not None:
             return rejection
-        if options.held is not None:  # the call requires this lock
+        if options.held is not None:  # the entry must have no effect if the caller loses this lock
             self._add_fence(batch, options.held)
 
         call = Transaction(scope, function, calls.arguments[0])
@@ -793,7 +796,7 @@ class Evaluator:
             result = outcome.result if failure is None else failure  # type: ignore[union-attr]
 
         if keyed_call is not None and result is not None:
-            # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
+            # Store the outcome in the same entry as the writes, for later calls with the same key.
             written_bytes = keys.record(keyed_call, result, self.time.elapsed)
             batch.add_bytes(written_bytes)
         return result
@@ -948,8 +951,8 @@ def _outcome_of_skipped_call(
 ) -> bytes | Failure:
     """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
 
-    The call adds no write to the entry. But an evaluation ends only when its batch is full, so without that
-    count, many retries could keep it running for long.
+    The leader keeps evaluating calls until ``batch`` has enough bytes. A skipped call writes nothing, so the
+    bytes that it reads count instead. Otherwise many retries could occupy the leader for a long time.
 
     Args:
         position: The index of the call in ``calls``.
@@ -960,6 +963,7 @@ def _outcome_of_skipped_call(
         batch.add_bytes(outcome_size(row_key_or_failure))
         return row_key_or_failure
     outcome, decoded_bytes = sessions.stored_outcome(row_key_or_failure, calls.sequences[position])
+    # ``decoded_bytes`` is the size of the whole row, or 0 if the row was cached.
     batch.add_bytes(max(decoded_bytes, outcome_size(outcome)))
     return outcome
 
@@ -967,12 +971,12 @@ def _outcome_of_skipped_call(
 def _without_skipped(
     calls: Calls, outcomes: Outcomes, first_position: int, skipped: Container[int]
 ) -> tuple[list[int], Outcomes]:
-    """Return the sequence numbers and the outcomes of the calls of a group that the current entry has run.
+    """Return the sequence numbers and the outcomes of those ``calls`` that have run for this log entry.
 
     Args:
-        outcomes: The outcomes of ``calls`` so far. Earlier entries have added those before
-            ``first_position``.
-        skipped: The positions of the calls that have an outcome without having run.
+        outcomes: The outcomes of ``calls`` so far, by position.
+        first_position: The first call of this entry. A long list of calls is spread over several entries.
+        skipped: The positions of the calls that did not run, such as retries that got a stored outcome.
     """
     # Calls without a session have no sequence numbers, so the first list is then empty.
     if not skipped:

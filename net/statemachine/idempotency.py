@@ -205,7 +205,10 @@ class IdempotencyKeys:
         return written_bytes
 
     def _drop_outcome(self, record_key: bytes, usage: _Usage) -> int:
-        """Rewrite the record of a key without its outcome. Return the bytes written."""
+        """Remove the outcome from the record of a key, and its size from ``usage``. Return the bytes written.
+
+        The record remains, so that a later call with the same key still does not run the command again.
+        """
         record = self._load_record(record_key)
         if record.outcome is None:
             return 0

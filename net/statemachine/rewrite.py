@@ -241,13 +241,15 @@ class Rewriter:
         return identify_suspect(self._machine, "rewrite", target, position.next_key, code, is_upgrade=True)
 
     def give_up(self, batch: RewriteBatch) -> str:
-        """Stop rewriting the target of a batch that has stopped too many members. Return the error to log.
+        """Stop a background conversion whose ``batch`` has crashed too many members. Return the error to log.
 
-        The rewrite continues when a release changes the conversions.
+        This affects only the batch's target: one field, the events or the timers. Their conversion continues
+        when a release changes the conversion functions.
         """
         del self._due_by_target[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
-        # With ``is_retry``, subscribers get an error for an old event instead of waiting for its conversion.
+        # A subscriber waits for the conversion of an old event only during the first pass over the events.
+        # ``is_retry`` marks that pass as over, so the subscriber gets an error instead of waiting forever.
         self._store_position(batch.target, replace(batch.position, error=error, is_retry=True))
         return error
 
@@ -487,13 +489,14 @@ class TimerCall(Transaction):
     def _read_arguments(self, function: Function) -> msgspec.Struct:
         """Decode the stored arguments of the timer. Convert them first if an earlier class wrote them."""
         assert self.timer is not None
-        # The active schema has an entry for the timers only while some of them may still need a conversion.
-        is_rewrite_of_timers_unfinished = TIMERS in self.scope.definition.active.stored
-        if is_rewrite_of_timers_unfinished:
+        # After a deployment, the leader converts the old timers in the background. The active schema has an
+        # entry for the timers only until that has finished.
+        may_need_conversion = TIMERS in self.scope.definition.active.stored
+        if may_need_conversion:
             self.arguments = _converted_arguments(self.scope.definition, self.timer)
         arguments = function.decode_timer_arguments(self.arguments)
         if function.has_models:
-            # As with fields, Pydantic models that the command passes on unchanged are not validated again.
+            # Remember the Pydantic models, so that the command can store them without another validation.
             self.stored_models.record_read(function.decode_timer_arguments, self.arguments)
         return arguments
 

@@ -93,9 +93,8 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     def is_complete(self) -> bool:
         """Return whether this schema is valid as an active schema, as it is after every activation.
 
-        Each field must have an entry of the same kind in ``stored``, all entries must be valid, and no shape
-        may be nested too deeply. An imported schema comes from a file, so none of this can be taken for
-        granted.
+        ``fields`` has the types that the class declares, and ``stored`` describes the values in the rows. An
+        activation makes the two agree, but an imported schema comes from a file and may contain anything.
         """
         if self._deepest_nesting() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
@@ -388,9 +387,10 @@ def _alternatives_to_try(old: Shape, union: Shape) -> list[str]:
 
 
 def _preserves_hidden_attributes(container: Shape) -> bool:
-    """Return whether the records inside a container can keep their hidden attributes. Those in a set cannot.
+    """Return whether the records in a container can keep stored attributes that the active class lacks.
 
-    When a value is written back, each record regains them by its key or index, which a set does not have.
+    When a call writes a container back, each record gets these hidden attributes from the old record with
+    the same key or index. The elements of a set have neither.
     """
     return not container.kind.startswith(("set", "frozenset"))
 

@@ -268,7 +268,11 @@ class _ShapeBuilder(msgspec.Struct):
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
     def _attribute_shape(self, field: types.Field, records: tuple[object, ...]) -> Shape:
-        """Return the shape of one attribute of a record: that of its type, plus how it is declared."""
+        """Return the shape of one attribute of a record: that of its type, plus how it is declared.
+
+        The record lists this shape under the attribute's stored name. So the shape has the name in Python
+        only if that differs. ``records`` has the enclosing record classes, to detect a recursive type.
+        """
         is_stored_under_other_name = field.encode_name != field.name
         return replace(
             self.shape(field.type, records),
@@ -295,7 +299,8 @@ class _ShapeBuilder(msgspec.Struct):
                 parts[name] = self.shape(value, records)
             elif value is not None and name != "cls":  # ``cls`` is a Python class, and not a constraint
                 constraints.append(f"{name}={value}")
-        if "key" in parts:  # a dict; later versions may change the type of its keys less than other types
+        if "key" in parts:
+            # An item of a dict is found by its encoded key, so a later version must not change that encoding.
             parts["key"] = _as_key_shape(parts["key"])
         kind = type(info).__name__.removesuffix("Type").lower()
         if constraints:

@@ -163,7 +163,8 @@ class Standalone:
         """
         transaction = self.direct_transaction()  # it has collected those timers and events
         self._direct_transaction = None  # later direct changes belong to a new transaction
-        # This object, and not the transaction, has opened the instance's tables, so it is their owner.
+        # ``build_outcome`` needs to know which object has opened the instance's tables. In a normal call that
+        # is the transaction, but here it is this object.
         outcome = transaction.build_outcome(result=b"", fields=vars(machine), owner=self)
         self._apply_writes(outcome)
         self._reopen_tables(machine)

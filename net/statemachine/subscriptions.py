@@ -63,9 +63,10 @@ def check_name(name: str) -> None:
 
 
 def pseudo_method_name(name: str) -> str:
-    """Return the name that stands for a subscription where a call has the name of its method.
+    """Return a method name that stands for the subscription ``name``.
 
-    The permission and the lock of the subscription use it in their key, ``machine/NAME/METHOD``.
+    The permission to call a method has the key ``machine/NAME/METHOD``. The permission and the lock of a
+    subscription have a key of the same form, with this name as METHOD.
     """
     return f"@subscriptions/{name}"
 

@@ -131,9 +131,9 @@ class Table(MutableMapping[K, V]):
         value: V = self._codec.decode_value(row_key, data)
         if type(value) not in _IMMUTABLE_TYPES:
             self._live_values[row_key] = value
-            # A Pydantic model that is written back unchanged must not be validated again.
+            # Pydantic models are validated when they are written, unless they equal ones that the call has
+            # read. Record the bytes for that comparison, because the call may change ``value`` in place.
             if self._codec.value.has_models and self._stored_models is not None:
-                # Record the bytes and their decoder, because the call may still change ``value`` itself.
                 self._stored_models.record_read(self._codec.value.decode, data)
         return value
 
@@ -189,8 +189,10 @@ class Table(MutableMapping[K, V]):
             start, stop: The row keys that bound the range; None is no bound. ``stop`` itself is outside.
             with_values: If false, stored values are not decoded, and ``_MISSING`` stands for them.
         """
+        # Bring the sorted index up to date with the latest changes of the table.
         if self._pending_order_changes:
             self._apply_order_changes()
+        # The caller's loop may change the table, so ``_current_items`` checks each item when it gets there.
         scanned = self._ordered_rows.scan(start, stop, reverse)
         return self._current_items(scanned, rows_at_start=self._stored_rows, with_values=with_values)
 

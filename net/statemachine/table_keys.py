@@ -99,7 +99,8 @@ class KeyCodec:
             TypeError: The key does not have the declared type.
             ValueError: It is too long, out of range, or NaN.
         """
-        # Unlike a key, a bound may be None or a tuple that lacks its last parts. Both are rejected below.
+        # A key is encoded like the bound of a range. But a bound may also be None or a tuple that lacks its
+        # last parts, so reject those two below.
         data = self.encode_bound(key)
         if data is None:
             raise TypeError(f"None cannot be a key of {self._name}")
@@ -108,7 +109,8 @@ class KeyCodec:
                 f"the key {repr(key)[:40]}... of {self._name} needs {len(data):,} bytes, but the limit is "
                 f"{KEY_BYTES_MAX}: use a hash of it as the key, and keep it in the value"
             )
-        if not self._needs_no_conversion:
+        may_be_tuple = not self._needs_no_conversion  # the flag is set for simple types such as int and str
+        if may_be_tuple:
             self.decode(data)  # raises for an incomplete tuple
         return data
 

@@ -275,8 +275,12 @@ class HostThread:
             self._result = result
 
     def _run_until_next_request(self) -> bool:
-        """Let the thread run until it has stored its next request. Return True if it has ended instead."""
-        if self._was_resumed_early:  # ``hurry`` has already run it that far
+        """Let the thread run until it blocks and asks its Trio task to wait for it.
+
+        Return True if it will never run again, because it has returned or the simulator has frozen it.
+        """
+        # A task that needed the thread's lock may have already run it that far (``hurry``).
+        if self._was_resumed_early:
             self._was_resumed_early = False
             return self._has_returned or self._is_frozen
         return self._lend_turn()
@@ -300,10 +304,11 @@ class HostThread:
         self._is_hurried = False
 
     def _end_wait_early(self) -> None:
-        """Cancel the wait in ``wait_unless_hurried``, and store the result with which the thread resumes.
+        """Cancel this thread's wait in ``wait_unless_hurried``, so that the caller can resume it right away.
 
-        Normally the thread's own task stores the result and resumes the thread. Here the caller resumes it
-        before that task can run, so the task must later skip both steps.
+        Each thread has a Trio task that waits on its behalf, stores the result of the wait, and resumes the
+        thread. That task cannot run before the caller continues. So this method stores the result, and
+        ``_was_resumed_early`` tells the task to skip both steps.
         """
         assert self._hurry_scope is not None
         self._hurry_scope.cancel()

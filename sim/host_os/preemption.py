@@ -204,13 +204,15 @@ class _IndirectCall(NamedTuple):
 
 
 def _trace_indirect_call(frame: FrameType) -> _IndirectCall | None:
-    """Walk outward from ``frame`` to the code under test that has caused a call.
+    """Find the line that has caused a simulated call, and the function through which the call has come.
 
-    From the inside outward, the stack has the simulator, perhaps a library, and the code under test. The last
-    is missing in a thread that runs only a library.
+    From ``frame`` outward, the stack has the simulator, perhaps a library, and usually the code under test.
 
     Returns:
-        None if the test runner or the import system has made the call, which must not affect the run.
+        The frame of the code under test, and the name of the library function that has called the simulator.
+        Without a library, the name is that of the simulator's entry point. Without code under test, the frame
+        is the library's, or else ``frame``. The result is None if the test runner or the import system has
+        made the call, which must not affect the run.
     """
     outermost_simulator_frame = frame
     innermost_library_frame: FrameType | None = None
@@ -713,7 +715,12 @@ def _is_in_file_call() -> bool:
 
 
 def _is_safe_to_switch_threads(frame: FrameType, action: str) -> bool:
-    """Return whether the calling thread can safely be preempted at the site ``action`` in ``frame``."""
+    """Return whether the calling thread can safely be preempted in ``frame``.
+
+    Args:
+        action: What the thread does there. It is the name of a simulated call, such as "acquire", or a point
+            in Python code, such as "enter-work" for the start of the function ``work``.
+    """
     if not is_guarded_thread():  # the simulator is using the real system
         return False
     # Python can call ``__del__`` whenever an object is freed, even in the middle of a simulated call. The
@@ -721,12 +728,11 @@ def _is_safe_to_switch_threads(frame: FrameType, action: str) -> bool:
     is_in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe()))
     if is_in_finalizer:
         return False
-    # In a call such as "acquire", the simulator offers a preemption only where its state is consistent.
+    # A simulated call offers a preemption only where the simulator's state is consistent.
     is_call = not action.startswith(_IN_CODE_ACTION_PREFIXES)
     if is_call:
         return True
-    # The site is inside Python code. That is safe unless the simulator has called this code in the middle of
-    # its own work.
+    # A point in Python code is safe unless the simulator has called that code in the middle of its own work.
     return not _is_called_back_by_simulator(frame)
 
 

@@ -128,11 +128,13 @@ class _Child:
         self._command = command
         self._target = target
         #: The child's descriptors for standard input, output and error. An entry is ``INHERITED`` if the
-        #: child should use the parent's stream, but the parent is a function and so has none.
+        #: child inherits a stream for which its parent has no simulated descriptor. That is so if the parent
+        #: runs a Python function, and was not started from a command line.
         self._streams = streams
         #: The service manager of its host.
         self._manager = manager
-        #: The parent has redirected standard error, and so expects that the child can fail.
+        #: A parent that redirects standard error is assumed to handle the child's failure. An uncaught
+        #: exception of the child then does not fail the test, unless it is a failed assertion.
         self._is_stderr_redirected = is_stderr_redirected
         #: The child's program and Python's shutdown have both run to their end.
         self._has_finished_normally = False
@@ -179,7 +181,8 @@ class _Child:
         # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
         status = self._run_command()  # None after an unhandled ``KeyboardInterrupt``
-        shutdown.shut_down(on_lingering=lambda: None)  # joins the threads, and runs the exit handlers
+        # Join the threads, and run the exit handlers. A thread that is still running needs no extra action.
+        shutdown.shut_down(on_lingering=lambda: None)
         if status is None:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
             # dead, so the returned status is never used.

@@ -189,14 +189,14 @@ class Switcher(trio.abc.Instrument):
         """Find the patches that a command has made to the standard library, and keep them to that command.
 
         A package may patch a shared module or class when it is imported, as Sentry does with ``http.client``.
-        Once such an attribute is in ``overrides``, every switch swaps its value, so only this command sees
-        the patch.
+        This adds such attributes to ``overrides``. The simulator swaps their values whenever it switches to
+        or from this command, so no other process sees the patch.
         """
         interpreter.may_have_new_patches = False
         # Every switch already swaps these attributes, so their changes need no attention.
         already_swapped = _PER_PROCESS_MODULE_ATTRIBUTES.union(interpreter.overrides)
         interpreter.overrides |= self._namespaces.private_changes(ignored=already_swapped)
-        _clear_typing_caches()
+        _clear_typing_caches()  # the imports may also have left the command's own classes in these caches
 
     def update_zone(self) -> None:
         """Give the active interpreter the time zone of its variable TZ, as ``time.tzset`` does."""

@@ -486,8 +486,8 @@ class _Vfs:
         _set_io_methods(address, ctypes.addressof(_IO_METHODS))
         if flags_out:
             flags_out[0] = effective_flags
-        # If a commit had deleted this journal, then a power cut has brought it back, and the rollback is
-        # about to undo a committed transaction.
+        # SQLite commits by deleting the journal. If that deletion was not synced, a power cut can bring the
+        # journal back, and SQLite now opens it to roll back a transaction that was already committed.
         if _is_opened_for_rollback(effective_flags) and file.node in self._unsynced_commit_journals:
             self._report_undone_commit(file, path)
 

@@ -146,9 +146,12 @@ def _reject_real_file(node: Node) -> None:
 
 
 def _reject_nonempty_directory(node: Node) -> None:
-    """Raise ``OSError`` if the node is a directory that has entries (ENOTEMPTY) or is real (EROFS)."""
+    """Raise ``OSError`` if the node is a directory that ``rmdir`` or ``rename`` must not remove.
+
+    That is one with entries (ENOTEMPTY), or one of the real machine, which hosts can only read (EROFS).
+    """
     if isinstance(node, Directory):
-        # ``names`` also lists the entries of a real directory that no program has looked up yet.
+        # ``entries`` is a shortcut. It lacks the real files that no program has looked up, unlike ``names``.
         if node.entries or node.names():
             raise os_error(errno.ENOTEMPTY)
         _reject_real_file(node)

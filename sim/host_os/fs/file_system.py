@@ -281,7 +281,8 @@ class FileSystem:
         node.attributes = attributes
         node.changed = self.now()
         persist = partial(setattr, node, "durable_attributes", attributes)
-        # An fsync of the node persists the change, and its changes of attributes persist in order.
+        # The journal calls ``persist`` when the change becomes durable. With ``owners``, an fsync of the node
+        # causes that. With ``keys``, the change cannot become durable before the node's earlier ones.
         node.journal_stamp = self.journal.record(persist, owners=[node], keys=[node])
 
     def make_own_copy(self, node: Node) -> None:
@@ -326,7 +327,8 @@ class FileSystem:
         """Update the timestamps and the used space after a change of a file's contents."""
         node.modified = node.changed = self.now()
         if node.contents.size != old_size:
-            # The size is metadata, so an fsync must persist the journal.
+            # The size is metadata. Record the journal's current position, up to which an fsync of this file
+            # must persist the journal.
             node.journal_stamp = self.journal.stamp
             if node.links:  # ``used`` counts deleted files separately
                 self._used_bytes += node.contents.size - old_size
@@ -402,7 +404,7 @@ class FileSystem:
         self._used_bytes = 0
         for node in nodes:
             node.attributes = node.durable_attributes
-            if node.real_path is None:
+            if node.real_path is None:  # a file of the real machine has no writes, and takes no space here
                 if node.kind == stat.S_IFREG:
                     self._lose_unsynced_writes(node, mode, first_lost_stamp)
                 self._used_bytes += node.contents.size
@@ -441,13 +443,13 @@ class FileSystem:
                 power cut has lost, or None if it has lost none. Writes have stamps from the same sequence.
         """
         # An ordered journal, like that of ext4, has lost every change from ``first_lost_stamp`` on. If that
-        # includes a change of this file's metadata, the file also loses the writes from that point on.
+        # includes this file's last change of size, name or attributes, roll its data back to the same point.
         if self.journal.is_ordered and first_lost_stamp is not None:
             has_lost_metadata = node.journal_stamp >= first_lost_stamp
             if has_lost_metadata:
                 node.contents.roll_back_after(first_lost_stamp - 1)
-        # The kernel flushes each file at a different time. So if ``mode`` keeps a random part of the unsynced
-        # writes, ``own_cut_mode`` chooses at random between that mode and "lose" for this file.
+        # Linux flushes each file at a different time, so it may not have begun with this one. A mode that
+        # keeps a random part of the writes therefore sometimes becomes "lose" for this file.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
         applied_mode = node.contents.power_cut(file_mode, self.rng)
         if applied_mode == "tear":  # only some sectors of the last write have survived
@@ -466,15 +468,17 @@ def _owned_by_root(mode: int) -> Attributes:
 
 
 def _ordering_keys(edits: Sequence[EntryEdit]) -> list[object]:
-    """Return the journal's keys for edits that are about to be made.
+    """Return the keys by which the journal orders these edits of directories. Call this before making them.
 
-    A power cut may keep a later change and lose an earlier one, unless the two have a key in common.
+    A power cut may keep a later change and lose an earlier one, unless the two have a key in common. A key is
+    an arbitrary hashable value.
     """
     # The changes of one name persist in order.
     keys: list[object] = [(edit.directory, edit.name) for edit in edits]
     for edit in edits:
         if isinstance(edit.node, Directory) and edit.node.parent is not edit.directory:
-            # So do all moves of directories, or two directories could end up inside each other.
+            # All moves of directories share one key. Otherwise a power cut could leave two directories inside
+            # each other.
             keys.append("a directory moves")
     return keys
 

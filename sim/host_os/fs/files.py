@@ -401,9 +401,8 @@ def _sync(file_system: FileSystem, node: Node | None, injected_error: OSError | 
     if node is not None and injected_error is None:
         injected_error = disk.random_error()
 
-    make_durable = file_system.begin_sync(
-        node
-    )  # covers only the changes so far, and not those during the wait
+    # The sync covers only the changes so far, and not those that are made during the wait.
+    make_durable = file_system.begin_sync(node)
     _sleep_unless_trio_task(disk.start_sync())
     # A crash can also be scheduled for the end of the wait, when nothing is durable yet.
     file_system.machine.reached("sync")

@@ -171,8 +171,8 @@ class _Mirror:
     def _copy_stores_in_span(self, span: _MappedSpan, start: int, end: int) -> bool:
         """Write to the simulated file what the program has stored into the one map that covers ``span``.
 
-        Only the bytes from ``start`` to ``end`` that lie within both the map and the file are compared.
-        Return whether any had changed.
+        A store into memory makes no call, so this finds the changes by comparing the map with the file. It
+        covers the file offsets from ``start`` to ``end``. Return whether it has found a change.
         """
         file_size = self.inode.size
         end = min(end, span.offset + span.length, file_size)
@@ -217,17 +217,14 @@ class _Mirror:
             self.kernel.untested_assumptions.add("stores through the buffer of an mmap")
 
     def remove(self, map_id: int) -> None:
-        """Forget the closed map with this ``id``, after copying its last stores to the simulated file.
-
-        The mirror ends with its last map.
-        """
+        """Forget the closed map with this ``id``, after copying its last changes to the simulated file."""
         if not self.is_attached():  # the mirror has already ended with its process
             return
         span = self.spans[map_id]
         self.flush(span.offset, span.offset + span.length)
         del self.spans[map_id]
         self.maps.pop(map_id, None)
-        if not self.spans:
+        if not self.spans:  # that was the last map, so close the mirror too
             self.cut()
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
@@ -405,14 +402,14 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
-        # Call the real method so that invalid arguments raise their usual errors. It syncs only the mirror's
-        # real file, which has no effect on the simulated one.
+        # This object really maps a temporary copy of the simulated file, its mirror. The real method syncs
+        # only that copy. Call it so that invalid arguments raise their usual errors.
         if size is None:
             _RealMap.flush(self, offset)
         else:
             _RealMap.flush(self, offset, size)
         mirror = self._begin_call()
-        if mirror is None or not self._is_shared:
+        if mirror is None or not self._is_shared:  # the map cannot change any simulated file
             return
         if size is None:
             size = len(self)

@@ -55,7 +55,7 @@ def _changes_of_run() -> _Changes:
 def is_test_double(value: object, owner: str) -> bool:
     """Return whether ``value`` looks like something that a test has put in place of a library's function.
 
-    That is assumed for a mock, a ``partial``, and a function that is defined in the user's own_changes code.
+    That is assumed for a mock, a ``partial``, and a function that is defined in the user's own code.
 
     Args:
         owner: The top-level package to which the library's function belongs, such as "os".
@@ -70,10 +70,9 @@ def is_test_double(value: object, owner: str) -> bool:
     # Tercet, the package itself and installed libraries also wrap functions, but not as test doubles.
     if package in ("tercet", owner) or "site-packages" in file or "dist-packages" in file:
         return False
-    # The name alone is not enough, because a user's module can have that of a standard one.
-    is_standard_library = package in sys.stdlib_module_names and file.startswith(
-        _STANDARD_LIBRARY_PATH_PREFIXES
-    )
+    # Check the path too, because a user's module can have the name of a standard one.
+    has_standard_name = package in sys.stdlib_module_names
+    is_standard_library = has_standard_name and file.startswith(_STANDARD_LIBRARY_PATH_PREFIXES)
     return not is_standard_library
 
 

@@ -221,12 +221,13 @@ class _Supervisor:
 
     def __init__(self, channel: int, process: int, memory: int, shared: int, exemption: int) -> None:
         self._channel = socket.socket(fileno=channel)
-        self._proc_directory = process
-        self._memory = memory
+        self._proc_directory = process  # a descriptor of /proc/PID of the test's process
+        self._memory = memory  # a descriptor of that process's memory
+        #: Where that memory has the ID of the thread in which the simulator itself may use the real system.
         self._exempt_thread_address = exemption
         self._shared = SharedMemory.from_buffer(mmap.mmap(shared, ctypes.sizeof(SharedMemory)))
         self._calls_by_number = calls_by_number()
-        #: The filters that still have threads, by their listener.
+        #: The seccomp filters that still have threads, by the descriptor on which their calls arrive.
         self._filters: dict[int, _Filter] = {}
         #: The files that the simulator has opened for writing in the latest run, such as bytecode caches.
         self._files_opened_by_simulator: set[str] = set()
@@ -305,11 +306,12 @@ class _Supervisor:
     def _decide(self, thread_filter: _Filter, thread: int, call: Call, args: list[int]) -> int:
         """Return the errno with which a call fails, or ``_PROCEED``. Report a newly blocked call.
 
-        During a run, only harmless calls and those of the simulator proceed. Between runs, all calls proceed
-        except the retries of blocked ones.
+        During a run, only harmless calls and those of the simulator proceed. Between runs, a call fails only
+        if the same call was blocked before.
 
         Args:
-            thread_filter: The filter of the run that has started the thread, which may be an earlier run.
+            thread_filter: The seccomp filter that has intercepted the call. Each run installs its own, and a
+                thread keeps it forever, so it may be that of an earlier run.
             thread: The native ID of the calling thread.
             args: The call's six argument registers.
         """
@@ -317,8 +319,8 @@ class _Supervisor:
         is_between_runs = current_run == 0
         if is_between_runs and not thread_filter.blocked_calls:  # a fast path: the call cannot be a retry
             return _PROCEED
-        # A child process inherits the filter. A thread can start one only after its run has ended, so the
-        # child is not part of any run.
+        # The caller may be a real child process, which has inherited the filter. No real process can be
+        # started during a run, so that child is not part of the simulation.
         if not self._is_thread_of_test(thread):
             return _PROCEED
 

@@ -300,9 +300,11 @@ class TcpTransport(Transport):
 
     def _events_without_connection(self) -> int:
         """Return the mask for ``poll`` while the socket is listening, connecting or unconnected."""
-        # A listener is readable when a connection waits. A socket that is connecting reports nothing.
-        if self._attempt is not None or self.is_listening():
+        # A listener is readable when a connection waits. A socket that is connecting is never readable.
+        is_connecting = self._attempt is not None
+        if is_connecting or self.is_listening():
             return POLLIN if self.readable() else 0
+        # These are the masks that Linux reports after a failed ``connect``, and for an unconnected socket.
         if self._connect_error:
             return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
         return POLLOUT | POLLHUP
@@ -330,9 +332,9 @@ class TcpTransport(Transport):
         return self._choose_packet_end(sender, size)
 
     def _is_unread_data_from_one_send(self, sender: Endpoint) -> bool:
-        """Return whether the program has read everything but the data of the peer's latest ``send``."""
+        """Return whether all unread data comes from the peer's latest ``send``."""
         # ``send_ends`` has the stream positions at which the latest calls of ``send`` ended.
-        if len(sender.send_ends) < 2:
+        if len(sender.send_ends) < 2:  # there was no earlier ``send``
             return True
         start_of_latest_send = sender.send_ends[-2]
         return self._bytes_read >= start_of_latest_send

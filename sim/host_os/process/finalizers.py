@@ -405,7 +405,10 @@ class Owners(trio.abc.Instrument):
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
-        """Record which process creates each object in the body, and disable their finalizers at its end."""
+        """Record which simulated process creates each object during the ``with`` block, which is one run.
+
+        At the end of the block, disable the finalizers of these objects, so that none runs in a later run.
+        """
         self._switch_owner(None)  # no process is running yet
         trio.lowlevel.add_instrument(self)  # Trio then calls ``before_task_step``
         gc.callbacks.append(self._on_collection)
@@ -414,7 +417,7 @@ class Owners(trio.abc.Instrument):
         finally:
             trio.lowlevel.remove_instrument(self)
             gc.callbacks.remove(self._on_collection)
-            # Find the owners of the last objects, so that no finalizer of this run is left for a later one.
+            # The newest objects have no owner yet. They are in the garbage collector's youngest generation.
             self._scan_youngest_generation()
             for owner in list(self._owned):
                 self._disable_and_forget(owner)
@@ -605,8 +608,8 @@ class Owners(trio.abc.Instrument):
 
 def _call_exit_finalizer(finalizer: Any) -> None:
     """Call a ``weakref.finalize`` object if Python would do so at exit."""
-    # Libraries clean up this way, and the program cannot catch their errors. For example, that of a
-    # ``TemporaryDirectory`` issues a warning, and fails if a fault hits one of its file calls.
+    # The program cannot catch an error of a library's finalizer, so such an error must not fail the test. For
+    # example, ``TemporaryDirectory`` issues a warning, and raises if a fault hits one of its file calls.
     with suppress(OSError, Warning):
         if finalizer.atexit:
             finalizer()
@@ -642,7 +645,8 @@ def _hide_from_logging_shutdown(handlers: list[logging.Handler]) -> None:
 def _close_abandoned(items: list[Any]) -> None:
     """Close the generators and coroutines of a dead process, except those that a Trio task still runs.
 
-    A program can start a task in a nursery that is not its own. Trio must finish that one.
+    A task can outlive its process if it was started in another process's nursery. Trio must finish such a
+    task itself, and would fail if its coroutine were closed.
     """
     if not items:
         return
@@ -650,7 +654,8 @@ def _close_abandoned(items: list[Any]) -> None:
     frames_in_use = set() if root_task is None else set(_frames_of_tasks(root_task))
     for item in items:
         if _frame_of(item) not in frames_in_use:
-            _call_as(process=None, function=partial(_force_close, item))  # its system calls fail
+            # Without a process, the system calls in the item's ``finally`` blocks fail and have no effect.
+            _call_as(process=None, function=partial(_force_close, item))
 
 
 def current_owners() -> Owners:

@@ -682,7 +682,8 @@ def _acquire_and_record_holder(
 
     Args:
         caller: The frame that has called the lock.
-        call_kind: Distinguishes the two calls inside ``Condition.wait``, which need special handling.
+        call_kind: ``Condition.wait`` makes two special calls. It first sleeps by acquiring a private lock
+            (``_CONDITION_SLEEP``), and then takes the condition's lock back (``_CONDITION_REACQUIRE``).
         seconds: The timeout; 0 for no wait, and None for no limit.
         is_with_statement: A ``with`` statement acquires the lock.
     """
@@ -712,9 +713,9 @@ def _acquire_and_record_holder(
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     frame = tested_frame(caller)  # the innermost frame of the code under test
     file = frame.f_globals.get("__file__")
-    # The deadlock check needs to know whether the holder will release the lock. It will after ``with``, also
-    # through the ``__enter__`` of a wrapper, and after ``Condition.wait``. Otherwise, the check searches the
-    # acquiring function for a ``finally`` block that does.
+    # The deadlock check needs to know whether the holder will release the lock. It assumes so for a ``with``
+    # statement, a wrapper's ``__enter__``, and ``Condition.wait``. After a plain ``acquire``, it searches the
+    # acquiring function for a ``finally`` block that releases the lock.
     is_sure_to_release = (
         is_with_statement or call_kind is _CONDITION_REACQUIRE or caller.f_code.co_name == "__enter__"
     )
@@ -903,12 +904,12 @@ def _put_method(cls: Any) -> Callable[..., None]:
         if _classify_call(caller) is _UNSIMULATED_CALL or table is None:
             real_put(self, item)
             return
-        table.allow_interruption(caller, "put")  # allows a preemption before the item is added
+        # Allow a preemption before the item is added, and again afterward, so that a consumer can run before
+        # ``put`` returns.
+        table.allow_interruption(caller, "put")
         real_put(self, item)
         table.wake_one(self)
-        table.allow_interruption(
-            caller, "put"
-        )  # and after it, so that a consumer can run before ``put`` returns
+        table.allow_interruption(caller, "put")
 
     return put
 

@@ -251,8 +251,8 @@ def _connect(descriptor: int, address: int, size: int) -> int:
 def _send(descriptor: int, buffer: int, size: int, flags: int) -> int:
     """Stand in for ``send``, and return the number of bytes sent from the address ``buffer``."""
     data = ctypes.string_at(buffer, size)
-    # The garbage collector can close another process's connection, and libpq then sends this message. Pretend
-    # that it was sent.
+    # libpq sends this message when it closes a connection. The garbage collector can cause that while another
+    # simulated process is running, which must not use the socket. Then only pretend to send it.
     if data == _TERMINATE_MESSAGE and not _belongs_to_caller(descriptor):
         return size
     return _find_socket(descriptor).send(data, flags)

@@ -210,12 +210,15 @@ class ElectionRules:
     def _check_handled_leader_request(
         self, node: Incarnation, request: AppendEntries | InstallSnapshot, has_reset_timer: bool
     ) -> None:
-        """Check that a request from the current leader ends a candidacy and resets the election timer."""
+        """Check that a request from the current leader ends a candidacy and resets the election timer.
+
+        The student's solution may instead never reset the timer, and ignore the next timeout.
+        """
         if node.state.role == _CANDIDATE:
             text = f"n{node.me} remains a candidate after a request from the leader of term {request.term}"
             raise RuleViolation("higher term", text)
         if has_reset_timer:
-            # This solution does reset its timer, so from now on a missing reset is a mistake.
+            # This solution relies on resets, so from now on a missing reset is a mistake.
             self._solution_resets_timer = True
         else:
             self._handle_missing_timer_reset(node, f"for {type(request).__name__} from its leader")

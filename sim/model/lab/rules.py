@@ -155,6 +155,8 @@ class Rules:
 
     def check_handled_message(self, node: Incarnation, before: RaftState, has_reset_timer: bool) -> None:
         """At the end of a step, record its acknowledgments, and check the reaction to ``node.incoming``."""
+        # The step's acknowledgments count only now, after its log changes were checked. A follower may
+        # replace an entry and acknowledge the new one in the same step, which must not look like a removal.
         if self._acknowledged_in_step:
             self._acknowledged.update(self._acknowledged_in_step)
             self._acknowledged_in_step.clear()
@@ -174,6 +176,7 @@ class Rules:
         kind = type(message)
         is_stale = message.term < before.current_term
         if kind is AppendReply:
+            # A current, successful reply needs no check here. Other rules check the leader's new state.
             if node.state.role == _LEADER and (is_stale or not message.success):
                 _check_stale_reply_or_rejection(node, before, sender, message)
         elif kind is AppendEntries and not is_stale:

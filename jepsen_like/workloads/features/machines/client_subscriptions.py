@@ -188,7 +188,8 @@ class _CompetingConsumers:
     def _subscribe(self, participant: Participant) -> NamedSubscription[Story]:
         """Return a new handle of the named subscription for this participant.
 
-        Once the subscription exists, the client must ignore ``since``, so this passes an arbitrary value.
+        ``since`` sets the start of a new subscription. An existing one must resume after its last
+        acknowledged event instead. To test that, this then passes an arbitrary ``since``.
         """
         if self.progress.subscription_exists:
             since = self.rng.choice((None, 0, self.progress.last_event))

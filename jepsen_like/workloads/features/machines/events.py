@@ -68,7 +68,8 @@ async def check_subscriptions(feature: FeatureClient) -> None:
     for _ in range(_STEPS_PER_CHECK):
         step = feature.rng.choice((emit, emit, change, change, change))
         await step()
-    # A step with an unknown outcome raises, so the next check inherits the model only if it is still exact.
+    # Put the model back for the next check. If a step has raised because its outcome is unknown, the model
+    # may be wrong. This line is then skipped, and the next check loads a new model from the cluster.
     feature.recorder.shared[_SHARED_MODEL_KEY] = model
     await model.compare()
 
@@ -178,7 +179,9 @@ class _FeedModel:
     async def _check_unacknowledged_limit_is_enforced(self, last_allowed: int) -> None:
         """Check that the cluster refuses to emit the event after the number ``last_allowed``."""
         if last_allowed < layout.EVENTS_MAX:
-            return  # the limit on unacknowledged events applies only beyond the usual retention
+            # The cluster checks the limit only when it looks for old events to delete. That begins once more
+            # than ``EVENTS_MAX`` events have been emitted.
+            return
         one_too_many = self._emit_request(last=last_allowed + 1)
         await expect_status(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
 

@@ -465,7 +465,8 @@ class _MeterModel:
         """Check that a timer has fired for its latest due time, not early, and after all earlier timers."""
         check = self.feature.check
         timer = (fired.client, fired.token)
-        # The event repeats the due time that the timer was set with, so a replaced timer shows here.
+        # ``fired.due`` is the due time with which the firing timer was set, and ``due`` is that of the latest
+        # ``set_timer``. They differ if a timer has fired although it was replaced.
         check(fired.due == due, f"timer {timer} fired as it was set for {fired.due}, not for {due}")
         check(fired.time >= due, f"timer {timer} fired at {fired.time}, before {due}")
         skipped = [other for other, other_due in self.due_times.items() if other_due < due]

@@ -138,7 +138,8 @@ class FragileA(_Fragile):
 
     def _replace_timers(self, place: str, faulty: Job) -> None:
         """Set a harmless timer and, if ``place`` is "timer", one that runs the ``faulty`` job."""
-        # The second release may inherit this timer, although it lacks the timer's command.
+        # The second release lacks the command ``removed``. If it is deployed within these 0.3 s, the cluster
+        # must cope with a timer that has no command.
         self.set_timer("removed", 0.3, self.removed)
         self.cancel_timer("run")  # that of an earlier check
         if place == "timer":

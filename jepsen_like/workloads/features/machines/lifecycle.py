@@ -256,10 +256,10 @@ class _StockModel:
         return item.to_json(self.release.machine_version, self.release.has_color)
 
     def _stored_json(self, item: ItemModel) -> Any:
-        """Return the JSON value of an item's row after its conversion. A broken item stays in version 1."""
-        if item.price in BROKEN_PRICES:
+        """Return the JSON value that an item's row must have once the background conversion has ended."""
+        if item.price in BROKEN_PRICES:  # the conversion fails for these prices, so the row stays unchanged
             return item.to_json(version=1, has_color=False)
-        # Once a release with colors has had the state, the rows keep them, even while they are hidden.
+        # The rows keep their colors after a rollback to a release without colors.
         return item.to_json(self.release.machine_version, has_color=self._has_had_colors)
 
     def _queried_json_by_key(self, items: dict[int, ItemModel]) -> dict[str, Any]:
@@ -440,8 +440,8 @@ class _StockModel:
         keys_without_failures = [int(timer.name) for timer in timers if not timer.failures]
         if any(self._is_due_soon(key) for key in keys_without_failures):
             await self._wait_for_due_timers(feature)
-        # Update ``fired_timer_keys`` only after reading the stored timers. In the opposite order, a timer
-        # that fires between the two reads would be in neither set.
+        # This call also updates ``fired_timer_keys``, so it must come after the read of the stored timers. In
+        # the opposite order, a timer that fires between the two reads would be in neither set.
         await self.compare_queried_fields(feature)
         all_keys = set(range(_TIMER_COUNT))
         feature.check_equal(

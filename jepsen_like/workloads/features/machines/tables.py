@@ -118,9 +118,10 @@ class _LedgerModel:
                 await self._check_mistake(feature, seed, mistake)
 
     async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
-        """Check that a program that commits reads the same as on the model, and update the model.
+        """Run a command that commits, check that its reads agree with the model, and update the model.
 
-        If the outcome is unknown, the seed stays pending, because the command may still be applied.
+        ``seed`` generates the command's program, a random sequence of table operations. If the outcome is
+        unknown, this raises and the seed stays pending, because the cluster may still apply the command.
         """
         self.pending_seeds.add(seed)
         position = await self._run_and_compare(feature, seed, ending="commit")
@@ -218,7 +219,8 @@ class _LedgerModel:
     def _record_applied(self, feature: FeatureClient, position: int, seed: int) -> None:
         """Record that the cluster has applied the command with this seed after ``position`` other commands.
 
-        The first report of a position applies the command to the model. Later reports must agree with it.
+        The seed generates the command's program, a random sequence of table operations. Several responses may
+        report one position. The first applies the program to the model, and the others must agree with it.
         """
         is_first_report = position == len(self.applied_seeds)
         if is_first_report:

@@ -48,6 +48,7 @@ class Bell(StateMachine):
     @command
     def arm(self, check: int) -> float:
         """Replace all timers, and return the time at which they were set."""
+        # The workload numbers its checks in increasing order, and each check has its own timers.
         if check <= self.check:  # a retry, or a late call of an earlier check
             return self.armed_at
         for kind, delay in _DELAY_BY_KIND.items():

@@ -146,10 +146,10 @@ def _choose_changed_server(script: Script, leader: int, rest: list[int], *, may_
 
 
 def _catch_up_from_snapshot(script: Script, *, leader: int, follower: int) -> None:
-    """Let a leader compact its log without a follower, and then give it the snapshot and the rest."""
+    """Leave ``follower`` behind until the leader takes a snapshot. Then let the follower catch up."""
     other_followers = [peer for peer in script.other_members(leader) if peer != follower]
     script.commit_until_snapshot(leader, other_followers)
-    script.isolate_all()
+    script.isolate_all()  # from here on, new messages arrive only if the script delivers them
     script.deliver_snapshot(leader, follower)
     snapshot_index = script.state(leader).log.base_index
     _deliver_missing_entries(script, leader, follower, after_index=snapshot_index, may_send_only_first=False)

@@ -385,7 +385,8 @@ class Script:
     def _replay_message_at(self, link_messages: list[SentMessage], position: int) -> None:
         """Deliver ``link_messages[position]`` again. The list has the messages of one link, oldest first."""
         message = link_messages[position]
-        # ``Replay`` selects the last message with a given time, so skip the later ones with the same time.
+        # ``replay_message`` finds a message by the time at which it was sent. If several have that time, it
+        # takes the last one, and ``skip`` counts backward from there.
         later_times = [later.sent_at for later in link_messages[position + 1 :]]
         self.replay_message(
             sender=message.envelope.sender,
