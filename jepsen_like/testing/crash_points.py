@@ -124,7 +124,9 @@ class PointSeeds:
     def _choose_for_single_fault(self, kind: str, point: CrashPoint) -> int:
         """Return the baseline's seed for the first such fault at a code location, and later a new seed.
 
-        Remember the first seed of each point, for the runs that crash again in the recovery from it.
+        Only the baseline's seed is sure to reach the point again, but a new seed varies what the fault leaves
+        behind. This also remembers the first seed of each point, which a run needs to repeat that crash and
+        then crash again in the recovery.
         """
         kind_and_location = (kind, point.location_key)
         if kind_and_location in self._tried_locations:

@@ -304,7 +304,11 @@ class _CrashSweep:
         return failure
 
     def _make_runs(self) -> Iterator[SimulationResult]:
-        """Make the runs one at a time, the most promising first, and yield their results."""
+        """Make the runs one at a time, the most promising first, and yield their results.
+
+        Each run crashes a host at a *point*, which is an operation of the run without faults. A double crash
+        also crashes it again while it recovers. The *allowance* is this sweep's share of the search's budget.
+        """
         # Begin with a crash just after each host's last file call, which exposes data that is never synced.
         if self._has_allowance():
             for point in last_file_point_of_each_host(self._baseline_points):

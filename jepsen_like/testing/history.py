@@ -561,7 +561,8 @@ class _ClassModel:
     def _compute_key_of_copy(self, state: _HashableInstance) -> Hashable:
         """Return the comparison key of an untouched copy of an instance.
 
-        It can differ from the instance's own key, because copying may reorder the items of a set.
+        A call runs on a copy, and copying alone can change the key, because it may reorder the items of a
+        set. If the copy still has this key after the call, the call has changed nothing.
         """
         make_copy = self._copier_for(state)
         return _comparison_key(make_copy())

@@ -286,8 +286,10 @@ class _RoleTracker:
     def add_send(self, send: _Operation) -> list[tuple[str, _Operation]]:
         """Record a send, and return each operation that gets a role from it, as a pair (role, operation).
 
-        The send itself may get the roles "datagram", "broadcast" and "reply". The host's previous receive may
-        get the role "wait".
+        A role marks an operation as a promising place for certain faults. The send may be a "datagram", part
+        of a "broadcast" to several peers, or a "reply": one of the first sends of a host that writes files,
+        after a receive or a write. The host's previous receive is a "wait" if this send follows it with a
+        delay.
         """
         io = send.io
         roles = []
@@ -436,7 +438,9 @@ class FaultPlacer:
     def _eligible_operations(self, rule: _FaultRule) -> list[list[_Operation]]:
         """Return the operations at which the rule's fault can start: a list for each host that has any.
 
-        For the role "broadcast", hosts that rarely broadcast are left out.
+        The rule's role names a class of operations, such as "reply" or "broadcast". The latter is meant for a
+        host that sends to all its peers, such as a leader. A host that rarely broadcasts has probably just
+        responded to two clients in a row, so it is left out.
         """
         by_host = []
         for operations in self._operations_by_role.get(rule.role, {}).values():
@@ -698,15 +702,16 @@ def _starting_at_operation(
         is_numbered: Identify the operation by its number since the start of the test. Otherwise the fault
             starts at one of the first few similar operations after ``fault.at``.
     """
-    # The lag is the time from the operation to the fault.
+    # The lag is the time from the operation to the fault. After a receive that the host does not answer at
+    # once, the fault starts during that wait. For all other operations, this returns 0.
     lag_ms = _lag_within_wait_ms(rng, operation)
     # A fault that acts on a message as it is sent would miss that message if it had a lag.
     may_lag = Trait.ON_SEND not in KINDS[fault.kind].traits
     if lag_ms == 0 and may_lag and rng.random() < _P_LAG:
         lag_ms = _log_uniform(rng, low=1, high=_LAG_MS_MAX)  # start between two operations
         if rng.random() < _P_UNTRIGGERED:
-            # ``wait_until_healed`` discards the triggers that have not fired, but lets a fault with only a
-            # start time happen. So leave some faults without a trigger.
+            # Give some faults only a start time. Such a fault still happens after the test has called
+            # ``wait_until_healed``, which discards all triggers that have not fired by then.
             return replace(fault, at=fault.at + lag_ms)
 
     fault = _with_trigger(rng, fault, operation, is_numbered=is_numbered)
@@ -782,7 +787,9 @@ def _length_ranges_ms(kind_name: str, long_ms: tuple[int, int]) -> list[tuple[in
         long_ms: The range of the longest faults.
     """
     kind = KINDS[kind_name]
-    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
+    # An armed fault does not act when it starts, but waits for a later operation.
+    stops_at_once = kind.family in ("crash", "process") and Trait.ARMED not in kind.traits
+    if stops_at_once:
         # The host is often down only briefly, so that the workload sees it again.
         return [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
     if Trait.ON_SEND in kind.traits:  # it acts on a message as that is sent, for example by delaying it

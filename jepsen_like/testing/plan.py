@@ -95,7 +95,8 @@ def _format_fault(fault: Fault) -> str:
     """Return the text form of a fault. That of a preemption omits the parts that have default values."""
     if not isinstance(fault, Preemption):
         return format_fault(fault)
-    # A preemption gives these three general fields of ``Fault`` its own meaning.
+    # For example, "preempt:web/2+1=50~jobs.py:31:acquire*3" stops thread 2 of the host "web" at its third
+    # visit of that site. The thread sits out 1 extra round of the other threads, and 50 microseconds pass.
     rounds = f"+{fault.duration}" if fault.duration else ""
     microseconds = f"={fault.amount}" if fault.amount else ""
     visit = f"*{fault.count}" if fault.count > 1 else ""

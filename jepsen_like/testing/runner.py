@@ -415,8 +415,9 @@ class Runner:
     # -- forked runs, in the fork server ----------------------------------------------------------
 
     def serve(self, connection: Connection) -> None:
-        """Make the runs that the user's process requests, until it closes the connection."""
-        # No run has happened yet, so the user's process probably has the same exception classes as this one.
+        """Act as the fork server: fork a child for each run that the user's process requests, until EOF."""
+        # Errors are sent to the user's process, which lacks the classes that a run defines or imports. So
+        # record the exception classes that exist before any run. That process probably has those too.
         self._shared_exception_classes = exception_classes()
         # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache

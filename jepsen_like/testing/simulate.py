@@ -410,7 +410,8 @@ class DecoratedTest:
         is_searching = self.replay_plan_text is None
         if is_searching:
             return False
-        # A run that has called ``data.draw`` would draw other values the second time.
+        # This is the replay of a single plan. Repeat it, unless the test has called Hypothesis's
+        # ``data.draw``, which would return other values the second time.
         return not failure.has_drawn
 
     def _note_collected_failures(self, failures: DistinctFailures, error: BaseException) -> None:

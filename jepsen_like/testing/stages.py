@@ -73,8 +73,8 @@ def stages_for(
 
 def _stage_for_thread_races(baseline: SimulationResult, file_system: FileSystem) -> Stage:
     """Return a stage without faults, whose runs differ only in the order of their threads and tasks."""
-    # A test that starts commands (simulated processes) takes seconds per run. Keep this stage short there, or
-    # it would delay the crashes for long.
+    # The weight is the stage's share of the search, relative to the others. A test that starts programs from
+    # command lines takes seconds per run, so a large share would hold up the stages with crashes.
     weight = 0.5 if baseline.has_commands else 2
     return Stage("no faults", kinds=(), file_system=file_system, weight=weight)
 

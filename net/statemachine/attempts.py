@@ -155,6 +155,8 @@ class Attempts:
     """
 
     def __init__(self, rows: PendingRows, member: int) -> None:
+        # An attempt is a replicated row that says that a member is about to run a call. A token is a hash
+        # that names one attempt.
         #: The token of the attempt that this leader has written, until its entry has taken effect; else "".
         self.replicating_token = ""
         #: For each attempt that the leader has yet to ask about, the ID of the member that made it.
@@ -180,8 +182,9 @@ class Attempts:
     def decide(self, suspect: CrashSuspect, now: float) -> Decision:
         """Return whether a call that may have crashed an earlier leader may run, must wait, or is given up.
 
-        The leader repeats this until the suspect no longer has to wait. Usually, the first invocation writes
-        an attempt and returns ``AWAIT_ENTRY``. Once that log entry has taken effect, the result is ``RUN``.
+        Before it runs such a call, the leader replicates an *attempt*: a row from which the next leader
+        learns that the call was started. So the first invocation usually writes an attempt and returns
+        ``AWAIT_ENTRY``. The leader asks again, and gets ``RUN`` once that log entry has taken effect.
         """
         row = (suspect.group, suspect.key)
         is_recorded_by_this_leader = row in self._own_rows and self.is_recorded(suspect)
@@ -194,7 +197,8 @@ class Attempts:
             return self._attempt_or_give_up(suspect, now, count=0, failures=suspect.initial_failures)
         if not last.is_given_up:
             return self._decide_after_unfinished_attempt(suspect, last, now)
-        # Requests with equal calls share one row, but a rejection may apply to only one of them.
+        # The call was given up. All requests with an equal call share this row. But if the row blames only
+        # one request, and this is another, the call gets a new attempt.
         if last.blames_other_request(suspect):
             return self._attempt_for_all_requests(suspect, last, now)
         return Decision.GIVE_UP
@@ -318,8 +322,11 @@ _decode: Final = msgspec.msgpack.Decoder(Attempt).decode
 
 
 def _has_expired(attempt: Attempt, now: float) -> bool:
-    """Return whether the row of an attempt is old enough to be deleted."""
+    """Return whether the row of an attempt is old enough to be deleted, which lets its call start over."""
+    # The row of an upgrade stays forever. Without it, the same faulty code would run again and crash another
+    # leader. It does not block a corrected class, which gets a row of its own.
     if attempt.is_upgrade:
-        return False  # the same code would crash the leader again, and corrected code gets another row
+        return False
+    # A call is given up once it has stopped too many members. Its row then rejects all equal calls.
     seconds = _REJECTION_RETENTION_SECONDS if attempt.is_given_up else _ATTEMPT_RETENTION_SECONDS
     return now >= attempt.time + seconds

@@ -47,8 +47,8 @@ class _MachineClass(ABCMeta):
     """Keeps calls from storing state in their class. It extends ``ABCMeta`` to allow abstract mixins."""
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        # Python and its libraries keep caches in special attributes, such as ``__annotations__``.
         """Set a class attribute. Raises ``TypeError`` inside a call, because it would not be replicated."""
+        # Python and its libraries keep caches in special attributes, such as ``__annotations__``.
         is_special = name.startswith("__") or name == "_abc_impl"
         if not is_special and is_in_call():
             raise TypeError(

@@ -60,20 +60,20 @@ class LeaderClock:
     def next_entry_time(self, last: Time, monotonic: float) -> Time:
         """Return the replicated time for the next entry.
 
-        It normally follows the agreed wall clock. If that is behind or unknown, it continues on this member's
-        monotonic clock, slightly slowed down. It is never before the time of the previous entry.
+        It normally follows the wall clock on which the members agree. If that is behind or unknown, it
+        continues on this member's monotonic clock. It is never before the time of the previous entry.
 
         Args:
             last: The time of the previous entry.
             monotonic: The current value of this member's monotonic clock.
         """
-        # This continues from the replicated times that ``observe`` has recorded, slightly slower than real
-        # time, so that a wall clock which is behind can catch up.
+        # Extrapolate from the replicated times that ``observe`` has recorded in ``_slewed_offset``. The rate
+        # is slightly below 1, so that a wall clock which is behind can catch up.
         by_monotonic_clock = self._slewed_offset + _SLEW_RATE * monotonic
-        if self.offset is None:
+        if self.offset is None:  # the agreed wall clock is not known in this term
             by_wall_clock = -inf
         else:
-            unix_time = self.offset + monotonic
+            unix_time = self.offset + monotonic  # the agreed wall clock
             # ``Time.elapsed`` never decreases. When an operator sets the time back, it stays ahead of Unix
             # time from then on, and ``shift`` records by how much.
             by_wall_clock = unix_time + last.shift

@@ -229,7 +229,11 @@ def check_models(
 
 
 def _is_valid_without_exemptions(value: Any, data: bytes | str, validate: Callable[..., Any]) -> bool:
-    """Return whether all validators accept ``value``, whose encoding is ``data``, and leave it unchanged."""
+    """Return whether all validators accept ``value``, whose encoding is ``data``, and leave it unchanged.
+
+    This also validates the models in ``value`` that the call has read from the state. Those are normally
+    exempt, because an earlier release with other validators may have stored them.
+    """
     try:
         validated = validate(data)
         return _first_difference(value, validated, may_change_type=False, levels_left=NESTING_MAX) is None

@@ -359,13 +359,17 @@ class StampedCodec(Codec):
         return self._to_declared_type(self._to_current_plain_data(data))
 
     def _decode_with_hidden_attributes(self, data: bytes) -> Any:
-        """Return a stored value as the declared type, and remember its hidden attributes for ``encode``."""
+        """Return a stored value as the declared type, and remember its hidden attributes for ``encode``.
+
+        A hidden attribute is one that the stored value has, but the active class lacks. It must survive when
+        the call writes the value back.
+        """
         with_hidden = self._to_current_plain_data(data)
         # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
         without_hidden = _copy_plain_data(with_hidden)
         _remove_hidden_attributes(self._shape, without_hidden, enclosing=_TOP_LEVEL)
         value = self._to_declared_type(without_hidden)
-        # If the call writes the value back, ``encode`` takes the hidden attributes from ``with_hidden``.
+        # Link each record in ``value`` to its part of ``with_hidden``, where ``encode`` finds the attributes.
         self._remember_stored_forms(self._shape, with_hidden, value, enclosing=_TOP_LEVEL)
         return value
 

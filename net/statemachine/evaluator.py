@@ -891,7 +891,7 @@ class Evaluator:
         """Log a warning, once per field, for each large field among the writes that should be a ``Table``."""
         for group, key, value in writes:
             is_ordinary_field = group == definition.name  # tables, timers and events have groups of their own
-            if not is_ordinary_field or not key or value is None:
+            if not is_ordinary_field or not key or value is None:  # a deletion has no value, and maybe no key
                 continue
             if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._reported_large_fields:
                 self._reported_large_fields.add((group, key))
@@ -905,7 +905,7 @@ class Evaluator:
 
         Args:
             free_bytes: Negative if the database is over its quota. Writes that do not grow it are accepted.
-            freed_bytes: What was deleted for this call besides its writes.
+            freed_bytes: The bytes that the call frees apart from its writes, such as the row of its timer.
         """
         growth = self._net_growth(writes)
         state_growth = growth.state - freed_bytes

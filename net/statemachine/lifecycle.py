@@ -271,9 +271,12 @@ class Lifecycle:
         return count.to_bytes(_ROW_COUNT_BYTES) + digest.digest()
 
     def _data_groups(self, name: str) -> list[str]:
-        """Return the groups of a state machine whose rows count as the user's data."""
-        # Subscriptions do not: a consumer that is deployed together with a renamed class subscribes before
-        # any command has run.
+        """Return the groups of a state machine whose rows count as the user's data.
+
+        These rows show whether the state machine has been used, so that overwriting it would lose data.
+        """
+        # ``NOT_EXPORTED`` names internal groups, such as indexes. Subscriptions prove no use either: a
+        # consumer that is deployed with a renamed class subscribes before any command has run.
         return [
             group
             for group in self._nonempty_groups(name)

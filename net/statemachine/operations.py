@@ -124,12 +124,14 @@ def operation_log_lines(payload: bytes) -> Iterator[tuple[str, dict[str, object]
 def _progress_log_line(machine: str, operation: Operation) -> tuple[str, dict[str, object]] | None:
     """Return the message and the fields that describe the current phase of an operation.
 
-    Return None for the "renamed" operation under a former name, because the one under the new name is logged.
+    A renaming consists of two operations: "rename" under the new name, and "renamed" under the former one.
+    Return None for the second, so that the renaming is logged only once.
     """
     fields: dict[str, object] = {"machine": machine}
     if operation.user:
         fields["requested-by"] = operation.user
-    if operation.is_deleting:  # an import or a renaming also starts by deleting the rows that its name has
+    # This is a deletion, or the first phase of an import or a renaming, which clears the target name.
+    if operation.is_deleting:
         return "deleting a state machine", fields
     if operation.kind == "import":
         return "importing a state machine", {**fields, "sha256": operation.checksum}

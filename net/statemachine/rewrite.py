@@ -191,7 +191,7 @@ class Rewriter:
         if not self._due_by_target:
             return None
         earliest = min(self._due_by_target.values())
-        return max(earliest, self.paused_until)
+        return max(earliest, self.paused_until)  # the pause after a batch leaves time for clients' calls
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
         """Return the next batch of stored values to convert, and a ``CrashSuspect`` or None.
@@ -504,7 +504,9 @@ class TimerCall(Transaction):
         """Implement ``StateMachine.cancel_timer``. The timer that is firing no longer counts as set."""
         assert self.timer is not None
         if name == self.timer.name:
-            # Its row is still there, so mark it as cancelled, unless this command has set it again.
+            # The leader removes this timer's row only after the call, so the base class would find it and
+            # return True. But it looks in ``self.timers`` first, where None means cancelled. If this command
+            # has set the timer again, ``setdefault`` keeps that entry.
             self.timers.setdefault(name, None)
         return super().cancel_timer(name)
 
@@ -513,7 +515,8 @@ def _convert_field_value(codec: StampedCodec, data: bytes) -> bytes | None:
     """Return the converted row of a field or of an item of a table; None if it needs no conversion."""
     if codec.is_current(data):
         return None
-    value = codec.decode(data)  # this applies the steps
+    value = codec.decode(data)  # this converts it to the active version
+    # The old row supplies the hidden attributes: those that the active class lacks, but must preserve.
     return codec.encode(value, previous=data)
 
 

@@ -267,7 +267,8 @@ class Sessions:
         heappush(session.result_rows, (last_sequence, key, row.sequences))
         session.row_by_sequence |= dict.fromkeys(row.sequences, key)
         session.user.command_count += len(row.sequences)
-        # Only outcomes count toward the limit in bytes, because dropping them is how that limit is enforced.
+        # A user that exceeds its limit in bytes loses the outcomes of old rows, and keeps only their sequence
+        # numbers. Such a row cannot shrink any further, so it does not count toward that limit.
         if row.outcomes is not None:
             session.user.result_sizes[key] = size
             session.user.result_bytes += size
@@ -279,11 +280,11 @@ class Sessions:
         """
         last_sequence, key, sequences = heappop(session.result_rows)
         first_allowed = min(last_sequence + 1, _SEQUENCE_MAX)  # msgpack cannot store a larger number
-        session.floor = max(session.floor, first_allowed)
+        session.floor = max(session.floor, first_allowed)  # the session rejects all lower sequence numbers
         for sequence in sequences:
             del session.row_by_sequence[sequence]
         session.user.command_count -= len(sequences)
-        # A row whose outcomes were dropped is no longer in ``result_sizes``.
+        # The row's size may have been subtracted already, if its outcomes were dropped earlier to save space.
         session.user.result_bytes -= session.user.result_sizes.pop(key, 0)
         self._rows.write(SESSIONS, key, None)
 

@@ -486,14 +486,17 @@ def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any
 
 
 def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) -> list[tuple[Any, Shape]]:
-    """Return the index and the shape of each element to visit in a list, a set, a tuple or an array record.
+    """Return the index and the shape of each element to visit in a value that is stored as a list.
+
+    The value is a list, a set, a tuple, or a record whose attributes are stored by position (``is_array``).
 
     Args:
-        parts: The subset of ``shape.parts`` that needs a visit.
+        parts: The subset of ``shape.parts`` that needs a visit. The keys of a tuple or a record start with a
+            position, as in "0" or "1:name". A list or a set has only the key "item".
     """
     has_shape_per_position = shape.is_array or shape.kind == "tuple"
     if has_shape_per_position:
-        first_index = 1 if shape.tag else 0  # a tag precedes the attributes
+        first_index = 1 if shape.tag else 0  # in a union, a record starts with a tag that names its class
         by_index = [(first_index + _position_in(key), part) for key, part in parts.items()]
         # An older value may lack the last attributes.
         return [(index, part) for index, part in by_index if index < len(data)]

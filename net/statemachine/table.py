@@ -201,7 +201,7 @@ class Table(MutableMapping[K, V]):
         ordered_rows = self._ordered_rows.copy()  # an unfinished scan still reads the previous one
         for row_key, is_inserted in self._pending_order_changes.items():
             if is_inserted:
-                ordered_rows[row_key] = _INSERTED
+                ordered_rows[row_key] = _INSERTED  # a placeholder: the item is in ``_live_values``
             else:
                 ordered_rows.discard(row_key)
         self._ordered_rows = ordered_rows

@@ -179,8 +179,7 @@ def _enum_encoder(kind: Any) -> _Encoder:
 
     def encode(key: Any) -> bytes:
         if issubclass(kind, int | str):
-            # A member of an IntEnum or a StrEnum equals its value. So, as in a dict, the value finds the
-            # item.
+            # A member of an IntEnum or a StrEnum equals its value. So accept that value too, as a dict would.
             member = kind(key)
         else:
             member = _require_type(key, kind)

@@ -93,8 +93,8 @@ class Transaction(msgspec.Struct):
         This method never raises, even if formatting that exception fails. It replaces the ``decimal`` context
         of the calling thread or task.
         """
-        # Each call starts with the context that its class was defined with, whatever earlier calls have
-        # changed.
+        # All members must round decimals alike. So each call gets a copy of the ``decimal`` context from the
+        # definition of its class, whatever earlier calls have changed.
         setcontext(self.scope.definition.machine.__decimal_context__.copy())
         try:
             return self.execute()

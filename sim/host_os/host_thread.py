@@ -512,10 +512,11 @@ class HostThread:
         little, and a loop that watches the clock reaches any deadline soon, at most 2% late.
         """
         engine = self.kernel.sim.engine
-        self._call_counts_by_limit.clear()
+        self._call_counts_by_limit.clear()  # count the calls until the next such sleep from 0 again
         seconds = polling_sleep_seconds(busy_ns=engine.now - self._polling_since_ns)
         self.wait_unless_hurried(partial(until, NEVER_READY, seconds, queues=()))
-        # This sleep must not count as blocking, or the next call would reset ``_polling_since_ns``.
+        # If time has passed since ``_last_call_ns``, the next call concludes that the thread has blocked and
+        # is no longer polling. This sleep must not have that effect, or the sleeps would never grow.
         self._last_call_ns = engine.now
         self.raise_pending_error()  # another thread may have set one during the sleep
 

@@ -222,10 +222,13 @@ class Kernel(ThreadTable):
         return state
 
     def is_exit_explained_by_disk_fault(self, process: Process, error: BaseException) -> bool:
-        """Return whether a scheduled disk fault explains an unhandled error, so that the program restarts."""
+        """Return whether a scheduled disk fault has caused an unhandled error of a process.
+
+        Such an error counts as a crash of the program, and does not fail the test.
+        """
         return (
-            process.host.name in self.hosts_with_disk_faults
-            and self.state(process).has_disk_error
+            process.host.name in self.hosts_with_disk_faults  # injected by the schedule, not by the test
+            and self.state(process).has_disk_error  # a file call of this very process has failed
             and is_caused_by_disk_error(error)
         )
 

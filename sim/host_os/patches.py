@@ -129,8 +129,11 @@ def _has_simulated_path(args: tuple[Any, ...]) -> bool:
 def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
     """Return whether ``os.getcwd`` reports the simulated working directory, and not the real one.
 
-    The import system normally gets the real one. But in a process that was started with a command line, it
-    must find modules relative to that process's directory.
+    A simulated program gets the simulated directory, while pytest and the import system get the real one. In
+    a process that was started with a command line, every caller gets the simulated one, because imports must
+    find modules relative to it.
+
+    ``args`` is unused. Every such predicate receives the arguments of the call.
     """
     return current_commands().is_in_command or _is_called_by_a_program()
 

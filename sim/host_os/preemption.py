@@ -524,9 +524,10 @@ class Preemptor:
         return own_file, own_frame.f_lineno, f"{basename(package_file)}:{package_line}:{action}"
 
     def _preemption_at(self, thread: Preemptible, site: _Site, action: str) -> Preemption | None:
-        """Return the preemption that the schedule or else the seed has for this visit of ``site``, or None.
+        """Return the preemption for this visit of ``site``, a place in the code, or None if there is none.
 
-        If this is the visit that the seed has chosen, it also chooses the next one.
+        Preemptions have two sources. The fault schedule may list one for a thread's nth visit, and takes
+        precedence. The seed also picks visits, counted over all threads, and always one visit ahead.
         """
         host, thread_number = thread.key
         thread_visits = site.visits_by_thread[thread.key]
@@ -612,9 +613,10 @@ class Preemptor:
         """Return whether the seed turns the preemption at this visit into a stall."""
         if Preempt.STALLS not in self._mode or not self._stalls_left:
             return False
-        # The label does not depend on the visit, so the share is the same throughout a run.
-        share = self._pick(_STALL_SHARES, "stall share")
-        return self._uniform(f"stall/{visit}") < share
+        # Each random value is derived from the seed and a label. So the probability is the same throughout a
+        # run, and each visit gets its own draw.
+        stall_probability = self._pick(_STALL_SHARES, "stall share")
+        return self._uniform(f"stall/{visit}") < stall_probability
 
     def _add_site(self, key: _SiteKey) -> _Site:
         """Register a site that a thread has reached for the first time, and return its counters."""

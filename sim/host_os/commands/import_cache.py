@@ -131,8 +131,10 @@ class ImportCache:
         """Return the text of the metadata file ``name`` of an installed package, or None if it is missing."""
         file = str(distribution._path), str(name)
         if file not in self._metadata:
-            with harness():
+            with harness():  # read from the real disk
                 self._metadata[file] = _real_read_metadata(distribution, name)
+            # If this run is a fork, its parent copies the new entries in ``added`` to its cache for later
+            # runs.
             self.added.metadata[file] = self._metadata[file]
         return self._metadata[file]
 

@@ -103,7 +103,8 @@ class Importer:
     def _os_stand_ins(self) -> dict[Attribute, Any]:
         """Return the stand-ins that keep a command from changing the real process.
 
-        A command's environment is only its ``os.environ``, and its fork handlers would outlast the run.
+        They do nothing when a command calls them. A command has its own ``os.environ``, whose changes must
+        not reach the real environment. And a fork handler cannot be removed, so it would outlast the run.
         """
         return {
             Attribute(os, name): self._skipped_in_commands(name)

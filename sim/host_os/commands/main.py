@@ -41,11 +41,11 @@ class Commands:
     lasting_cache: ImportCache | None = None
 
     def __init__(self) -> None:
-        #: None until the first command starts.
+        #: Puts the modules of a process in place whenever it runs. None until the first command starts.
         self._switcher: Switcher | None = None
         #: What each process that runs a command has started with.
         self.command_by_process: dict[Process, Command] = {}
-        #: Undoes the replacements.
+        #: Restores the parts of Python, such as the import system, that ``_patch_python`` has replaced.
         self._undo_patches = ExitStack()
 
     @property

@@ -135,14 +135,16 @@ class SharedNamespaces:
     def _private_removals(self, snapshot: _Snapshot, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
         """Return the old value of each attribute that the running command has deleted from a shared class.
 
-        Other processes must keep seeing those values. A deletion from a module applies to all processes
-        instead, so it only updates the snapshot.
+        Other processes must keep seeing those values. An attribute that it has deleted from a module is not
+        returned: that deletion applies to all processes, so this drops the attribute from the snapshot.
 
         Args:
+            snapshot: A shared class or module (``owner``), with its earlier and its current attributes.
             ignored: The attributes to skip, because the command already has values of its own for them.
         """
         old_values = {}
-        for name in snapshot.saved.keys() - snapshot.current.keys():
+        deleted_names = snapshot.saved.keys() - snapshot.current.keys()
+        for name in deleted_names:
             attribute = Attribute(snapshot.owner, name)
             if attribute in ignored:
                 continue

@@ -272,8 +272,10 @@ def _child_stream(descriptor: int) -> int:
     is_simulated = descriptor >= FIRST_DESCRIPTOR
     if descriptor == INHERITED or is_simulated:
         return descriptor
-    # A parent that is a function, and not a command, can pass a real descriptor, which a child cannot use.
-    # The test's own standard streams count as no descriptor, and any other real one fails the run.
+    # The descriptor is real, so a simulated child cannot use it. That happens if the parent is a function of
+    # the test, and passes something like ``sys.stdout``. Treat the test's standard input, output and error as
+    # if the parent had passed nothing. For any other real descriptor, ``require_standard_stream`` fails the
+    # run.
     is_standard_input = descriptor == 0
     if not is_standard_input:
         descriptors.require_standard_stream("subprocess.Popen", descriptor)

@@ -493,6 +493,7 @@ def _require_simulated_device(path: str, location: Location) -> None:
     """Reject the opening of an entry of ``/dev``, except for the null device and the directory ``shm``."""
     if location.name == "tty":  # a program has no controlling terminal
         raise os_error(errno.ENXIO)
+    # The names "." and ".." are not ordinary. They refer to directories, which may be opened.
     if location.has_ordinary_name and location.name not in ("null", "shm"):
         refuse(f"open({path!r})", "devices are not simulated")
 

@@ -524,7 +524,8 @@ def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
 def _duplicate(description: Description, command: int, number_min: int) -> int:
     """Perform F_DUPFD or F_DUPFD_CLOEXEC: return a new descriptor whose number is at least ``number_min``."""
     kernel = current_kernel()
-    # The simulator cannot choose a number. It always issues the one after the highest so far.
+    # The simulator always issues the number after the highest so far. That is high enough if the minimum is
+    # below all simulated numbers, or has been issued already. Any higher minimum is not simulated.
     is_next_number_high_enough = number_min <= FIRST_DESCRIPTOR or kernel.was_issued(number_min)
     if not is_next_number_high_enough:
         _refuse_fcntl(command, number_min)

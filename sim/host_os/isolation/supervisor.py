@@ -233,8 +233,13 @@ class _Supervisor:
         self._files_opened_by_simulator: set[str] = set()
 
     def serve(self) -> None:
-        """Respond to system calls until the test's process has ended, and no thread with a filter is left."""
-        self._read_exempt_thread()  # fails before the greeting if reading that process's memory is forbidden
+        """Respond to system calls until the test's process has ended, and no thread with a filter is left.
+
+        For each run, the test's process installs a seccomp filter, and sends its *listener* over the channel.
+        That is the descriptor on which Linux reports the system calls that the filter intercepts.
+        """
+        # Try to read the memory of the test's process. If that is forbidden, fail before reporting "ready".
+        self._read_exempt_thread()
         self._channel.send(b"ready")
         poller = select.poll()
         poller.register(self._channel, select.POLLIN)

@@ -230,8 +230,8 @@ class _Watchdog:
     def _interrupt_trio_task(self) -> None:
         """Raise ``ProgramHung`` in the task that hangs. If that has failed before, give up Trio's thread."""
         if self._progress_at_last_interrupt == self._progress():
-            # Nothing has happened since the last attempt. The task is in a real wait, where it cannot receive
-            # an exception.
+            # The simulation has not advanced since the last attempt. So the task is blocked in a real call,
+            # and cannot receive an exception, which Python delivers only between bytecodes.
             self._loop.abandon()
         else:
             self._progress_at_last_interrupt = self._progress()

@@ -162,7 +162,7 @@ class Socket(socket.socket):
         description = self._kernel.find(self.fileno())
         if not isinstance(description, Transport):  # ``os.dup2`` has put a file under this number
             raise os_error(errno.ENOTSOCK)
-        self._transport = description
+        self._transport = description  # ``os.dup2`` may also have put another socket under this number
         return description
 
     def _may_wait(self) -> bool:

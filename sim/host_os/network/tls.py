@@ -444,8 +444,8 @@ def set_default_verify_paths(context: ssl.SSLContext) -> None:
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")
     with suppress(OSError):
-        if file and real_path_of(file) is None:
+        if file and real_path_of(file) is None:  # it is not a real file, so OpenSSL has not loaded it
             load_verify_locations(context, cafile=file)
     with suppress(OSError):
-        if directory and find_real_node(directory) is None:
+        if directory and find_real_node(directory) is None:  # it is not a real directory
             load_verify_locations(context, capath=directory)

@@ -316,9 +316,8 @@ class TcpTransport(Transport):
         if the data has only just arrived, the seed can end the read after any packet. That exposes programs
         which expect a whole message from one ``recv``.
         """
-        if (
-            self._bytes_seen > self._bytes_read
-        ):  # a peek or FIONREAD has already shown the data to the program
+        # If a peek or FIONREAD has shown unread data to the program, the read must return that data.
+        if self._bytes_seen > self._bytes_read:
             return size
         sender = endpoint.arriving_from(_PACKET_GAP_NS)
         if sender is None:  # the data is so old that all of its packets would have arrived by now

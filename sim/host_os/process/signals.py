@@ -229,8 +229,8 @@ def find_process(caller: Process, pid: int) -> Process:
 
 
 def group_of(pid: int = 0) -> int:
-    """Stand in for ``os.getpgid`` and ``os.getpgrp``."""
-    if pid == _INIT_PID:
+    """Stand in for ``os.getpgid`` and ``os.getpgrp``. The PID 0 means the caller."""
+    if pid == _INIT_PID:  # no simulated process runs init, which leads its own group
         return pid
     caller = system_call()
     process = find_process(caller, index(pid))

@@ -308,8 +308,9 @@ class LockTable:
         self.held.pop(lock, None)
         if self._waiters:  # ``wake_all`` calls ``id``, which is slow because it raises an audit event
             self.wake_all(lock)
-        # ``_hurry`` may have resumed this preempted thread only so that it releases this lock. It must then
-        # give the turn back to the task that wants the lock.
+        # A Trio task cannot block on a lock. If a preempted thread holds the lock, the task resumes that
+        # thread early with ``_hurry``. The thread has now released the lock, so it stops again and lets the
+        # task run.
         if self._lock_being_hurried is lock:
             thread = self.kernel.running_thread
             if thread is not None and thread.process.alive:

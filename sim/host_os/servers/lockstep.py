@@ -282,7 +282,8 @@ class RealServer:
         try:
             connection.setblocking(False)
             connection.connect(self._socket_path)
-            # PostgreSQL forks for each connection. Its PIDs are consecutive, so the child will get this one.
+            # A server such as PostgreSQL forks for each connection, and the child will get the next PID. If
+            # the server does not fork, ``_find_worker`` returns its first process instead.
             child_pid = self._shared.next_pid
             self._give_turn(_MAIN_SLOT)  # let the first process run, which accepts the connection
             self._require_alive()
@@ -329,6 +330,7 @@ class RealServer:
         delay_ns = self.next_timer_ns()
         if delay_ns is not None:
             self._shared.monotonic += delay_ns
+        # Wake the process with the earliest deadline. It passes the turn on to all others that are due.
         self._give_turn(self._shared.earliest)
 
     def _give_turn(self, slot: int) -> None:
@@ -363,9 +365,12 @@ class RealServer:
         main_has_ended = self._main_process.poll() is not None
         if main_has_ended:
             return not self._has_announced_exit()
-        # If the process with the turn has ended, it is a zombie: its parent would need the turn to reap it.
+        # Only the process with the turn can run. If it has ended, its parent cannot have run to reap it, so
+        # it is still a zombie.
         running = self._shared.processes[self._shared.running]
-        return _is_zombie(running.real_pid) and running.state in (_WAITING, _RUNNABLE)
+        if not _is_zombie(running.real_pid):
+            return False
+        return running.state in (_WAITING, _RUNNABLE)  # an orderly exit would have set another state
 
     def _has_announced_exit(self) -> bool:
         """Return whether the server's first process has exited in an orderly way, or is about to."""

@@ -347,7 +347,7 @@ class Incarnation:
             RuleViolation: It raised an exception, did not return, or broke a rule in a call to the lab.
         """
         self.running_handler = name
-        self.has_saved_shortened_log_alone = False
+        self.has_saved_shortened_log_alone = False  # this flag describes only the latest handler's saves
         try:
             returned = getattr(self.student_server, name)(*arguments)
             if returned is not None:
@@ -356,7 +356,8 @@ class Incarnation:
             # Ctrl-C is not the student's mistake, unlike other exceptions such as ``SystemExit``.
             raise
         except BaseException as error:
-            # A rule that the handler has broken before its exception takes precedence.
+            # If the handler has broken a rule in a call to the lab, the lab has stored that violation instead
+            # of raising it inside the student's code. It happened first, so it takes precedence.
             if self._deferred_violation is not None:
                 raise self._deferred_violation from error
             raise self._abort_handler(error) from error
@@ -507,6 +508,9 @@ class Incarnation:
 
     def refresh_state(self) -> tuple[raft.Entry, ...] | None:
         """After a handler, read the student's attributes into ``state``, ``in_memory`` and ``members``.
+
+        The log is kept twice: ``in_memory`` has a copy in the student's format, and ``state`` has it in the
+        format of the Raft core, which the invariants check.
 
         Returns:
             None if no attribute has changed. Otherwise, the entries that were appended or replaced, if any.

@@ -142,7 +142,7 @@ class ElectionRules:
             self._check_handled_vote_request(node, before, request, has_reset_timer)
             has_kept_term = node.state.current_term == before.current_term
             if has_kept_term and _may_trust_a_leader(before):
-                return  # a server that trusts its leader may ignore the candidate's term
+                return  # it may have heard from a leader recently, and then need not adopt the term
         else:
             self._check_handled_leader_request(node, request, has_reset_timer)
         if request.term > before.current_term:
@@ -309,7 +309,9 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
     """Check that a new candidate increments its term, votes for itself and requests the members' votes."""
     after = node.state
     text = f"n{node.me} starts an election in term {after.current_term}"
-    # After a PreVote, the term may come from the student's own message, so only a timeout can be checked.
+    # An election after a timeout must raise the term by exactly 1. With PreVote, a message starts the
+    # election instead. The student defines that message, and it may carry a higher term, so any term is
+    # accepted.
     is_from_timeout = node.incoming is None
     if is_from_timeout and after.current_term != before.current_term + 1:
         raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")

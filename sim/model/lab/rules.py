@@ -342,9 +342,10 @@ class Rules:
             self._check_commit_without_leader(node, holders)
             return
         self._check_holders_are_majority(node, holders, old_members, acknowledged_only=False)
+        # ``term`` is that of the entry. Counting a majority commits only entries of the leader's own term.
         if self._strict and term != before.current_term:
             _check_commit_of_earlier_term(node, holders)
-        if self._strict_replication:
+        if self._strict_replication:  # a strict run, in a part of the lab that has log replication
             known_holders = _acknowledged_holders(node, holders, leader_term=before.current_term)
             self._check_holders_are_majority(node, known_holders, old_members, acknowledged_only=True)
 

@@ -38,7 +38,7 @@ class LabRecorder(ScheduleRecorder):
     def __init__(self, settings: Settings, *, program: str, comment: str, applies: bool) -> None:
         super().__init__(settings, program=program, world=LAB_WORLD, comment=comment)
         self.output = Output()  # what the current step has printed
-        self._has_state_machine = applies
+        self._has_state_machine = applies  # in the first parts of the lab, the servers apply no entries
         self._ids = range(1, settings.nodes + 1)  # of all servers
         self._queued_responses: list[str] = []  # describes the current step's responses to clients
 

@@ -125,7 +125,8 @@ class LabWorld(World):
         limit = self.settings.snapshot_every
         if server % 2 == 1 or limit <= _MIN_HALVED_LOG_LIMIT:
             return limit
-        return max(_MIN_HALVED_LOG_LIMIT, limit // 2 - 1)
+        about_half = limit // 2 - 1  # at exactly half, every second snapshot could coincide with the others'
+        return max(_MIN_HALVED_LOG_LIMIT, about_half)
 
     def _state_on_disk(self, server: int) -> PersistentState:
         """Return what a server would restart with.

@@ -161,8 +161,10 @@ class _CompetingConsumers:
         await self.group.read_until("the acknowledgment of skipped events", self._is_stored_position_at_end)
 
     async def _wait_for_acknowledgments(self) -> None:
-        """Wait until the consumers have acknowledged every story that is known to exist."""
+        """Wait until the consumers have acknowledged every ``Story`` event that is known to exist."""
         progress = self.progress
+        # The newest events may be comments, so the acknowledgments need not reach ``last_event`` itself. They
+        # are complete once the next story would come after it.
         await self.group.until(
             f"the acknowledgment of the events up to {progress.last_event}",
             lambda: _first_story_after(progress.highest_acknowledged) > progress.last_event,

@@ -275,8 +275,8 @@ class _FeedModel:
         # Opening or removing an existing subscription returns its position unchanged.
         if request.action != rpc.SubscriptionRequest.ACKNOWLEDGE:
             return _ExpectedOutcome(Status.OK, stored_position)
-        # An acknowledgment needs the lock with which the subscription was last opened. A subscription that
-        # this model has not opened still belongs to the lock of an earlier model.
+        # An acknowledgment needs the lock with which the subscription was last opened. Each instance of this
+        # model has its own lock. A subscription that it has not opened still needs an earlier instance's.
         if request.name not in self.opened_with_own_lock:
             return _ExpectedOutcome(Status.FAILED_PRECONDITION)
         if request.position > self.last_event:

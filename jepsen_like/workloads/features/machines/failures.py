@@ -76,8 +76,9 @@ def _try_to_harm_member(job: Job) -> bool:
     """Simulate the job's mistake if it is one that harms the member, such as a timeout or an exit.
 
     Returns:
-        Whether the simulator has let the harm happen. If so, it treats the calling code as interrupted once
-        that returns, and the member must discard the code's writes.
+        Whether the harm takes place, which requires a simulated member and the fault ``harmful-calls``. Even
+        then, this function returns, and the method that called it runs to its end. The simulator then acts as
+        if that method had been interrupted, so the member must discard its writes.
     """
     return job.mistake in HARMS and simulate_harm(job.mistake, job.check)
 

@@ -449,7 +449,10 @@ class _StockModel:
         )
 
     def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
-        """Check that a stored timer has not failed and has the right item, unless that item is broken."""
+        """Check that a stored timer has not failed and has the right item, unless that item is broken.
+
+        An item is broken if it has one of the prices for which its conversion to version 2 fails on purpose.
+        """
         key = int(timer.name)
         price = self.initial_prices[key]
         if price in BROKEN_PRICES:
@@ -457,8 +460,9 @@ class _StockModel:
         feature.check(not timer.failures, f"a timer of {self.machine_name} has failed: {timer.error}")
         is_another_item_broken = any(other_price in BROKEN_PRICES for other_price in self.initial_prices)
         if is_another_item_broken:
-            # With a broken item, the background conversion never completes, and its reported progress can be
-            # too high because it counts timers that have fired since. So this one may be unconverted.
+            # The background conversion then never completes, so the caller has waited only until it reported
+            # all rows as visited. That count includes timers that have fired since, so it can reach the total
+            # early. This timer may therefore still be unconverted.
             return
         # The timer's command is ``ship(key, item)``. Some timers pass these by name, others by position.
         arguments = json.loads(timer.arguments)

@@ -192,7 +192,8 @@ async def check_permissions(feature: FeatureClient) -> None:
 
     auth_before = await auth_status(feature)
     violations = await _find_violations(feature, user, granted)
-    # The responses count only if authentication was enabled, and no other workload has changed it meanwhile.
+    # Other workloads can turn authentication on and off, and without it, no request is denied. So the
+    # responses count only if it was enabled before the requests, and its status is still the same after them.
     if not auth_before.is_enabled:
         return
     auth_after = await auth_status(feature)

@@ -335,10 +335,11 @@ class _Session:
         """Check that a result comes from the first run of its call, and record that run."""
         arguments = self.call_arguments[sequence]
         what = f"call {sequence} of a session"
+        # A token identifies a call, and a serial number one run of it. A later query must confirm the pair.
         self.serial_by_token[result.token] = result.run.serial
         self.feature.check(result.previous_run is None, f"{what} ran twice", violates="exactly-once")
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
-        self.last_used_at = max(self.last_used_at, result.run.time)
+        self.last_used_at = max(self.last_used_at, result.run.time)  # the session's expiry counts from this
 
     async def _check_expiry_is_justified(self, used_at: float) -> None:
         """Check that the cluster had a reason to expire this session, which was last used at ``used_at``.
@@ -655,9 +656,13 @@ async def _check_key_may_be_forgotten(
 ) -> None:
     """Check that the cluster was allowed to forget the idempotency key of a fenced call that it has run.
 
-    The caller has retried that call after the loss of its lock, and the cluster has rejected the retry. A
-    cluster that still knew the key would have returned the stored result. Keys belong to a user, so a change
-    of the client's user also excuses the rejection.
+    A fenced call runs only while a lock exists. This one has run, its lock was deleted, and the cluster has
+    rejected its retry. A cluster that still knew the key would have returned the stored result instead.
+
+    Args:
+        auth_before: The status of authentication before the call. Keys belong to a user, so a change of the
+            client's user since then also excuses the rejection.
+        first_use: The execution of the call, which has stored the key.
     """
     # The result of a new call shows how many runs and how much time have passed since the key's first use.
     new_call = _enter_request(arguments=[unique_number(feature)])

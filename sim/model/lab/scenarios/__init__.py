@@ -153,9 +153,9 @@ def scenario_for(part: str, seed: int) -> Scenario | None:
 
 
 def _own_scenarios(part: str) -> list[Scenario]:
-    """Return the scenarios that a part introduces and, if the part has commands, the random script."""
+    """Return the scenarios that a part of the lab introduces, and one that takes random steps."""
     is_first_part = not _scenarios_before(part)
-    if is_first_part:  # it has only elections
+    if is_first_part:  # it has only elections, but the random steps include commands
         return _SCENARIOS[part]
     return [*_SCENARIOS[part], Scenario(random_script)]
 

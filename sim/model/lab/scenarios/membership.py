@@ -391,9 +391,13 @@ def _isolate_and_drain(script: Script) -> None:
 
 
 def _campaign_and_lead(script: Script, server: int, changed: int) -> None:
-    """Make a server use its configuration, so that the rules notice if it is wrong about ``changed``.
+    """Make a server use its configuration, so that the lab's rules notice if it has the wrong members.
 
     The server campaigns, commits a command, serves a get and starts another membership change.
+
+    Args:
+        changed: The server that the scenario has added or removed, or tried to. Its replies arrive first. If
+            ``server`` wrongly counts it as a member, it acts before it has a true majority.
     """
     _elect_with_early_replies(script, candidate=server, early_voter=changed)
     # A commit and a get each need a majority, which the rules compare with the true configuration.

@@ -136,9 +136,7 @@ def _repair_with_short_requests(script: Script, *, leader: int, follower: int, l
     before_repair = _requests_without_conflict(last_common, last_index)
     script.rng.shuffle(before_repair)
     repair = [
-        _PlannedRequest(
-            after_index=last_common, max_entries=1
-        ),  # a conflict, which removes all stale entries
+        _PlannedRequest(after_index=last_common, max_entries=1),  # conflicts, and removes all stale entries
         _PlannedRequest(after_index=last_common, max_entries=UNLIMITED),  # the rest of the leader's log
     ]
     # These look like delayed requests. The follower has their entries, and must not shorten its log.

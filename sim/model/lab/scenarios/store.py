@@ -65,7 +65,7 @@ def _send_duplicates_and_retries(script: Script, leader: int, followers: list[in
     for _ in range(3):
         script.repeat_write(leader, writes_ago=script.rng.randrange(write_count))
     for client in range(1, CLIENTS + 1):
-        # The client retries its pending write. It makes the get only if it has none.
+        # The client resends its pending write. ``operation`` is only a fallback for a client without one.
         script.call_or_retry(leader, client=client, operation="get")
     script.replicate_and_apply(leader, followers)
 
