@@ -376,9 +376,10 @@ class _CrashSweep:
         return self._run_and_charge(_plan_with_faults(self._stage, [fault], seed), self._budget)
 
     def _crash_at(self, points: CrashSequence, *, charge_to: SearchBudget | None) -> SimulationResult:
-        """Make a run with a crash at each of one or two points, and record the points in the summary.
+        """Make one run that crashes at ``points``, and record them in the summary.
 
-        After a single crash, remember the points of the recovery, so that later runs can crash there too.
+        ``points`` is a single crash point, or one followed by a second in the recovery from it. After a
+        single crash, remember the points that the recovery passes, so that later runs can crash there too.
         """
         kind = self._stage.crash_kind
         faults = [point.fault(kind) for point in points]
@@ -408,7 +409,8 @@ class _CrashSweep:
 
 def _call_fault_kinds(stage: Stage) -> list[str]:
     """Return the kinds of fault that a stage tries at each file call, such as "no-space"."""
-    # These faults do not depend on what a power cut loses, so only the stage that kills processes tries them.
+    # One stage crashes a program with a kill, and the others with a power cut. A failed file call has the
+    # same effect in all of them, so only the former tries these faults.
     if stage.crash_kind != "kill":
         return []
     return [kind for kind in CALL_FAULTS if kind in stage.kinds]

@@ -701,13 +701,15 @@ class _ClassModel:
             before: The state of which ``instance`` was a copy before the call.
         """
         after = _HashableInstance(instance)
-        # Copying alone can reorder a set and change the key. So also compare with an untouched copy.
+        # Wrappers are compared by ``key``, a fingerprint of the instance. Copying alone can reorder a set and
+        # thus change that key. So also compare with a copy on which no call has run.
         is_unchanged = after == before or after.key == self._key_of_copy(before)
         if is_unchanged:
             return before
         if after not in self._interned:
             self._interned[after] = after
-            # Charge the estimated memory of the new instance to the limit of the search.
+            # The search limits its memory by counting cached states. Count the new instance as the number of
+            # states that take about as much memory.
             self._budget.states += _STATES_PER_INSTANCE + _count_items(instance) // _ITEMS_PER_STATE
         return self._interned[after]
 

@@ -179,7 +179,10 @@ class LocalCluster:
         return self._loop.call(self._prepare_for_reuse)
 
     async def _prepare_for_reuse(self) -> bool:
-        """Delete all keys and leases. Return whether that succeeds and the number of members is unchanged."""
+        """Delete all keys and leases, and return whether another test can use the cluster.
+
+        It cannot if the deletion fails, or if the previous test has changed the number of members.
+        """
         try:
             async with self._processes.client() as client:
                 # In etcd's API, the range from "\0" to "\0" means all keys.

@@ -261,11 +261,11 @@ class _RoleTracker:
 
     def __init__(self, writers: set[str]) -> None:
         self._writing_hosts = writers
-        #: By host, its latest send.
+        #: By host, its latest send. A send to another host shortly afterward is part of a broadcast.
         self._last_send: dict[str, HostIo] = {}
-        #: By host, its latest receive, if it has not sent anything since.
+        #: By host, its latest receive, until its next send shows how long it has waited in between.
         self._last_receive: dict[str, _Operation] = {}
-        #: By host, how many of its next sends count as replies.
+        #: By host, how many of its next sends count as replies to its latest receive or file write.
         self._replies_left: Counter[str] = Counter()
 
     def add_receive(self, receive: _Operation) -> None:
@@ -386,8 +386,9 @@ class FaultPlacer:
         # Only UDP can deliver a message twice.
         if "datagram" not in self._operations_by_role:
             useless.add("duplicate-message")
-        # A random schedule could fail an fsync and then cut the power, which hardly any program survives. So
-        # it fails file calls only if the user has requested that. ``crash_search`` still fails them singly.
+        # ``CALL_FAULTS`` make one file call fail. Combined at random, they could fail an fsync before a power
+        # cut, which hardly any program survives. So use them only if the user has requested disk errors.
+        # ``crash_search`` tries them in any case, but only one per run.
         has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
         if not self._writing_hosts or not has_requested_disk_errors:
             useless.update(CALL_FAULTS)
@@ -611,14 +612,16 @@ class FaultPlacer:
         return fault
 
     def _longest_range_ms(self) -> tuple[int, int]:
-        """Return the range of the longest durations and delays for this test."""
-        # In a test with a Tercet cluster, use the shorter range, which matches the faults of Tercet's own
-        # randomized tests (the campaigns).
+        """Return the bounds in ms from which this test's longest fault durations and delays are drawn."""
+        # A test with a Tercet cluster gets shorter faults, like those of Tercet's own randomized tests.
         if self._has_members:
             return _MEDIUM_MS
         low, high = _LONG_MS
-        if self._window_ms > 2 * high:
-            return low, 2 * high  # a long test may have long timeouts
+        # A long test may have long timeouts, which a fault should outlast. So double the upper bound if such
+        # a fault still fits into the test, whose expected length is ``_window_ms``.
+        doubled_high = 2 * high
+        if self._window_ms > doubled_high:
+            return low, doubled_high
         return low, high
 
     def _choose_targets(self, rng: random.Random, kind: str, io: HostIo) -> tuple[str, ...]:

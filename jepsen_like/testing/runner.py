@@ -160,13 +160,13 @@ class Runner:
         self._session = session
         #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
-        # A set-up and real servers need the fork server. So do commands, but those are noticed only when the
-        # test starts one.
+        # The fork server is a helper process that forks a child for each run. A test needs it if it has a
+        # set-up or real servers. A test that starts a command needs it too, but that shows only in a run.
         if session is not None and (set_up_function is not None or world_config.servers):
             session.fork_server.is_needed = True
         #: The result of the set-up, in the process that makes or forks the runs.
         self._saved_world: SavedWorld | None = None
-        #: The warnings of forked runs that this process has repeated. pytest would keep each repetition.
+        #: The warnings of forked runs that were passed on to pytest. Each is passed on only once.
         self._reissued_warnings: set[_WarningDescription] = set()
         #: In the fork server, the exception classes from before the first run.
         self._shared_exception_classes: set[type[BaseException]] = set()
@@ -475,11 +475,15 @@ class Runner:
         return _WarningDescription(str(warning.message), category, warning.filename, warning.lineno)
 
     def _adopt_child_state(self, inherited: _InheritedState) -> None:
-        """In the server, adopt a child's saved world and imports, so that later children start with them."""
+        """In the fork server, take over the set-up result and the imports of a child that has made a run.
+
+        Later children inherit both through ``fork``, and need not repeat that work.
+        """
         if inherited.saved_world is not None:
             self._saved_world = inherited.saved_world
         self._import_cache.preload(inherited.warm_up)
-        if inherited.warm_up.shared_modules:  # the simulator has not searched these new modules yet
+        if inherited.warm_up.shared_modules:
+            # ``preload`` has imported new modules. Find the functions in them that runs must replace.
             patches.prepare()
 
 

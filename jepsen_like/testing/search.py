@@ -192,10 +192,10 @@ class Search:
         every run, the test has checked nothing, so this raises instead of letting it pass.
 
         Args:
-            tries_crash_points: Whether each stage begins with runs at crash points. In all, there are at most
-                as many of those as there are seeds.
+            tries_crash_points: Whether each stage of the search first makes runs that crash the program at
+                chosen I/O calls. In all, there are at most as many of those runs as there are seeds.
         """
-        shard_seeds = self._shard.share_of(list(seeds))
+        shard_seeds = self._shard.share_of(list(seeds))  # the search may be split among several processes
         runs_before = self._summary.runs
         failure = self._try_stages_with_seeds(shard_seeds, tries_crash_points=tries_crash_points)
         if failure is not None:
@@ -203,6 +203,7 @@ class Search:
             return failure if failure.has_drawn else self._shrink(failure)
 
         accepted_runs = self._summary.runs - runs_before  # the summary does not count discarded runs
+        # ``_baseline`` is the run without faults, which was made before this search.
         if self._baseline.is_rejected and accepted_runs == 0:
             _reject_unchecked_test()
         return None

@@ -181,13 +181,18 @@ def _with_fault_replaced(plan: TestPlan, old: Fault, new: Fault) -> TestPlan:
 
 
 def _variants_with_milder_data_loss(plan: TestPlan) -> Iterator[TestPlan]:
-    """Yield plans with a kill in place of a power cut, or with a common file system."""
+    """Yield variants of a failing plan in which crashes lose less data, for the shrinker to try.
+
+    A kill loses no written data, unlike a power cut. And in a power cut, the "common" file system loses only
+    what ext4 or XFS can lose, whereas "posix" loses everything that POSIX allows.
+    """
     for fault in plan.schedule:
         if fault.kind == "power-cut":
             yield _with_fault_replaced(plan, fault, replace(fault, kind="kill"))
     if plan.file_system == "posix":
         yield replace(plan, file_system="common")
-        for seed in range(_COMMON_FILE_SYSTEM_SEEDS):  # the seed decides what a power cut loses
+        # The seed decides what a power cut loses, so the same failure may need another seed there.
+        for seed in range(_COMMON_FILE_SYSTEM_SEEDS):
             yield replace(plan, seed=seed, file_system="common")
 
 

@@ -50,13 +50,13 @@ def stages_for(
 ) -> list[Stage]:
     """Return the stages that can affect the test, given its run without faults. There is at least one.
 
-    Each stage gets a share of the search in proportion to its weight.
+    A stage is a part of the search with its own kinds of fault. Its share of the runs follows its weight.
 
     Args:
         baseline: The run without injected faults.
         kinds: The kinds of fault that the user allows.
-        weakest_file_system: That of the last stage. In a power cut, "common" loses only what ext4 or XFS can
-            lose, and "posix" everything that POSIX allows.
+        weakest_file_system: The weakest guarantees to test with. In a power cut, "common" loses only what
+            ext4 or XFS can lose, and "posix" everything that POSIX allows.
     """
     kinds = tuple(kinds)
     # The test itself may cut the power, even if the search may not.
@@ -64,7 +64,8 @@ def stages_for(
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # No writes can be lost, so one stage suffices. Its weight is that of all stages in the other branch.
+        # No writes can be lost, so one stage suffices. Its weight is the total of the three stages that it
+        # replaces (4 + 3 + 2), so that the stage for thread races gets the same share in both cases.
         stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash_kind="kill")]
     if kinds and baseline.has_threads:
         stages.insert(0, _stage_for_thread_races(baseline, stages[0].file_system))

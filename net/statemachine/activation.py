@@ -48,10 +48,10 @@ class Activation(Transaction):
     def execute(self) -> Outcome:
         """Return the writes that make the new class active. An error of its ``upgrade`` propagates."""
         definition = self.scope.definition
-        # A stored value that lacks an attribute gets the default of the class that has added the attribute,
-        # even if a later class has another. So the active schema must store the defaults of this class.
+        # If this class adds an attribute, old values get its default when they are converted. That can happen
+        # after a later class has changed the default. So store this class's defaults in the schema.
         schema_with_defaults = replace(definition.schema, fields=definition.shapes(defaults=True))
-        plan = Plan(schema_with_defaults, self.previous_schema)
+        plan = Plan(schema_with_defaults, self.previous_schema)  # decides what becomes of each stored field
         self.plan = plan
 
         schema = self._new_active_schema(plan)
@@ -74,9 +74,10 @@ class Activation(Transaction):
         self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
 
     def _new_active_schema(self, plan: Plan) -> Schema:
-        """Return the schema of the new class, extended by how the existing values are stored."""
+        """Return the schema to store: the types that the new class declares, and what old values need."""
         declared = self.scope.definition.schema
         old = self.previous_schema
+        # For each field: the name of its rows, its stored type, and the conversions that its values need.
         stored = dict(plan.after)
         if old is None:
             # A new state machine has no history: only the declared events and commands can be stored.
@@ -89,8 +90,7 @@ class Activation(Transaction):
             )
 
         contents = contents_of(self.scope.rows, self.scope.definition.name, old)
-        # ``stored`` lists the conversions that old values still need. It has an entry for each field, and
-        # gets one for the events and one for the timers if the leader must rewrite those too.
+        # Add such an entry for the existing events, and one for the timers, if they need conversions too.
         stored |= _stored_events_and_timers(declared, old, contents)
         return replace(
             declared,
@@ -191,11 +191,13 @@ class Activation(Transaction):
         """
         definition = self.scope.definition
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
-        # This activation has a raised limit on its writes, but later commands have the normal one.
+        # An activation that moves a field may write several times as much as a command, because items take
+        # more space as rows. The dict must fit the normal limit. A ``writes_max`` of 0 means no limit.
         raised_limit = inf if self.scope.writes_max == 0 else self.scope.writes_max
         normal_limit = raised_limit / _MOVE_WRITE_LIMIT_FACTOR
 
-        # Reject a table that is far too large without reading it. A field that is a dict has no such rows.
+        # Reject a table that is far too large without reading it. If the field is a dict so far, this group
+        # of rows is empty.
         table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
         if table_rows.size > raised_limit:
             raise ValueError(too_large)

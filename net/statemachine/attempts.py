@@ -110,15 +110,17 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
 def identify_suspect(
     machine: str, *identity: object, is_upgrade: bool = False, request: object = None
 ) -> CrashSuspect:
-    """Identify a call, a timer, an upgrade or a batch of a rewrite that may have crashed an earlier leader.
+    """Return the identity of a suspect: user code that may have crashed an earlier leader.
+
+    A suspect is a call, a timer, an upgrade or a batch of conversions. The leader counts its attempts in a
+    replicated row, and rejects it after too many crashes.
 
     Args:
         machine: The name of the state machine.
         identity: Values that distinguish the suspect from all others in ``machine``. msgpack must support
-            them. Their hash is the key of the row that counts the attempts.
-        is_upgrade: Treat the suspect like an upgrade: the log records even its first attempt, and its
-            rejection never expires. In contrast, a call or a timer becomes a suspect only after an unrecorded
-            attempt, which counts as its first failure.
+            them. Their hash is the key of the row.
+        is_upgrade: True for an upgrade or a batch. Its count of failures starts at 0, and its rejection never
+            expires. A call or a timer starts at 1, because it may already have run once without a record.
         request: For a call, a value that the retries of one request share, such as its idempotency key.
     """
     request_hash = b"" if request is None else _hash(request)
@@ -249,12 +251,12 @@ class Attempts:
         failures: int,
         blamed_request: bytes = _ALL_REQUESTS,
     ) -> Decision:
-        """Write the next attempt of a suspect, unless it has had too many or must wait for its turn.
+        """Record one more attempt to run code that may crash the leader, or give up after too many.
 
         Args:
             count: The number of attempts that the log has recorded so far.
             failures: The number of attempts that have stopped a member so far.
-            blamed_request: The request that is rejected if the suspect is given up.
+            blamed_request: Giving up rejects only this request, or by default all with an equal call.
         """
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
             # Store the rejection, so that retries get it too.
@@ -269,8 +271,8 @@ class Attempts:
             self._store(suspect, rejection)
             return Decision.GIVE_UP
         if self.replicating_token:
-            # Only one attempt is replicated at a time. If a leader crashed and stayed down with several
-            # unfinished attempts in the log, each of them would count as a failure.
+            # Another attempt is being replicated, so wait. If this leader crashed and stayed down with
+            # several unfinished attempts in the log, the harmless ones would count as failures too.
             return Decision.AWAIT_TURN
 
         attempt = Attempt(count + 1, failures, self._member, now, suspect.is_upgrade, suspect.request)

@@ -66,7 +66,10 @@ def stamp_prefix(stamp: int) -> bytes:
 
 
 def split_stamp(data: bytes) -> tuple[int, bytes]:
-    """Return the stamp of a stored value, and its msgpack."""
+    """Split a stored value into its stamp and its msgpack.
+
+    The stamp counts the conversion steps that the value has had. A stamp of 0 is not stored.
+    """
     if not data.startswith(_STAMP_MARKER):
         return 0, data
     stamp = int.from_bytes(data[len(_STAMP_MARKER) : _PREFIX_BYTES])
@@ -84,7 +87,8 @@ class Converter:
         self._functions = functions
         self._encode = to_json if is_json else encode
         self._decode: Callable[[bytes], Any] = msgspec.json.decode if is_json else as_plain
-        #: Each step, with the versions to which it converts in ascending order.
+        #: Each step (the work of one deployment), with the versions to which it converts in ascending order.
+        #: A step can have several, because a deployment may skip versions.
         self._steps_with_versions = [(step, step.shape.conversion_versions()) for step in steps]
         self._is_json = is_json
 
@@ -275,12 +279,14 @@ def needs_conversion(steps: Sequence[Step], name: str, version: int) -> bool:
     """Return whether a stored event or timer still needs one of ``steps``.
 
     Args:
+        steps: The conversions that deployments have added, one step per deployment.
         name: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote the event or the timer.
+        version: The version of the state machine that wrote the event or the timer.
     """
     for step in steps:
-        is_written_before_step = version < step.stamp  # the stamp of such a step is the version that added it
-        if is_written_before_step and name in step.shape.parts:
+        deployed_version = step.stamp
+        converted_names = step.shape.parts  # the event classes or commands that this step converts
+        if version < deployed_version and name in converted_names:
             return True
     return False
 
@@ -322,9 +328,11 @@ class StampedCodec(Codec):
 
         Args:
             base: The codec of the type that the class declares.
-            stored: The stored shape of the field, its current stamp, and the steps that old values may need.
+            stored: The field's stored type, and the conversion steps that its old values may need.
             functions: The user's conversions, by name.
-            stored_forms: Where to remember the stored form of each record that the running call reads.
+            stored_forms: Remembers the data from which the running call has decoded each record, so that
+                attributes which this class lacks (hidden ones) are written back. All fields share it, because
+                a call may move a record from one to another.
         """
         # ``Codec.__init__`` is not called, because ``base`` does the work. Set only its public attributes.
         self.name = base.name
@@ -335,11 +343,10 @@ class StampedCodec(Codec):
         self._base = base  # the codec of the declared type
         self._shape = stored.shape.row_shape
         self._has_hidden_attributes = any(part.is_hidden for part in self._shape.nested())
-        self._stamp_prefix = stamp_prefix(stored.stamp)  # starts each row that needs no step
+        #: A row starts with its stamp, which counts the steps that it has had. This prefix means all of them.
+        self._stamp_prefix = stamp_prefix(stored.stamp)
         self._converter = Converter(stored.steps, functions)
-        self._stored_forms = (
-            stored_forms  # shared by all fields, because a call may move a record between them
-        )
+        self._stored_forms = stored_forms
 
     def is_current(self, data: bytes) -> bool:
         """Return whether a stored value needs no step."""
@@ -421,11 +428,15 @@ class StampedCodec(Codec):
     def _remember_stored_forms(
         self, shape: Shape, data: Any, value: Any, enclosing: EnclosingRecords
     ) -> None:
-        """Record in ``_stored_forms`` the plain data from which each record in ``value`` was decoded.
+        """Remember the data from which each record (such as a dataclass) in ``value`` was decoded.
+
+        The data may have attributes that the active class lacks, as after a rollback. Decoding drops them, so
+        ``encode`` takes them from ``_stored_forms`` when the record is written again.
 
         Args:
-            data, value: The same stored value twice: as plain data with its hidden attributes, and as its
-                type.
+            shape: The structure of the value's type.
+            data, value: The same stored value twice: as plain dicts and lists, and as its declared type.
+            enclosing: The shapes of the records around the value, to which a recursive type may refer.
         """
         shape, enclosing = resolve_shape(shape, data, enclosing)
         if shape.is_record:

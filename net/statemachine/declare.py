@@ -276,12 +276,13 @@ class Field:
             return self.default
 
         transaction = machine._transaction
-        may_be_table = self.default is None
-        if transaction is not None:
+        if transaction is not None:  # a command or a query is running
             value = transaction.load(self.name)
-        elif may_be_table:  # in a unit test, ``Standalone`` has the rows of the tables
-            value = machine._standalone().load(self.name)
-        else:  # in a unit test, no call has set the field yet
+        elif self.default is not None:
+            # A unit test reads the field outside any call. Nothing has set it, so it has its initial value.
             value = deepcopy(self.default)
+        else:
+            # The same, but a default of None may stand for a ``Table``, whose rows ``Standalone`` holds.
+            value = machine._standalone().load(self.name)
         machine.__dict__[self.name] = value
         return value

@@ -158,12 +158,14 @@ class Function:
     def _encode_and_check_result(self, result: Any, stored_models: StoredModels) -> bytes:
         """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value.
 
-        The validators of the Pydantic models in the result must also accept it, except for ``stored_models``.
+        The Pydantic models in the result must also pass their validators. Those that the call has read from
+        the state (``stored_models``) are exempt, because a validator may have become stricter since.
         """
         if type(result) is Table:
             result = dict(result.items())
         if self._result_has_dataclass_defaults:
-            fill_defaults(result)  # or the JSON would lack the attributes added since the value was stored
+            # A dataclass that an earlier class has stored may lack newer attributes, which the JSON needs.
+            fill_defaults(result)
         data = to_json(result)
 
         what = f"the result of {self.function.__qualname__}"
@@ -501,8 +503,9 @@ class Definition:
         return Scalar(stored.row.encode(), codec, scalar.default)
 
     def _bind_table(self, table: ItemCodec, stored: Stored) -> ItemCodec:
-        """Return a copy of a table's codec with the group and the value codec that its stored items need."""
+        """Return a copy of a table's codec that can find and decode the items in a cluster's rows."""
         bound = copy(table)
+        # The items are one group of rows. ``stored.row`` is the field's stored name, which survives a rename.
         bound.group = f"{self.name}.{stored.row}"
         bound.value = self._codec_for_stored_values(table.value, stored)
         return bound

@@ -279,6 +279,7 @@ class Evaluator:
         """
         # Every entry stores its time, in a group whose only row has an empty key.
         self._rows.write(TIME, b"", encode(self.time))
+        # The entry names its predecessor, because its writes are valid only on top of that one's writes.
         previous = self.last
         self.last = (term, number)
         fences = self._fences
@@ -307,18 +308,20 @@ class Evaluator:
     ) -> Generator[Transaction, Outcome | Interrupted, Outcome | Interrupted | Decision]:
         """Run a call and return its outcome, or return the ``Decision`` that keeps it from running.
 
-        A call that may have crashed an earlier leader runs only after the log has recorded the attempt.
-        Yielding the call makes the runner of the job run it and send back the outcome.
+        A call that may have crashed an earlier leader must wait until the log has recorded this attempt, and
+        is rejected after too many attempts. Thus one call cannot crash every new leader.
+
+        This generator runs no user code itself: it yields the call, and its driver sends back the outcome.
 
         Args:
-            suspect: Identifies such a call. With None, the call is not under suspicion and always runs.
+            suspect: The identity under which the attempts are counted. With None, the call always runs.
         """
         if suspect is None:
             return (yield call)
         decision = self.attempts.decide(suspect, self.time.elapsed)
         if decision is not Decision.RUN:
             return decision
-        # If the process ends inside the call, this token lets the member report that to the next leader.
+        # The token names this attempt. With it, the next leader can ask this member whether it crashed in it.
         call.attempt = self.attempts.token(suspect)
         outcome = yield call
         # The call has an outcome, so the same entry deletes the record of its attempt.
@@ -537,14 +540,13 @@ class Evaluator:
         return True
 
     def _mark_due_timers_as_suspects(self, machine: str) -> None:
-        """Treat the timers that are due about now as suspects, so that their attempts are recorded.
+        """Mark the timers that an earlier leader may have run, because one of them may have crashed it.
 
-        An earlier leader may have run them and crashed in one. Its last entries would then be lost, so the
-        log does not show which timers it has run.
+        The log records an attempt before a marked timer runs, so that one which keeps crashing leaders is
+        given up. The earlier leader's last entries may be lost, so the log does not show what it has run.
         """
-        # That leader's clock may have been up to ``TOLERANCE_SECONDS`` ahead, so slightly later timers are
-        # included. It had at most ``ENTRIES_IN_FLIGHT`` unfinished entries, which limits how many timers it
-        # can have run without a trace in the log.
+        # Mark the timers that were due on that leader's clock, which may have been slightly ahead. Mark only
+        # as many as fit into the entries that it can have had in flight.
         self._suspect_ranges[machine] = _SuspectTimerRange(
             latest_due=self.time.elapsed + TOLERANCE_SECONDS,
             remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
@@ -1008,12 +1010,13 @@ def _why_rejected(
 
 
 def _call_suspect(request: Request) -> CrashSuspect:
-    """Identify the only call of a retried request, so that the leader can count the crashes that it causes.
+    """Return the identity under which the leader counts the crashes that a retried call causes.
 
-    Calls of one user with the same method and arguments share one count. The result also identifies the
-    request, because a crash whose cause is unknown counts against that request only (see ``attempts``).
+    Calls of one user with the same method and arguments share one count, so that sending a harmful call in a
+    new request does not reset it. But if a lost leader cannot report whether the call has crashed it, only
+    the request that it was running is blamed. So the result identifies the request too.
     """
-    calls = request.groups[0]
+    calls = request.groups[0]  # the request has exactly one call
     # All retries of one request share its session and sequence number, or its idempotency key.
     request_id: object = (calls.session, calls.sequences)
     if request.options is not None and request.options.idempotency_key:

@@ -366,11 +366,13 @@ class Lifecycle:
     # ---- work that needs no client
 
     def advance_operation(self) -> None:
-        """Do one entry's share of an operation that needs no client. Call this only if ``has_work`` is true.
+        """Continue to delete, import or rename a state machine, with as much work as fits into one log entry.
 
-        An operation has up to two phases: it deletes the rows that its name already has, and then a renaming
-        moves the new rows in. The call that ends a phase does no other work, so that each phase appears in a
-        separate entry and the members can log it.
+        Each of these operations first deletes the rows that exist under its target name. A renaming then
+        moves the rows of the former name there. An import gets its rows from the client instead.
+
+        The call that ends a phase does no other work, so that the members see each phase in a separate entry
+        and can log it. Call this only if ``has_work`` is true.
         """
         name = self._next_name_to_advance()
         assert name is not None
@@ -436,12 +438,14 @@ class Lifecycle:
         if operation.kind == "delete":
             is_deleting = True
         elif operation.kind == "renamed":
-            is_deleting = False  # the operation of the new name moves these rows
+            # ``name`` is the source of a renaming, so its rows will be moved and must stay until then.
+            is_deleting = False
         else:
-            is_deleting = bool(self._nonempty_groups(name))  # existing rows must first make way
-        # Calls, timers and readers all require the active schema, so deleting it locks them out. The digest
-        # of the initial rows is deleted too, because it describes the state that is going away.
+            # ``name`` is the target of an import or a renaming, which first deletes any rows that it has.
+            is_deleting = bool(self._nonempty_groups(name))
+        # Calls, timers and readers all require the active schema, so deleting it locks them out.
         self._rows.write(SCHEMAS, name.encode(), value=None)
+        # The digest of the state machine's initial rows describes a state that is going away.
         self._rows.write(INITIAL, name.encode(), value=None)
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True

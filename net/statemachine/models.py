@@ -405,8 +405,10 @@ class _WireTypes:
     def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
         """Replace the generated Structs in a decoded value by instances of the declared classes.
 
+        msgspec cannot decode a Pydantic model, so it has decoded a Struct with the same fields instead.
+
         Args:
-            exempt: The models that are not validated; None: there are none.
+            exempt: The models that are not validated, or None to exempt none.
         """
         kind = type(value)
         if kind in (list, tuple, set, frozenset):
@@ -417,7 +419,8 @@ class _WireTypes:
             return value
 
         cls, tag = self.originals[kind]
-        values = dict(tag)  # the Struct has the discriminator as its tag, but the model needs it as a field
+        # In a union, one field tells the models apart. msgspec has consumed it as a tag, so put it back.
+        values = dict(tag)
         for name, field_value in msgspec.structs.asdict(value).items():
             if field_value is not msgspec.UNSET:  # a field that was not given is left to the model's default
                 values[name] = self.restore(field_value, exempt)

@@ -212,31 +212,36 @@ class Rewriter:
         return batch, suspect
 
     def _was_attempted_by_earlier_leader(self, suspect: CrashSuspect, attempts: Attempts) -> bool:
-        """Return whether an earlier leader has recorded an attempt of a batch, and left no outcome."""
-        # This leader requests a batch twice: once to record its own attempt, and then to run it. Only an
-        # attempt that exists at the first request is from an earlier leader.
-        is_first_request = suspect != self._last_suspect
-        return is_first_request and attempts.is_recorded(suspect)
+        """Return whether the log shows that an earlier leader began the batch ``suspect``, but no outcome."""
+        # ``next_batch`` is called again for the same batch after this leader has recorded its own attempt. So
+        # a record is from an earlier leader only if it already exists at the first call.
+        is_first_call_for_batch = suspect != self._last_suspect
+        return is_first_call_for_batch and attempts.is_recorded(suspect)
 
     def _start_of_next_batch(self, target: str) -> Position:
-        """Return the stored position of a target, or the start of a new pass if the last one has ended."""
+        """Return where to continue converting the old values of ``target``: a field, the events or timers."""
         position = rewrite_position(self._rows, self._machine, target)
         if position.next_key is not None:
             return position
-        # The position of a finished pass stays stored only if some values could not be converted. All rows
-        # before the first of those are current, so the new pass starts there.
+        # A pass over all rows has ended, and some conversions have failed: otherwise its position would have
+        # been deleted. Start another pass at the first row that has failed.
         failed_key, rows_before = position.first_failed
         return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
 
     def _batch_suspect(self, definition: Definition, target: str, position: Position) -> CrashSuspect | None:
-        """Identify a batch as a possible cause of an earlier leader's crash; None if it cannot be one."""
+        """Return the identity under which the log counts the attempts of a batch; None if it need not.
+
+        A user's conversion may have crashed the previous leader. Counting the attempts keeps the same batch
+        from crashing one leader after another.
+        """
         if self._suspect_batches_left <= 0:
-            # An earlier leader can have run only a few batches whose entries were lost. This leader has
-            # already got past that many.
+            # The previous leader was at most a few batches ahead of the log. This leader has completed more
+            # than that, so it is past any batch that could have caused the crash.
             return None
         if not definition.conversions:
             return None  # the batch only adds defaults, and runs no conversion of the user
-        # A batch is treated like an upgrade: once it is given up, only corrected code may retry it.
+        # With ``is_upgrade``, a batch that has crashed too many leaders stays rejected. Its identity includes
+        # the code of the conversions, so a release that corrects them gets new attempts.
         code = [code_identity(function) for function in definition.conversions.values()]
         return identify_suspect(self._machine, "rewrite", target, position.next_key, code, is_upgrade=True)
 

@@ -413,13 +413,16 @@ def _check_required_parts(path: str, old: Shape, new: Shape) -> None:
 
 
 def _with_tables_as_dicts(shape: Shape) -> Shape:
-    """Return a shape with each table described as a dict, so that ``merge`` can compare the two."""
+    """Return a copy of ``shape`` in which each table is described as a dict.
+
+    If a field changes between a table and a dict, this lets ``merge`` compare its old and new item types.
+    """
     kind = shape.kind
     if kind == TABLE:
         kind = "dict"
     elif kind == INT_KEY:
-        # ``INT_KEY`` marks an int in a key, which normally cannot become a float as other ints can. Here it
-        # may, because moving the items between a table and a dict encodes each key again.
+        # A new class may change an int to a float, except in a key (``INT_KEY``), because lookups would then
+        # miss the stored keys. Moving the items encodes each key again, so that restriction does not apply.
         kind = "int"
     return replace(
         shape, kind=kind, parts={name: _with_tables_as_dicts(part) for name, part in shape.parts.items()}

@@ -179,10 +179,11 @@ def _as_key_shape(shape: Shape) -> Shape:
     """
     parts = {}
     for name, part in shape.parts.items():
-        # A later class may add only optional parts.
+        # A later class can add a part only if that is optional. So mark the values of an enum as optional,
+        # and every other part, such as an attribute, as required.
         is_enum_value = part.kind == "value"
         parts[name] = replace(_as_key_shape(part), is_optional=is_enum_value, default=None)
-    kind = INT_KEY if shape.kind == "int" else shape.kind
+    kind = INT_KEY if shape.kind == "int" else shape.kind  # unlike "int", this kind cannot become "float"
     return replace(shape, kind=kind, parts=parts, conversions={})
 
 
@@ -405,8 +406,12 @@ def resolve_shape(shape: Shape, data: Any, enclosing: EnclosingRecords) -> tuple
 
 
 def _resolve_union(union: Shape, data: Any, enclosing: EnclosingRecords) -> tuple[Shape, EnclosingRecords]:
-    """Return the alternative of a union to which plain ``data`` belongs, and the records that enclose it."""
-    with_conversions = []
+    """Return the alternative of a union to which ``data``, a value decoded without its type, belongs.
+
+    ``enclosing`` has the shapes of the records around the value, to which a recursive type may refer. The
+    second result is the same for the chosen alternative.
+    """
+    with_conversions = []  # the alternatives for which the user has written a conversion
     for part in union.parts.values():
         alternative, enclosing_alternative = resolve_shape(part, data, enclosing)
         if _matches_alternative(alternative, data):

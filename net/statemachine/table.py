@@ -95,13 +95,17 @@ class Table(MutableMapping[K, V]):
         )
 
     def _reset(self, codec: ItemCodec, rows: Group, owner: object) -> None:
-        """Make this table show ``rows``, without any changes. This takes the place of ``__init__``."""
+        """Make this table show ``rows``, without any changes.
+
+        This takes the place of ``__init__``, which always raises so that users cannot create a table.
+        """
         self._codec = codec
-        self._owner = owner  # see ``ItemCodec.open``
+        self._owner = owner  # the ``Transaction`` that uses the table, or a ``Standalone`` in a unit test
         self._stored_rows = rows  # the stored items, which the table never changes
         self._size = len(rows)  # the number of items, with the changes
         self._is_cleared = False  # ``clear`` was called, so all stored rows must be deleted
-        #: By row key: the values that were assigned, and the mutable values that were read.
+        #: By row key: the values that were assigned, and the mutable values that were read, because the
+        #: caller may change those in place.
         self._live_values: dict[bytes, V] = {}
         #: The keys of the stored rows that were deleted, as an ordered set.
         self._deleted_keys: dict[bytes, None] = {}

@@ -161,8 +161,9 @@ class HostThread:
         self.kernel.threads[id(self.real_thread)] = self
         # These two dictionaries serve as ordered sets.
         self.state.threads[self.real_thread] = None
-        self.process.waiting[self] = None  # the end of the process calls ``die`` on each member
-        # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
+        self.process.waiting[self] = None  # when the process ends, it calls ``die`` on everything in this set
+        # The thread runs only when this task lets it. The task inherits ``_context``, and thus belongs to the
+        # process, so that pausing the host pauses the thread too.
         self._context.run(self.kernel.nursery.start_soon, self._drive, on_exit)
 
     def _enable_preemption_of_creator(self) -> None:

@@ -284,8 +284,8 @@ def _load_module(spec: Any) -> object:
         module = _real_load_module(spec)
         _adapt_private_copy(spec.name, module)
     else:
-        # All other processes, and later runs, share the module. So the objects that it creates must not
-        # belong to the importing process.
+        # All other processes, and later runs, share the module. So load it in a way that gives the objects
+        # that it creates no owner. Otherwise their finalizers would end with the importing process.
         module = finalizers.load_module(spec)
         _patches().install_for_package(spec.name)
     return module

@@ -120,10 +120,11 @@ class ImportCache:
         return _new_spec(name, location)
 
     def get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
-        """Return the code of a source file. Raises like ``SourceFileLoader.get_code``."""
+        """Stand in for ``SourceFileLoader.get_code``, and cache the compiled code of each file."""
         if loader.path not in self._code:
-            with harness():
+            with harness():  # allows access to real files
                 self._code[loader.path] = _real_get_code(loader, name)
+            # The fork server will load these files too, so that later runs find them in the cache.
             self.added.sources[loader.path] = name
         return self._code[loader.path]
 
@@ -169,7 +170,7 @@ class ImportCache:
         derived_key = function(*args, **options)
         if len(self._derived_keys) < _DERIVED_KEYS_MAX:
             self._derived_keys[cache_key] = derived_key
-            self.added.derived_keys[cache_key] = derived_key
+            self.added.derived_keys[cache_key] = derived_key  # the fork server passes these to later runs
         return derived_key
 
     def take_extension_copy(self, file: str) -> str:

@@ -138,12 +138,13 @@ class Switcher(trio.abc.Instrument):
             sys.modules.setdefault(name, module)
 
     def _select_and_watch_shared(self, modules: Mapping[str, Any]) -> dict[str, Any]:
-        """Return those of ``modules`` that a command shares with the test, and watch them for patches.
+        """Return those of ``modules`` that a simulated Python process shares with the test.
 
-        The result also has the entries of None, which make an import fail.
+        Such a process (a command) imports its own copy of all other modules. The result also keeps each entry
+        whose value is None, because that is how ``sys.modules`` blocks an import.
         """
         selected = {name: module for name, module in modules.items() if module is None or name in self.shared}
-        # Take a snapshot before a command can use them, so that its changes can be detected later.
+        # Take a snapshot before a command can patch these modules, to hide its changes from other processes.
         self._namespaces.watch(selected)
         return selected
 
@@ -168,10 +169,10 @@ class Switcher(trio.abc.Instrument):
         escape_guard.set_modules_private(new is not self.test)
 
     def _save(self, interpreter: Interpreter) -> None:
-        """Copy the state of the real process into the active interpreter, and undo that one's patches.
+        """Save Python's global state in ``interpreter``, before another simulated process gets to run.
 
-        A *patch* is a change that a command has made to an attribute of the standard library. Other processes
-        must not see it.
+        Also undo the changes that the process has made to attributes of the standard library (its patches),
+        because other processes must not see them.
         """
         # Searching the standard library is slow, so it happens only after an import, which is when packages
         # usually patch it.

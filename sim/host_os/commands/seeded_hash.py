@@ -23,10 +23,10 @@ _address_hash = object.__hash__
 
 @contextmanager
 def seeded_hashes(switcher: Switcher) -> Iterator[None]:
-    """In the body, give each object of a command's class a hash from the seed when it is first hashed.
+    """In the body, replace ``object.__hash__``, so that the sets of a command have a reproducible order.
 
-    A command's class is one from a module that the command has imported for itself. All other objects keep
-    their usual hash, which comes from their address.
+    A command is a simulated Python process. If it has imported its own copy of a module, the instances of
+    that module's classes get hashes from the seed. All other objects keep their usual hash: their address.
 
     Args:
         switcher: Knows whether a command is running, and which modules it shares with the test.
@@ -42,8 +42,8 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
             return assigned.value
 
         cls = type(self)
-        # Without a weak reference, the entry would outlive the object, and pass to the next one at its
-        # address.
+        # A weak reference removes the entry when the object is freed. If that is impossible, record nothing,
+        # or the next object at this address would inherit the entry.
         supports_weak_references = cls.__weakrefoffset__ != 0
         if not supports_weak_references:
             return address

@@ -258,8 +258,10 @@ class _Session:
         self.mutex.run_when_free(self._close_without_io)
 
     def _close_without_io(self) -> None:
+        """Close the connection of a process that has ended, and leave its files as a crash would."""
+        # SQLite does its I/O through the callbacks of our VFS, which do none while ``pending.error`` is set.
         previous_error = pending.error
-        pending.error = ProcessDied()  # while an error is pending, the callbacks of the VFS do no I/O
+        pending.error = ProcessDied()
         try:
             self.close()
         finally:

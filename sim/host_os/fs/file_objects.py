@@ -433,8 +433,10 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
         if opener is None:
             return _open_path(file, flags)
         descriptor = _call_opener(opener, file, flags)
-    # The program has chosen this descriptor. Of the real ones, it may write only to the standard streams.
-    if descriptor < FIRST_DESCRIPTOR and flags != os.O_RDONLY:
+    # The program has supplied this descriptor, so it may be a real one, which is below all simulated ones. Of
+    # those, the program may write only to standard output and error.
+    is_real = descriptor < FIRST_DESCRIPTOR
+    if is_real and flags != os.O_RDONLY:
         descriptors.require_standard_stream("open", descriptor)
     return descriptor
 

@@ -599,9 +599,8 @@ def truncate(path: Any, length: int) -> None:
         file_system = current_file_system()
         node = find_node(path)
         _prepare_to_open(file_system, node, os.W_OK)
-        if (
-            node is file_system.null
-        ):  # it can be opened for writing, but only a regular file has a size to set
+        # /dev/null can be opened for writing, but only a regular file has a size to set.
+        if node is file_system.null:
             raise os_error(errno.EINVAL)
         _resize(file_system, node, length, call="truncate")
 

@@ -121,12 +121,13 @@ class _Mirror:
         self.changed(0, bytes(self.inode.data))
 
     def changed(self, offset: int, data: bytes) -> None:
-        """Apply a write to the real file. The inode calls this after each of its writes."""
-        if not self._is_copying_stores:  # otherwise the data has just come from the real file
+        """Repeat a write to the simulated file in the real file behind the maps, so that they show it."""
+        # Skip a write that this mirror has made itself, to copy a change from a map to the simulated file.
+        if not self._is_copying_stores:
             self.real_file_size = max(self.real_file_size, offset + len(data))
             self.real_file.seek(offset)
             self.real_file.write(data)
-            self._mark_maps_beyond_file()
+            self._mark_maps_beyond_file()  # the file may have grown to cover more of a map
 
     def resized(self, size: int) -> None:
         """Apply a change of the simulated file's size to the real file. The inode calls this.

@@ -78,10 +78,10 @@ class Session:
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
         """Create OpenSSL's session. The other arguments are those of ``SSLContext._wrap_bio``."""
-        # OpenSSL would check the dates on the real clock only, so this class checks them instead.
+        # OpenSSL would compare a certificate's dates with the real clock. This class uses the simulated one.
         self._openssl = _new_session_without_date_check(context, *args, **options)
         self._clock = machine_of(current_process()).clock  # of the host that verifies
-        self._is_handshake_complete = False  # and the peer's chain was accepted
+        self._is_handshake_complete = False  # set only once the peer's certificates were accepted too
         verifies_peer = context.verify_mode != ssl.CERT_NONE
         ignores_dates = _verify_flags(context) & _NO_CHECK_TIME  # the program has turned the check off
         #: The dates of the peer's certificates have yet to be checked. A client can still send its

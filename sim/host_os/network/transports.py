@@ -226,8 +226,8 @@ class TcpTransport(Transport):
         host, port = address
         ip = self._destination_of(host)
         _, source_port = self.local_address()  # 0 unless the program has bound the socket
-        # If this is a Tercet cluster's client port, the cluster learns that it has a client whose requests
-        # its checkers cannot see. Tercet's own client does not use the ``socket`` module.
+        # A simulated Tercet cluster looks for its client port in this set. Its checkers see only the requests
+        # of Tercet's own client, which does not use ``socket``, so they must know of any other client.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
         self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result

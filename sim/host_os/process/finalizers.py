@@ -186,6 +186,8 @@ class _OwnedCallback:
         """
         call = partial(self.function, *args, **options)
         kernel = Kernel.current
+        # The garbage collector can call this at any time: in a later run, between runs, or in a thread
+        # outside the simulation. ``_kernel`` refers weakly to the kernel of the run that has registered it.
         is_in_own_run = kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread()
         if not is_in_own_run:
             return _call_after_death(call)
@@ -480,8 +482,9 @@ class Owners(trio.abc.Instrument):
 
         Python calls this before and after each collection, with the phase "start" or "stop".
         """
-        # A collection is started by a simulated process, by the engine, by this class itself, or by a thread
-        # outside the simulation.
+        # The source of the collection decides whose garbage is finalized now. A simulated process finalizes
+        # only its own. The engine, which runs in no process, frees that of each live process on its behalf. A
+        # collection by this class, or by a thread outside the simulation, finalizes no process's garbage.
         is_in_simulation = escape_guard.is_guarded_thread()
         is_by_program_or_engine = is_in_simulation and not self._is_own_collection
         collecting_process = _calling_process() if is_by_program_or_engine else None

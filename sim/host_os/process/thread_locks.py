@@ -215,8 +215,9 @@ class LockTable:
 
         while True:
             has_known_holder = is_lock and subject in self.held
-            # A Trio task cannot block, and a thread of another process would not share this lock on a real
-            # system. For such a caller, a preempted holder is resumed so that it releases the lock.
+            # Two kinds of caller must not wait for a preempted holder: a Trio task, which cannot block, and a
+            # thread of another process, which on a real system would have its own copy of the lock. For them,
+            # this call runs the holder until it releases the lock. For any other caller, it returns False.
             if has_known_holder:
                 was_acquired = self._acquire_from_preempted_holder(subject, attempt)
                 if was_acquired:
@@ -285,9 +286,10 @@ class LockTable:
             del self._waiters[subject_id]
 
     def wake_one(self, subject: Any) -> None:
-        """Wake one thread in each process that waits for the ``SimpleQueue`` ``subject``, chosen by the seed.
+        """In each process, wake a random one of the threads that wait for the ``SimpleQueue`` ``subject``.
 
-        Waking one thread in total would not be enough, because its process could be paused.
+        Simulated processes can share a queue, such as one in a module. Waking one thread in total would then
+        not be enough, because its process could be paused.
         """
         subject_id = id(subject)
         waiters_by_process: dict[Process, list[WaitQueue]] = {}

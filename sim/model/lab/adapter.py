@@ -161,6 +161,7 @@ class Incarnation:
     student_server: Server
 
     def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: PersistentState) -> None:
+        # The server's state.
         self.me = config.node_id
         self.saved = saved
         self.in_memory = saved
@@ -169,9 +170,11 @@ class Incarnation:
         self.applied_index = 0
         self.incoming: Envelope | None = None
         self.outbox: list[Envelope] = []
+
+        # What the server has done and received, for the rules. The class docstring describes each attribute.
         self.save_count = 0
         self.timer_reset_count = 0
-        self.confirmed_steps = [0] * (len(servers) + 1)  # IDs start at 1
+        self.confirmed_steps = [0] * (len(servers) + 1)  # indexed by server ID, which starts at 1
         self.silent_heartbeats = [0] * (len(servers) + 1)
         self.silent_timeouts = 0
         self.votes_received: dict[int, set[int]] = {}
@@ -179,9 +182,11 @@ class Incarnation:
         self.next_index_before_reply = 1
         self.has_saved_shortened_log_alone = False
         self.running_handler = ""
+
         self._host = host  # checks the server's messages and responses
         self._server_ids = servers  # the IDs of all servers, including this one
-        self._newest_received_steps = [0] * (len(servers) + 1)  # by peer, the highest ``sent_step``
+        #: By peer, the number of the handler call (step) that sent the newest message received from it.
+        self._newest_received_steps = [0] * (len(servers) + 1)
         self._timer_ticks = 0  # since the timer was reset or has expired
         self._election_timeout_count = 0  # so far; selects the next random timeout
         self._known_leader = _KnownLeader(term=0, server=0)  # the server itself need not track its leader
@@ -431,9 +436,11 @@ class Incarnation:
         # A call that changes nothing does not count as a write, so the lab injects no crash after it.
         if (server.current_term, server.voted_for, server.snapshot, server.log) == saved:
             return
-        # For speed, the snapshot and the unchanged entries are checked only if the snapshot is new.
+        # Validate what the student's code has stored. Validating the whole log is slow, so it happens only
+        # with a new snapshot. The loop below covers the entries that are new since the last save.
         has_new_snapshot = server.snapshot is not saved.snapshot
         check_attributes(server, self._server_ids, with_snapshot_and_entries=has_new_snapshot)
+        # A compaction must save the new snapshot and the shortened log together. Look for either one alone.
         self._check_new_snapshot_shortens_log()
         self._record_shortened_log_without_snapshot()
         unchanged_count = _common_prefix_length(saved.log, server.log)
@@ -552,10 +559,16 @@ class Incarnation:
             server.commit_index = max(server.commit_index, server.snapshot.last_index)
 
     def _set_state_and_in_memory(self, core_log: Log, log_copy: list[Entry]) -> None:
-        """Set ``in_memory`` and ``state`` from the server's attributes, given its log in both formats."""
+        """Copy the student's attributes to ``in_memory`` and ``state``, the two views that the checks read.
+
+        Args:
+            core_log: The server's log in the format of Tercet's own Raft, for ``state``.
+            log_copy: The same log as a list in the student's format, for ``in_memory``.
+        """
         server = self.student_server
         match_index_copy = dict(server.match_index)  # the next handler may change the original in place
         self.in_memory = PersistentState(server.current_term, server.voted_for, server.snapshot, log_copy)
+        # ``refresh_state`` compares with these values, to skip its work if a handler has changed nothing.
         self._last_state_inputs = self._state_inputs(log_copy, match_index_copy)
         self.state = self._raft_state(core_log, match_index_copy)
 

@@ -66,13 +66,15 @@ class ClientRules:
     def record_get(self, node: Incarnation, request: Request, handling_step: int) -> None:
         """Record the moment at which a get arrives at a leader, so that its response can be checked later.
 
-        ``handling_step`` is the number of the step that is about to handle the get.
+        Args:
+            handling_step: The number of the handler call that is about to handle the get. These numbers
+                show later which messages the leader has sent since the arrival.
         """
         arrival = _GetArrival(
             step=handling_step,
             term=node.state.current_term,
             highest_committed=len(self._invariants.committed),
-            members_position=len(node.members_history) - 1,
+            members_position=len(node.members_history) - 1,  # the index of its current configuration
         )
         self._get_arrivals.setdefault((node, request), arrival)  # a retry keeps the first arrival
 
@@ -81,7 +83,9 @@ class ClientRules:
 
         Example: a leader appends request A at index 5, and remembers only that index. Another leader
         overwrites the entry with request B. The first server applies B, and sends its result to A's client.
-        Even runs that are not strict report this, because it would look like a stale read or a lost write.
+
+        Some runs tolerate a broken rule to show the damage that follows. They still report this mistake,
+        because its damage would be taken for a stale read or a lost write.
         """
         index = node.applied_index  # during ``on_apply``, the entry that is being applied
         is_applying = node.running_handler == "on_apply"
@@ -142,7 +146,8 @@ def _check_read_index(node: Incarnation, request: Request, arrival: _GetArrival)
 def _check_leadership_confirmed(node: Incarnation, request: Request, arrival: _GetArrival) -> None:
     """Check that a majority has replied to messages that the server sent after a get had arrived."""
     confirmed_by = [node.me]
-    # By peer, ``confirmed_steps`` has the step that sent the newest message that the peer has received.
+    # The lab measures time in steps, which are numbered handler calls. ``confirmed_step`` is the sending time
+    # of the newest message from this server that the peer had received when it replied.
     for peer, confirmed_step in enumerate(node.confirmed_steps):
         if confirmed_step >= arrival.step:
             confirmed_by.append(peer)

@@ -65,6 +65,7 @@ class ElectionRules:
         snapshot = node.student_server.snapshot
         last_index = snapshot.last_index + len(log)
         last_term = log[-1].term if log else snapshot.last_term
+        # Only a strict run reports this immediately. Other runs continue, to show the damage that follows.
         if self._strict and (request.last_log_index, request.last_log_term) != (last_index, last_term):
             text = f"n{node.me} sends {request}, but its last entry has index {last_index}"
             raise RuleViolation("election restriction", f"{text} and term {last_term}")

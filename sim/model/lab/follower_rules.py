@@ -94,6 +94,7 @@ class FollowerRules:
             text = f"n{node.me} appends entries, but had no entry {request.prev_log_index} of term "
             raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
 
+        # ``known`` sums up this leader's requests: how far the logs match, and the leader's commit index.
         known = self._knowledge[node.me, request.term]
         if is_consistent:
             known.add_accepted(request, old_log=before.log, new_log=log)

@@ -233,13 +233,14 @@ class _LivenessPhase:
                 self._switch_to_committed_members()
 
     def _switch_to_committed_members(self) -> None:
-        """Run exactly the members of a configuration that has just been committed.
+        """Start the members of a configuration that has just been committed, and stop all other servers.
 
         If it removes the leader, first check that the leader steps down by itself.
         """
         members = self._committed_members()
         leader = self._newest_leader()
         if leader and leader not in members:
+            # The leader's log may end with a newer, uncommitted configuration that includes it again.
             has_added_itself_again = leader in self._world.servers[leader].members
             if not has_added_itself_again:
                 self._check_steps_down(leader, members)
@@ -336,7 +337,9 @@ class _LivenessPhase:
         return all(servers[server].state.commit_index >= index for server in self._goal_servers)
 
     def _complete_call(self, client: int, operation: str, key: str, *, always_retries: bool = True) -> None:
-        """Complete a client's pending call, or the given one if it has none.
+        """Run the cluster until a client gets a response. Raise ``RuleViolation`` if that takes too long.
+
+        The client retries its pending call. If it has none, it calls ``operation`` on ``key``.
 
         Args:
             always_retries: If False, the client repeats its request only if a correct server may have dropped
@@ -350,7 +353,8 @@ class _LivenessPhase:
         term_of_last_commit = first_leader.log.term_at(first_leader.commit_index)
 
         def retry(leader: int) -> None:
-            # The first leader had committed an entry of its own term, and no later term has begun.
+            # These terms are equal only if the first leader had committed an entry of its own term, and no
+            # later term has begun. A correct server then had no reason to drop the first attempt.
             first_attempt_must_suffice = term_of_last_commit == self._highest_term()
             if always_retries or not first_attempt_must_suffice:
                 world.call_or_retry(leader, client, operation, key)
@@ -364,6 +368,7 @@ class _LivenessPhase:
             return
         # The usual time was not enough, so wait with the full time limit, and retry.
         request = world.clients.pending[client].request
+        # In the parts of the lab that require ReadIndex, an unanswered get violates a rule of its own.
         uses_read_index = request.operation == "get" and LabAction.READ in world.acts
         rule = "no read response" if uses_read_index else "no response"
         failure = f"do not respond to client {client}'s {describe_request(request)}"

@@ -215,12 +215,13 @@ class _CallModel:
             self.proxy.ignored_method = "CallMany"  # the proxy drops the response to the next batch
 
     async def _go_offline_briefly(self) -> None:
-        """Cut the client off while a batch waits for its response, so that it must retry those calls.
+        """Cut the client off while a batch of calls waits for its response, so that it must retry them.
 
         This tests that a retry does not run a call again. If this run has a low limit on sessions, the
         client's session also expires while it is offline.
         """
-        # Drop the response to the next batch, and give the callers some time to send it.
+        # Make the proxy drop the response to the next batch, which is sent as the RPC "CallMany". Then give
+        # the concurrent callers time to send one: usually 30 ms, and sometimes only 2 ms.
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
         with self.proxy.offline():

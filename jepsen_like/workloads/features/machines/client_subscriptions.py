@@ -178,11 +178,12 @@ class _CompetingConsumers:
         return bool(stored.position >= self.progress.last_event)
 
     def _check_no_story_was_skipped(self, stored_position: int) -> None:
-        """Check that the stored position is before the first story that no consumer has acknowledged.
+        """Check that the subscription's stored position has not passed a story that is unacknowledged.
 
-        It may be beyond the last acknowledged story, because the client library acknowledges the comments
-        that it skips.
+        Events are stories or comments, and the consumers receive only the stories. The client library
+        acknowledges the comments itself, so the position may advance until just before the next story.
         """
+        # An acknowledgment may have taken effect without a response, so every attempt counts.
         attempted = self.progress.highest_ack_attempt
         text = f"the stored position is {stored_position}, but only {attempted} was acknowledged"
         self.feature.check(stored_position < _first_story_after(attempted), text)
@@ -265,13 +266,14 @@ class _CompetingConsumers:
     def _check_and_record_start(self, position: int) -> None:
         """Check that a consumer that begins after the event ``position`` skips no unacknowledged story.
 
-        Then record that the events up to ``position`` are acknowledged.
+        Consumers receive only the events of the class ``Story``, so ``position`` may be past other events.
         """
         progress = self.progress
         attempted = progress.highest_ack_attempt
         text = f"a consumer began after event {position}, but only {attempted} was acknowledged"
         self.feature.check(position < _first_story_after(attempted), text, violates="at-least-once")
-        # The previous consumer may have lost its lock before it got the response to an acknowledgment.
+        # The start proves that the cluster has stored ``position``. The workload may not know that yet, if
+        # the previous consumer lost its lock before it got the response to its acknowledgment.
         progress.highest_acknowledged = max(progress.highest_acknowledged, position)
 
     async def _receive_story(self, events: NamedSubscription[Story], after: int) -> int:

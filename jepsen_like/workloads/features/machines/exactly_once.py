@@ -125,6 +125,7 @@ class Meter(StateMachine):
 async def run_exactly_once(feature: FeatureClient) -> None:
     """Increment this client's counter from concurrent tasks, and then check all its calls so far."""
     model = await _current_model(feature)
+    # The workload in ``tables`` runs this function beside its own calls, and then makes fewer of these.
     is_part_of_other_workload = feature.kind != "exactly-once"
     calls_per_caller = 1 if is_part_of_other_workload else _CALLS_PER_CALLER
     caller_count = feature.rng.randint(1, _CALLERS_MAX)

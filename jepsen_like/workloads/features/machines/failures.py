@@ -164,13 +164,15 @@ class FragileB(_Fragile, version=2):
     def upgrade(self, version: int) -> None:
         """Count a run and move the removed field ``former`` to ``added``, or make the planted mistake."""
         job = Job(self.check, self.upgrade_mistake)
+        # The workload has chosen a mistake for this upgrade. One such as a timeout or an exit is only
+        # simulated, so the code goes on. It then writes a marker, which the member must never commit.
         if _try_to_harm_member(job):
             self.runs = _MUST_BE_DISCARDED
         else:
             self.runs += 1
 
         if job.mistake == "ignored field":
-            pass  # an upgrade fails unless it reads each removed field
+            pass  # Tercet must reject an upgrade that does not read a removed field
         elif job.mistake == "missing field":
             self.added = self.former_value("missing")  # fails, because no such field has ever existed
         else:

@@ -252,12 +252,15 @@ def run_program(state: Any, seed: int) -> list[str]:
 
 
 def _read_and_change_fields(state: Any, seed: int, rng: Random) -> list[str]:
-    """Observe the fields that are not tables, and then write arbitrary values for the next program."""
+    """Return a text for the fields that are not tables, and then change them.
+
+    The next command reads them again, so its texts differ from the model's if a value was stored wrongly.
+    """
     observations = [
         _observation("fields", (sorted(state.marks), state.note)),
         _observation("total", state.statement.total),  # not stored, so decoding must derive it again
     ]
-    state.statement = Statement(amounts=[seed % 7, 1])
+    state.statement = Statement(amounts=[seed % 7, 1])  # any small amounts whose total varies
     toggled_mark = rng.randrange(4)
     state.marks ^= {toggled_mark}
     # The note keeps its value, or gets one that is hard to store faithfully, such as 1.0 after 1.

@@ -191,9 +191,12 @@ async def check_session(feature: FeatureClient) -> None:
 
 
 async def _open_session(feature: FeatureClient) -> _Session:
-    """Open a session. First note the user and the time, which may later explain why it has expired."""
+    """Open a session, in which the cluster recognizes the retries of a call."""
+    # A session may expire if it is idle for long, or if a change of authentication changes the client's user.
+    # So first record that status and the replicated time, to check later whether an expiry is justified.
     auth_before = await auth_status(feature)
     opened_at = await call(feature, Gate.time)
+    # The request names the first method that the session will call, but does not run it.
     opened = await expect_ok(feature, "OpenSession", _enter_request(arguments=[]))
     return _Session(feature, auth_before, opened.id, opened_at)
 
@@ -449,9 +452,9 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
         try:
             return await send(idempotency_key=str(arguments.token))
         except SessionExpired as error:
-            # On a first attempt, this error means that the outcome was dropped. After a retry, it may also
-            # mean that the client's session has expired, so it is unknown whether the call has run.
-            client_has_retried = error.__cause__ is not None  # the error of the earlier attempt
+            # The client raises this error for a dropped outcome too, and on a first attempt it can mean only
+            # that. After a retry, the session may really have expired, so the call may or may not have run.
+            client_has_retried = error.__cause__ is not None  # the cause is the earlier attempt's error
             if client_has_retried:
                 raise
             return None

@@ -56,10 +56,13 @@ async def check_unless_user_changed(
 
 
 def _may_user_have_changed(before: AuthStatus, after: AuthStatus) -> bool:
-    """Return whether the cluster may have attributed a client's calls between two states to several users."""
+    """Return whether the cluster may have taken one client for different users between two observations.
+
+    A client is its logged-in user while authentication is enabled, and is anonymous otherwise.
+    """
     if after != before:
         return True
-    # Authentication may have been disabled just ahead of ``before``. A lagging member may then still have
-    # attributed the first call to the logged-in user, and the later ones to no user.
+    # Even an unchanged status "disabled" is no proof. Authentication may have been disabled just before the
+    # first observation, and a lagging member may still have attributed a call to the logged-in user.
     was_ever_configured = after.revision > 1  # each change of users or roles raises the revision from 1
     return was_ever_configured and not after.is_enabled

@@ -100,8 +100,10 @@ class _ReceivedResults(msgspec.Struct):
 async def run_upgrades(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals.
 
-    This tests that version 1 serves no call after version 2 has, and that the upgrade loses no counted call.
+    Meanwhile, the counter's class is upgraded from version 1 to 2. This tests that version 1 serves no call
+    once version 2 has served one, and that the upgrade loses no counted call.
     """
+    # All clients and iterations of the run share this record.
     received: _ReceivedResults = feature.recorder.shared.setdefault("g/upgrades", _ReceivedResults())
     for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
         await _add_and_check_order(feature, received)

@@ -33,7 +33,7 @@ __all__ = [
 
 
 def changed_majority(script: Script) -> None:
-    """A change reaches only some servers, and the next leader may or may not have it. This is repeated."""
+    """Several membership changes in a row reach only some servers, so the next leader may lack each one."""
     rng = script.rng
     world = script.world
     leader = script.servers[0]
@@ -129,17 +129,17 @@ def _initial_members(script: Script) -> list[int]:
 
 
 def _choose_changed_server(script: Script, leader: int, rest: list[int], *, may_remove_leader: bool) -> int:
-    """Return a random server for a change to add or remove.
+    """Return a random server for a membership change, which adds a non-member or removes a member.
 
     Args:
         rest: The members other than the leader and its successor.
         may_remove_leader: Whether the result may be ``leader`` itself.
     """
-    last_server = script.servers[-1]  # not a member, unless all servers are
-    candidates = [last_server]
-    can_remove_member = len(rest) > 1
+    # ``script.servers`` lists the members first, so the last server is a non-member if there is any.
+    candidates = [script.servers[-1]]
+    can_remove_member = len(rest) > 1  # at least 3 members would remain
     if can_remove_member:
-        # With two more candidates that are members, at least two of three runs test a removal.
+        # Add two members, or the same one twice, so that a removal is twice as likely as an addition.
         candidates.append(rest[0])
         candidates.append(leader if may_remove_leader else rest[0])
     return script.rng.choice(candidates)

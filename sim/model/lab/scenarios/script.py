@@ -185,11 +185,12 @@ class Script:
             self.expire_timer(voter)
 
     def delay_messages_to(self, servers: Iterable[int], delays: float) -> None:
-        """Let messages to these servers take ``delays`` message delays longer from now on. 0 ends this."""
+        """From now on, delay messages to these servers by ``delays`` times the normal latency. 0 ends it."""
         extra_us = int(delays * self._message_delay_us)
-        extra_us -= extra_us % 2  # messages must arrive at even times
+        # Messages arrive at even microseconds and the script acts at odd ones, so that the two never tie.
+        extra_us -= extra_us % 2
         for server in servers:
-            self.perform_now(ActionKind.PRIORITY, server, extra_us)
+            self.perform_now(ActionKind.PRIORITY, server, extra_us)  # sets the server's extra delay
 
     def request_votes_and_isolate(
         self, candidate: int, voters: Sequence[int], extra_delays: int = LONG_DELAY
@@ -455,7 +456,7 @@ def random_script(script: Script) -> None:
 
 
 def _send_random_requests(script: Script, leader: int) -> None:
-    """Give a leader commands, a client's call and a membership change, as far as the part has them."""
+    """Give a leader random commands and, in later parts of the lab, a call and a membership change."""
     rng = script.rng
     world = script.world
     if rng.random() < 0.6:
