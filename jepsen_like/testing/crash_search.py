@@ -290,7 +290,10 @@ class _CrashSweep:
         self._optional_line_count = line_count - self._required_line_count
 
     def find_failure(self) -> SimulationResult | None:
-        """Make the runs, and return the first one that fails, or None. Also fill in the summary."""
+        """Make runs that crash at this sweep's crash points. Return the first run that fails, or None.
+
+        This also tells the summary which points exist, so that it can report how many of them were tried.
+        """
         keys = [_key_across_runs([point]) for point in self._shard_points]
         self._summary.add_possible_points(self._stage.crash_kind, keys)
         self._summary.add_baseline_points(self._shard_points)
@@ -299,7 +302,8 @@ class _CrashSweep:
             if result.error is not None:
                 failure = result
                 break
-        # The points of recoveries are known only now, because the runs have revealed them.
+        # A second crash can interrupt the recovery from the first. Only the runs above have revealed the
+        # points at which that is possible.
         self._summary.add_possible_points(self._recovery_label, self._double_crashes.keys())
         return failure
 
@@ -326,10 +330,14 @@ class _CrashSweep:
         yield from self._crash_within_allowance(single_crashes)
 
     def _crash_at_each_line(self, single_crashes: Iterator[CrashSequence]) -> Iterator[SimulationResult]:
-        """Crash once at each source line, and yield the results. Only required lines exceed the allowance.
+        """Make one run with a crash for each source line that writes or sends, and yield the results.
+
+        The first ``_required_line_count`` lines are always tried. The others are tried only while this
+        sweep's share of the search budget, its allowance, lasts.
 
         Args:
-            single_crashes: Begins with one point for each line. This consumes at most those.
+            single_crashes: The crashes to try, of which the first ones cover each line once. The rest stay in
+                the iterator.
         """
         required_lines = islice(single_crashes, self._required_line_count)
         for points in required_lines:

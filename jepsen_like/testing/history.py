@@ -783,7 +783,9 @@ def _comparison_key(instance: object) -> Hashable:
     """Return a key that is equal for instances of a model that behave alike."""
     if isinstance(instance, StateMachine):
         attributes = vars(instance)
-        # The repr distinguishes dicts that are equal but have their keys in different orders.
+        # The attributes need not be hashable, so ``_HashedByRepr`` hashes their text and compares them with
+        # ``==``. That ignores the order of a dict's keys, which affects iteration, so the repr is compared
+        # too. The number of the last event is state that the attributes do not include.
         return _HashedByRepr((attributes, repr(attributes), instance.last_event()))
     return fingerprint(instance)
 

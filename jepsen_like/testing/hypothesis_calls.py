@@ -39,9 +39,13 @@ class HypothesisCalls:
 
 @contextmanager
 def observe_hypothesis_calls() -> Iterator[HypothesisCalls]:
-    """Let one run (the body) call Hypothesis. Collect its notes, and whether it has drawn data."""
+    """Let the test call ``note``, ``target``, ``assume`` and ``data.draw`` during one run, the body.
+
+    The yielded object collects the run's notes, and afterward tells whether the run has drawn data.
+    """
     calls = HypothesisCalls()
     with ExitStack() as stack:
+        # These functions need a current example, but a run may also happen outside a Hypothesis test.
         if not currently_in_test_context():
             stack.enter_context(_empty_example())
         context = _current_example()

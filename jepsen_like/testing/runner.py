@@ -270,9 +270,8 @@ class Runner:
         new_fixtures = {} if self._session is None else self._session.fixtures.for_next_run()
         # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
         arguments = {name: new_fixtures.get(name, value) for name, value in self._arguments.items()}
-        for (
-            name
-        ) in self._generated_names:  # one example runs in several worlds, and each may consume its input
+        # The arguments from ``@given`` are used for several runs, and the test may modify them. Pass copies.
+        for name in self._generated_names:
             arguments[name] = _copy_containers(self._arguments[name])
         return arguments
 

@@ -91,7 +91,11 @@ class Summary:
         return "; ".join(parts)
 
     def _describe_crash_coverage(self) -> list[str]:
-        """Return phrases that say at how many source lines and crash points the search has crashed."""
+        """Return phrases that say at how many source lines and crash points the search has crashed a program.
+
+        A crash point is a moment just before or after a write, a sync or a send. The totals are those of the
+        baseline, the run without faults.
+        """
         phrases = []
         point_coverage = f"{len(self._crashed_points):,} of {len(self._baseline_points):,} crash points"
         source_lines = _lines_of(self._baseline_points)
@@ -102,6 +106,7 @@ class Summary:
             phrases.append(f"crashed at {line_coverage} that write or send ({point_coverage})")
         elif self._baseline_points:  # only libraries have led to them, and no line of the user's own code
             phrases.append(f"crashed at {point_coverage}")
+        # No fault is injected after ``wait_until_healed``, so no run can crash at lines that run only then.
         untestable_lines = self._lines_after_healing - source_lines
         if untestable_lines:
             phrases.append(f"lines that run only after wait_until_healed: {len(untestable_lines):,}")

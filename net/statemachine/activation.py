@@ -147,10 +147,11 @@ class Activation(Transaction):
                 fields[name] = self.former_value(name)
 
     def _add_initial_values(self, fields: dict[str, Any], plan: Plan) -> None:
-        """Add to an instance's ``fields`` the initial value of each new field that ``upgrade`` has not used.
+        """Add the initial value of each new field to ``fields``, unless the user's ``upgrade`` has used it.
 
-        A field without a row reads as the initial value of whichever class is active. Storing the value now
-        keeps a later class with another initial value from changing the state.
+        ``fields`` already has the attributes that ``upgrade`` has used, and the caller stores all of it. A
+        field that was never stored would read as the initial value of whichever class is active, so a later
+        class with another initial value would change the state.
         """
         for name in self.scope.definition.schema.fields:
             is_new_and_unused = name not in plan.before and name not in fields
@@ -242,9 +243,10 @@ class Activation(Transaction):
 
 
 def _is_same_rewrite(before: Stored | None, after: Stored | None) -> bool:
-    """Return whether two schemas apply the same conversion steps to the same rows of a target.
+    """Return whether an unfinished rewrite can continue under a new schema, because its work is the same.
 
-    The target is a field, the events or the timers. An argument is None if its schema lacks the target.
+    A rewrite converts the stored values of one field, or the events or the timers, in the background. The
+    arguments describe these values in the old and the new schema, and are None if that schema lacks them.
     """
     if before is None or after is None:
         return False

@@ -206,15 +206,16 @@ class Attempts:
         return Decision.GIVE_UP
 
     def _decide_after_unfinished_attempt(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
-        """Decide on a suspect whose attempt ``last``, by an earlier leader, has no outcome in the log.
+        """Decide whether to run a call (``suspect``) that an earlier leader has started and never finished.
 
-        Either the suspect has crashed that leader, or the leader was lost for another reason. Only that
-        member can tell, so the decision waits for its report. If it does not respond, ``AttemptChecks``
-        eventually reports a crash in its place.
+        ``last`` records that start, and names the member that was the leader. Either the call has crashed
+        that member, or the member has lost its leadership for another reason. Only the member can tell, so
+        the decision waits for its report. If it stays silent, ``AttemptChecks`` eventually reports a crash.
         """
-        token = self.token(suspect)
+        token = self.token(suspect)  # identifies ``last`` in the query to the member and in its report
         is_member_silent = token in self.unanswered_tokens
-        # Equal calls share one row, but a silent member delays only the request that it was running.
+        # Requests with the same method and arguments share the record ``last``. If the member was running
+        # another of these requests, this one need not wait for the silent member.
         if is_member_silent and last.blames_other_request(suspect):
             return self._attempt_for_all_requests(suspect, last, now)
         if token not in self.crash_reports:
@@ -225,18 +226,20 @@ class Attempts:
         has_crashed_member = self.crash_reports[token]
         if has_crashed_member:
             failures += 1
-        # A silent member may have crashed for an unrelated reason, so do not reject all equal calls for that.
+        # If the call is now given up, a member's own report justifies rejecting all equal calls. Silence may
+        # have an unrelated cause, so it counts only against the request that the member was running.
         blamed_request = last.request if is_member_silent else _ALL_REQUESTS
         return self._attempt_or_give_up(
             suspect, now, count=last.count, failures=failures, blamed_request=blamed_request
         )
 
     def _attempt_for_all_requests(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
-        """Give a second request a new attempt, whose failure counts against all requests with an equal call.
+        """Let a request try a call although an equal call of another request may have crashed a leader.
 
-        For example, a leader has run ``reset()`` for request A in the attempt ``last``, and has not responded
-        since. It may have lost power, so request B may try ``reset()`` without the failures of A. If that
-        leader is lost too, the call is the likely cause, and no further request gets such a new start.
+        For example, a leader ran ``reset()`` for request A in the attempt ``last``, and has not responded
+        since. It may just have lost power, so request B may try ``reset()``, and the count of failures starts
+        again. This happens only once: the new attempt is recorded for all requests. If this leader is lost
+        too, the call is the likely cause, and the failure counts for every ``reset()``.
         """
         for_all_requests = replace(suspect, request=_ALL_REQUESTS)
         failures = suspect.initial_failures
@@ -284,10 +287,11 @@ class Attempts:
         return Decision.AWAIT_ENTRY
 
     def take_written(self) -> bool:
-        """Return whether an attempt was written since the last call.
+        """Return whether ``decide`` has written an attempt since the last call, and reset that flag.
 
-        The leader calls this once for each entry, to learn whether that entry contains the attempt. If so, it
-        clears ``replicating_token`` when the entry has taken effect.
+        An attempt is a row which records that this leader is about to run a call that may crash it. The call
+        may run only once that row is replicated. So the leader calls this method for each log entry that it
+        proposes, to learn whether the entry contains such a row.
         """
         has_written = self._has_written
         self._has_written = False

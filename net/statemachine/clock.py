@@ -48,10 +48,11 @@ class LeaderClock:
         self._slewed_offset = -inf
 
     def observe(self, elapsed: float, monotonic: float) -> None:
-        """Record that the replicated time was ``elapsed`` at the local time ``monotonic``.
+        """Record that the replicated time was ``elapsed`` when the local monotonic clock was ``monotonic``.
 
-        If the wall clocks are behind, ``next_entry_time`` continues from this observation at ``_SLEW_RATE``.
-        Followers observe the time too, so that they can continue from it when they become the leader.
+        While the wall clocks are behind the replicated time, a leader advances that time by its monotonic
+        clock, slowed to ``_SLEW_RATE``: time = offset + ``_SLEW_RATE`` * monotonic. This method updates the
+        offset. Followers call it too, because they may become the leader.
         """
         observed_offset = elapsed - _SLEW_RATE * monotonic
         # An entry can arrive late and then shows an old time, so keep the observation that is furthest ahead.

@@ -73,7 +73,8 @@ class StoredModels(msgspec.Struct):
         """Return whether a stored value that the call has read contains a model equal to ``model``."""
         if self.index is None:
             self.index = set()
-        # Index the values that were read since the last lookup.
+        # ``reads`` holds the encoded values that were read since the last lookup. Decode them only now, and
+        # add a hashable key for each of their Pydantic models to ``index``.
         while self.reads:
             decode, data = self.reads.pop()
             self.index |= _keys_of_models_in(decode(data))

@@ -187,15 +187,15 @@ def _late_conversion_problem(schema: Schema, active: Schema) -> str:
 def _ignored_rename_problem(schema: Schema, active: Schema) -> str:
     """Return the reason to reject a class whose ``tercet.field(formerly=...)`` would be ignored; else "".
 
-    A rename is ignored if the old and the new name both belong to stored fields.
+    A rename cannot happen if the new and the former name both have stored data already.
     """
     for new_name, former_name in schema.formerly.items():
         is_already_renamed = active.formerly.get(new_name) == former_name
         if new_name == former_name or is_already_renamed:
             continue
         are_both_stored = new_name in active.stored and former_name in active.stored
-        # If the field got ``new_name`` by an earlier rename, ``formerly`` may only repeat that rename, as
-        # after a rollback. That is no mistake.
+        # Report this only if ``new_name`` was created as a separate field. If it came from an earlier rename,
+        # the new class may just be declaring that rename again, as after a rollback.
         if are_both_stored and _has_original_name(new_name, active):
             return (
                 f"the fields {new_name} and {former_name} are both stored, so formerly={former_name!r} would "
@@ -380,7 +380,8 @@ def _merge_command(command: str, schema: Schema, active: Schema, contents: Conte
     Return the shape of the arguments that the timers of this command may hold from now on.
     """
     merger = Merger(is_same_version=schema.version == active.version)
-    # The conversions of earlier deployments cannot handle a change that this one makes.
+    # A type that has a conversion may change in any way. So ignore the conversions up to the active version:
+    # they were written for earlier changes, and must not excuse a new one.
     declared = schema.commands[command].with_conversions_after(active.version)
     try:
         return _merge_parameters(

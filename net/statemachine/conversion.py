@@ -297,10 +297,10 @@ def convert_json(
     """Return the JSON of an event, or of the arguments of a timer, in the form of the active class.
 
     Args:
-        steps: The steps of all events or of all timers. The shape of each has one part for every class of
-            event, or every command, that it converts. Its stamp is the version that added it.
+        steps: The conversions of each deployment, for all events or for all timers. ``step.stamp`` is the
+            deployed version, and ``step.shape.parts`` has an entry for each name that the step converts.
         name: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``.
+        version: The version of the class that wrote ``text``. Only the steps of later versions are applied.
 
     Raises:
         TypeError: A conversion has failed.
@@ -492,16 +492,18 @@ class StampedCodec(Codec):
     def _replaced_children_by_key(
         self, old: Any, new: Any, new_children: list[_TypedChild]
     ) -> dict[Any, Any]:
-        """Return the parts of stored plain data, each by the key or index of its replacement in ``new``.
+        """Match the elements or attributes of a new value with those of the stored value that it overwrites.
 
-        The result is empty if the parts of the two values cannot be matched.
+        Return the children of ``old``, each under the key or index of the child of ``new`` that replaces it.
+        That child then inherits the stored attributes that the class lacks. The result is empty if the
+        children cannot be matched.
 
         Args:
-            old, new: The stored plain data, and the plain data that replaces it.
+            old, new: The stored value and its replacement, both as plain dicts, lists and scalars.
             new_children: The elements or attributes of ``new``.
         """
         if isinstance(old, dict):
-            return old
+            return old  # a child replaces the one with the same key
         if not isinstance(old, list):
             return {}
         # In a list, an index identifies an element only if none was added, removed or moved.
@@ -510,15 +512,19 @@ class StampedCodec(Codec):
         return dict(enumerate(old))
 
     def _has_moved_record(self, new_elements: list[_TypedChild], stored_list: list[Any]) -> bool:
-        """Return whether a record that the call has read is now at another index than in ``stored_list``.
+        """Return whether a call has moved a record to another index of a list.
 
-        The new list must have the same length as the stored one.
+        Args:
+            new_elements: The elements of the list after the call. The ``key`` of each is its index.
+            stored_list: The list before the call, as plain data. It must have the same length.
         """
         for element in new_elements:
+            # Look up the stored data from which this object was decoded.
             stored_form = self._stored_forms.get(id(element.value))
             if stored_form is None:  # the call has created this element, or it is not a record
                 continue
-            if not _is_same_plain_data(stored_form.plain, stored_list[element.key]):
+            was_at_this_index = _is_same_plain_data(stored_form.plain, stored_list[element.key])
+            if not was_at_this_index:
                 return True
         return False
 

@@ -251,13 +251,15 @@ class Evaluator:
             yield from self._continue_rewrite(batch, machine)
 
     def _update_next_due(self) -> None:
-        """Set ``next_due`` to when the earliest timer or batch of a rewrite can run."""
+        """Set ``next_due`` to the earliest time when a timer or a background conversion can run."""
         due_times = []
         for name in self._served:
             timer_due = TimerQueue(self._rows, name).next_due()
             rewrite_due = self._rewriters[name].next_due()
             if name in self.awaiting_attempt:
-                continue  # its work has no due time: the leader resumes it once the attempt is replicated
+                # Its work may have crashed an earlier leader, so the log must first record that this leader
+                # tries it. The leader resumes the work when that entry takes effect, and not at a set time.
+                continue
             if timer_due is not None:
                 # The timers may be paused for a while, for example because the database is full.
                 due_times.append(max(timer_due, self._timers_paused_until.get(name, 0.0)))
@@ -427,17 +429,20 @@ class Evaluator:
         If a conversion hangs, the whole call times out, and it is unknown which value was at fault. The
         rewrite then continues with one value per call. When such a call fails too, its value is skipped.
         """
-        has_found_faulty_value = call.values_max == 1 and _has_run_and_failed(outcome)
+        has_single_value = call.values_max == 1
+        has_found_faulty_value = has_single_value and _has_run_and_failed(outcome)
         if has_found_faulty_value:
             failure = batch.log.log_and_return_failure(call, outcome)
             assert failure is not None
-            outcome = call.skip_value(failure.message)  # a success, which counts the value as unconverted
+            # Replace the failure by a successful outcome that leaves the value unconverted and moves on.
+            outcome = call.skip_value(failure.message)
 
         failure = self._add_to_entry(batch, call, outcome)
-        if failure is not None:
+        if failure is not None:  # the call has failed, or the database is full; nothing was written
             rewriter.retry_with_one_value(at=self.time.elapsed + _BLOCKED_RETRY_SECONDS)
             return
         assert isinstance(outcome, Outcome)
+        # A conversion that only raises does not fail the call. Such errors are reported after the last value.
         conversion_error = rewriter.record_success(call, outcome, seconds=self._clock() - started_at)
         if conversion_error:
             batch.log.record_error(call.name, conversion_error)
@@ -868,15 +873,16 @@ class Evaluator:
             assert failure is not None
             batch.add_bytes(len(failure.message) + len(failure.exception))
             return failure
-        # The exact check subtracts the rows that the writes replace, which is slow. Most calls do not need
-        # it.
+        # ``outcome.size`` overestimates the growth, because it ignores the rows that the writes replace. Do
+        # the slow, exact check only if this estimate does not fit.
         may_exceed_quota = outcome.size > batch.free_bytes
         if may_exceed_quota and self._exceeds_quota(outcome.writes, batch.free_bytes, freed_bytes):
-            batch.exceeds_quota = True
+            batch.exceeds_quota = True  # makes the leader raise the NOSPACE alarm
             return _NO_SPACE
 
         if outcome.timers:
-            # This must precede the writes, because it looks up the timers that they replace.
+            # The indexes must drop the timers that this call replaces, so update them before the writes
+            # overwrite those timers.
             TimerQueue(self._rows, call.scope.definition.name).update_indexes(outcome.timers)
             self._is_next_due_outdated = True
         for group, key, value in outcome.writes:

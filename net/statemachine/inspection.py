@@ -182,9 +182,11 @@ def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, 
 def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     """Append up to ``limit`` elements to ``page``. Return the token of the next page; "" if there is none.
 
+    This generator yields no values. At each ``yield``, its caller lets the event loop run other tasks.
+
     Args:
         page: A repeated field of the protobuf response.
-        elements: Yields None between the elements to let the event loop run.
+        elements: The elements in order. A None among them requests such a pause.
     """
     pace = Pace()
     page_bytes = 0
@@ -200,9 +202,10 @@ def _fill_page(page: Any, elements: _Elements, limit: int) -> Steps[str]:
         last_token = element.token
         message_bytes = element.message.ByteSize()
         page_bytes += message_bytes
-        # ``Pace`` counts work in keys read from the key-value store. Producing a byte takes about as long.
-        is_step_over = pace.add(keys=message_bytes)
-        if is_step_over:
+        # ``Pace`` says when a pause is due. Its unit of work is the read of one key from the key-value store,
+        # and producing one byte here takes about as long.
+        is_pause_due = pace.add(keys=message_bytes)
+        if is_pause_due:
             yield
     return ""
 

@@ -425,7 +425,11 @@ class Lifecycle:
         return rows
 
     def _next_name_to_advance(self) -> str | None:
-        """Return a name whose operation can advance without a client; None if there is none."""
+        """Return the name of a state machine whose operation the leader can continue by itself, or None.
+
+        The leader can delete old rows, which any operation may have to do first, and can move the rows of a
+        renaming. The rest of an import must wait for the rows that the client sends.
+        """
         for name, operation in self.operations.items():
             if operation.is_deleting or operation.kind == "rename":
                 return name
@@ -580,10 +584,13 @@ def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
 
 
 def _imported_subscription(row: rpc.MachineRow) -> bytes:
-    """Return the row of a named subscription, which its consumer must open again before it acknowledges."""
+    """Return the row to store for an imported subscription: its position, without its current consumer.
+
+    The consumer may still be running, and may have received events after the export was made. The imported
+    state will use those event numbers again, so the consumer's acknowledgment would skip new events. With the
+    consumer removed, it must open the subscription again before it can acknowledge.
+    """
     row.key.decode()  # raises unless the name is UTF-8
-    # A consumer that is still running has seen later events, whose numbers will be used again. Its
-    # acknowledgment would skip the new events with those numbers.
     return without_consumer(row.value)
 
 

@@ -354,7 +354,14 @@ class _WireTypes:
         return Annotated[(self.wire_type(annotated_type, model), *metadata)]
 
     def _union_wire_type(self, alternatives: tuple[Any, ...], model: Any) -> Any:
-        """Return the wire type of a union. Its models become Structs, tagged by their discriminator."""
+        """Return a union that msgspec can decode in place of a union with these alternatives.
+
+        Each Pydantic model becomes a Struct. msgspec tells the Structs of a union apart by a tag, for which
+        this uses the models' discriminator field.
+
+        Args:
+            model: The model that has a field of this union type; None outside a model.
+        """
         tag_field = _find_discriminator([kind for kind in alternatives if is_model(kind)])
         wire_types = []
         for kind in alternatives:

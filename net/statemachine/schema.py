@@ -176,12 +176,13 @@ class Plan:
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    # The conversions of earlier deployments cannot handle a change that this one makes.
+                    # A type that has a conversion may change in any way. So ignore the conversions up to the
+                    # active version: they were written for earlier changes, and must not excuse a new one.
                     declared = schema.fields[name].with_conversions_after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
                     self._check_omitted_field(name, schema, active)
-                    self.after[name] = stored  # it stays stored, as a hidden field
+                    self.after[name] = stored  # it stays stored, although the class cannot see it
             except Mismatch as reason:
                 self.unreadable[name] = str(reason)
 
@@ -196,11 +197,12 @@ class Plan:
     def _unused_row_name(self, field: str) -> str:
         """Return the name under which to store a new field: ``field``, or else ``field~2`` and so on.
 
-        The plain name is taken if a field that once had it was renamed, because a rename keeps the rows. If
-        ``field`` replaces an unreadable field of the same name, those rows are deleted, so their name is
-        free.
+        A renamed field stays stored under its original name. So after a rename of ``a`` to ``b``, a new field
+        ``a`` must be stored as ``a~2``.
         """
         all_fields = (*self.before.items(), *self.after.items())
+        # A stored field that is itself called ``field`` is being replaced, and its rows will be deleted. So
+        # it does not occupy a name.
         taken = {stored.row for name, stored in all_fields if name != field}
         row = field
         number = 1
@@ -306,9 +308,11 @@ class Merger:
         return self._merge_parts(path, old, new, can_hide)
 
     def _merge_each_alternative(self, path: str, old_union: Shape, new: Shape, can_hide: bool) -> Shape:
-        """Check that ``new`` can read every alternative of a stored union. Raises ``Mismatch``.
+        """Check that the declared shape ``new`` can read every alternative of a stored union.
 
-        Return ``new``, plus the hidden attributes from all alternatives.
+        Return ``new``, plus the attributes that only the alternatives have. Those are *hidden*: they stay
+        stored, but the class does not see them. Raises ``Mismatch`` if an alternative is unreadable, or has
+        such an attribute although ``can_hide`` is false.
         """
         merged = new
         for alternative in old_union.parts.values():

@@ -298,9 +298,10 @@ class Table(MutableMapping[K, V]):
         raise TypeError(f"{self._codec.name} is a Table, which has no shallow copy: use dict(table)")
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        """Return an independent table with the same items.
+        """Return an independent table with the same items, including the changes that are not stored yet.
 
-        The copy has no owner, so assigning it to a field replaces all items, as any other mapping does.
+        The copy has no owner, which means that it belongs to no call or field. If a command assigns it to a
+        field, all items of that field are replaced, as they would be by a dict.
         """
         other = object.__new__(type(self))  # ``__init__`` always raises
         other._reset(self._codec, self._stored_rows.copy(), owner=None)

@@ -130,7 +130,8 @@ class Transaction(msgspec.Struct):
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
         machine._transaction = self
-        # The codecs remember the stored records that a call has read. Discard those of the previous call.
+        # For each record that a call reads, ``stored_forms`` keeps the stored attributes that this version of
+        # the class lacks, so that a write can preserve them. Discard the entries of the previous call.
         if definition.stored_forms:
             definition.stored_forms.clear()
         return machine

@@ -169,7 +169,9 @@ class HostThread:
     def _enable_preemption_of_creator(self) -> None:
         """Let the thread that is starting this one be preempted inside its Python code from now on.
 
-        It may have been the only thread of its host so far, and such a thread is never preempted.
+        A thread is not preempted while it is the only one on its host. Registering the new thread may just
+        have set the creator's ``has_preemption_enabled``, but the creator still lacks the profile function
+        that performs the preemptions.
         """
         creator = self.kernel.running_thread
         if creator is not None and creator.has_preemption_enabled:
@@ -353,9 +355,10 @@ class HostThread:
         self._cancelled_on_death.cancel()
 
     def freeze(self) -> None:
-        """Block the real thread forever, and give the turn back to Trio. Any thread may call this.
+        """Block this simulated thread forever, and let Trio's thread continue. Any thread may call this.
 
-        This is the last resort for a thread that does not end, because Python cannot kill a thread.
+        This is the last resort for a thread that does not end, because Python cannot kill a thread. Only one
+        thread runs at a time, so Trio's thread is waiting for this one, and must be woken.
         """
         self._is_frozen = True
         is_calling_thread = self.real_thread.ident == get_ident()

@@ -214,7 +214,8 @@ def _node_from_real_file(path: str) -> Node | None:
         if node.kind == stat.S_IFLNK:
             node.set_initial_contents(os.fsencode(os.readlink(path)))
         elif node.kind == stat.S_IFDIR:
-            # Only a directory keeps its real link count. Any other node gets one link with its name.
+            # A directory's link count depends on its subdirectories, which are not loaded yet, so copy it.
+            # Any other node gets the count 1 when it is added to its directory.
             node.links = status.st_nlink
         else:
             node.contents.size = status.st_size

@@ -582,7 +582,7 @@ class Preemptor:
             visit: A unique name for this visit of a site, from which the random numbers are derived.
             is_call: The site is a call of a lock, queue, file or socket, and not a point in Python code.
         """
-        fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
+        fraction = self._uniform(f"length/{visit}")  # from 0 to 1; selects a length from each range below
         if is_call and self._can_stall(thread) and self._chooses_stall(visit):
             self._stalls_left -= 1
             return self._stall_length(visit, fraction)
@@ -594,7 +594,7 @@ class Preemptor:
             # Half of the preemptions in file calls take time, as a real disk does. Otherwise a thread that
             # sleeps between its attempts to get a file lock, as SQLite does, could never run meanwhile.
             return _Length(microseconds=int(_DELAY_MAX_MICROSECONDS * fraction))
-        # No time passes. The thread only lets the other runnable threads go first.
+        # No virtual time passes. The other runnable threads go first, and then get ``rounds`` more turns.
         return _Length(rounds=int(fraction * _EXTRA_ROUNDS_LIMIT))
 
     def _stall_length(self, visit: str, fraction: float) -> _Length:

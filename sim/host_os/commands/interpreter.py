@@ -255,9 +255,10 @@ def _clear_typing_caches() -> None:
 
 
 def _initial_attribute_values(environment: Mapping[str, str]) -> list[Any]:
-    """Return the value of each attribute in ``_PER_PROCESS_ATTRIBUTES`` for a new command.
+    """Return the initial values of the interpreter's state that each command has its own copy of.
 
-    Those that ``run_command`` sets, and those that Python creates on demand, are None.
+    There is one value for each of ``_PER_PROCESS_ATTRIBUTES``, such as ``sys.path``. It is None if
+    ``run_command`` sets the attribute later, or if Python creates it on demand.
     """
     # ``os.environ`` keeps its variables as bytes, in its attribute ``_data``.
     variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}

@@ -102,7 +102,10 @@ class SharedNamespaces:
         self._watched: set[str] = set()
 
     def watch(self, modules: Mapping[str, Any]) -> None:
-        """Take a snapshot of each module of the standard library that has none, and of its classes."""
+        """Take a snapshot of each new standard library module that the commands share, and of its classes.
+
+        A later comparison with the snapshot reveals the objects that a command has stored there.
+        """
         for name in modules.keys() - self._watched:
             self._watched.add(name)
             module = modules[name]

@@ -561,7 +561,11 @@ class _ConnectionMethods:
     _open_blob = _as_system_call(_RealConnection.blobopen)
 
     def __init__(self, database: Any, *args: Any, **options: Any) -> None:
-        """Open a database. In a simulation, it is on the caller's simulated disk, and gets a session."""
+        """Open a database. In a simulation, open it on the caller's simulated disk.
+
+        A simulated connection gets a ``_Session``, through which all its calls of SQLite go. The session
+        holds a mutex during each call, and closes the connection when the process ends.
+        """
         # For malformed arguments, the real constructor raises the usual ``TypeError``.
         if not _is_in_simulation() or _are_arguments_malformed(args, options):
             _RealConnection.__init__(self, database, *args, **options)
@@ -576,7 +580,8 @@ class _ConnectionMethods:
         session = _Session(self, process, mutex, checks_thread=options.get("check_same_thread", True))
         # A program's subclass may define a ``__setattr__``, which must not see or reject this attribute.
         vars(self)["_tercet_session"] = session
-        options.update(uri=True, check_same_thread=False)  # the session checks the thread
+        # SQLite gets the path as a URI. The session checks the thread, because real thread IDs are reused.
+        options.update(uri=True, check_same_thread=False)
         if uses_real_file:
             # The test's summary then tells the user that SQLite was not simulated.
             current_kernel().untested_assumptions.add("SQLite")

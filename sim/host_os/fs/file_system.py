@@ -216,10 +216,13 @@ class FileSystem:
     def set_entries(self, *edits: EntryEdit) -> None:
         """Change directory entries atomically, and record that in the journal, which makes it durable later.
 
-        A rename has two edits: first the removal of the old name, and then the new name.
+        Each edit gives a name to a node, or removes the name if its node is None. A rename has two edits:
+        first the removal of the old name, and then the new name.
         """
         now = self.now()
-        ordering_keys = _ordering_keys(edits)  # before the edits, because it needs the old parents
+        # Changes that share one of these keys become durable in order. The keys depend on the old parents of
+        # the nodes, so compute them first.
+        ordering_keys = _ordering_keys(edits)
         newly_named_node = edits[-1].node
         changed_nodes: list[Node] = []
         deleted_directory = None
@@ -302,13 +305,17 @@ class FileSystem:
         """Truncate or extend a file. Like a write, the change is not durable yet."""
         contents = node.contents
         old_size = contents.size
+        # The stamp is the position of this change in the order of all changes on the disk. A journal that
+        # persists changes in order, as in ext4, also records a truncation, because that frees blocks. Any
+        # other resize only gets a stamp, and needs an fsync of the file to become durable.
         if new_size < old_size and self.journal.is_ordered:
             stamp = self._journal_next_truncation(node)
         else:
-            stamp = self.journal.next_stamp()  # the change's position in the order of all changes
+            stamp = self.journal.next_stamp()
         if new_size != old_size:
             contents.resize(new_size, stamp)
-            node.write_count_at_resize = contents.written  # a failed fsync loses only later writes
+            # If an fsync fails later, it may discard writes, but only those after this resize.
+            node.write_count_at_resize = contents.written
         self._note_modification(node, old_size)
 
     def _journal_next_truncation(self, node: Node) -> int:
@@ -492,7 +499,11 @@ def _persist_edits(edits: Iterable[EntryEdit]) -> None:
 
 
 def _describe_losses(before: dict[str, _NodeState], after: dict[str, _NodeState]) -> Iterator[str]:
-    """Yield a line for each difference between two snapshots, by path, from before and after a power cut."""
+    """Yield a line of text for each change that a power cut has undone.
+
+    Args:
+        before, after: The state of each file and directory, by path, before and after the power cut.
+    """
     # For each node, its path before and after the power cut. If a file has several names, any one of them
     # serves.
     old_paths = {state.node: path for path, state in before.items()}
@@ -502,7 +513,8 @@ def _describe_losses(before: dict[str, _NodeState], after: dict[str, _NodeState]
         old = before.get(path)
         new = after.get(path)
 
-        # If a whole directory is lost or restored, the line about it covers its entries.
+        # First describe what has happened to the name. Skip that if the parent directory was lost or restored
+        # as a whole, because the line about the parent covers it.
         parent, _, _ = path.rpartition("/")
         is_in_root = not parent
         parent_is_unaffected = is_in_root or (parent in before and parent in after)
@@ -511,7 +523,7 @@ def _describe_losses(before: dict[str, _NodeState], after: dict[str, _NodeState]
                 assert old is not None
                 yield _describe_lost_name(path, old.node, new_paths.get(old.node), before)
             elif old is None:
-                # If a rename was undone, the line for the lost name reports that.
+                # The name is back. If the node had been renamed, the line about its lost new name says so.
                 is_undone_rename = new.node in old_paths and old_paths[new.node] not in after
                 if not is_undone_rename:
                     yield f"has {path} again: its removal or renaming was not synced"

@@ -118,7 +118,7 @@ class _Writer(PipeEnd):
 
     def accepts(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes would take some of them, or fail, without waiting."""
-        if size == 0 or self.writable():
+        if size == 0 or self.writable():  # a page is free, or the reader is closed and the write fails
             return True
         # The pipe has no free page, but its last page may still have room.
         return self._bytes_merged_into_last_page(size) > 0

@@ -127,14 +127,15 @@ class _Standstill:
 
         Args:
             cpu: The CPU seconds that the run has used so far.
-            cpu_seconds_max: How many it may use without progress. This is ``CPU_SECONDS``, except after a
-                first hang. Only the message of the first hang is shown, so it always names that constant.
+            cpu_seconds_max: How many it may use without progress. This is ``CPU_SECONDS``, or less if the
+                run hangs again while it cleans up after a hang.
         """
         if self._read_only_loop_checks >= _CHECKS_UNTIL_READ_ONLY_LOOP:  # such as ``while not flag: pass``
             return _READ_ONLY_LOOP_MESSAGE
         if self._idle_checks >= _CHECKS_UNTIL_BLOCKED:  # a real blocking call
             return _BLOCKED_MESSAGE.format(BLOCKED_SECONDS)
         if cpu - self._cpu_at_start >= cpu_seconds_max:  # any other endless computation
+            # The user sees only the message of a run's first hang, for which the limit is ``CPU_SECONDS``.
             return _SPINNING_MESSAGE.format(CPU_SECONDS)
         return None
 

@@ -495,13 +495,17 @@ class Owners(trio.abc.Instrument):
             self._after_collection(is_by_engine=is_by_engine)
 
     def _before_collection(self, collecting_process: Process | None) -> None:
-        """Take references to all tracked objects, so that the collection does not finalize them.
+        """Keep the coming garbage collection from finalizing the objects of other simulated processes.
+
+        All processes share one heap, and a finalizer would run on behalf of whichever process collects. So
+        take a strong reference, in ``held``, to each object that has a finalizer.
 
         Args:
             collecting_process: The process that has called ``gc.collect``, if any. Its own objects are left
                 to the collection.
         """
-        self._scan_youngest_generation()  # the collection will destroy the order of creation
+        # Find the owners of new objects first. That needs their order of creation, which a collection loses.
+        self._scan_youngest_generation()
         for owner, owned in list(self._owned.items()):
             owned.hold_all()
             # A process that collects may finalize its own garbage, so its objects need no protection.
@@ -509,16 +513,16 @@ class Owners(trio.abc.Instrument):
                 owned.held.clear()
 
     def _after_collection(self, *, is_by_engine: bool) -> None:
-        """Drop the references that have protected the objects in use from the collection.
+        """Drop the strong references that ``_before_collection`` put in ``held``, except those to garbage.
 
-        Before the collection, ``held`` received a reference to each tracked object. Only the garbage stays
-        there, so that it can later be finalized on behalf of its own process.
+        Dropping the last reference to an object would run its finalizer on behalf of the current process. So
+        the garbage stays in ``held`` until the process that has created it can finalize it.
 
         Args:
-            is_by_engine: The engine has collected, to bound the memory of a long run. So also free the
-                unused objects of each live process, on behalf of that process.
+            is_by_engine: The simulator itself has collected, to bound the memory of a long run. In that case,
+                free the garbage of each live process now, on behalf of that process.
         """
-        self._mark_empty_generation()
+        self._mark_empty_generation()  # so that the owner of the next new objects can be determined
         for owner, owned in list(self._owned.items()):
             owned.hold_only_garbage()
             if is_by_engine and owner is not None and owner.alive:

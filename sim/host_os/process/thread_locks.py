@@ -261,6 +261,8 @@ class LockTable:
             # Only a wait without a timeout, for a lock with a known holder, can be part of a deadlock.
             if seconds is None and is_lock and subject in self.held:
                 self.record_wait_and_check_deadlock(thread, subject, is_with_statement=is_with_statement)
+            # ``until`` tests its condition whenever one of the given queues fires. The simulator may also end
+            # the sleep early ("hurry"), which is harmless, because the caller tries again in a loop.
             if handles_signals:
                 thread.wait_unless_hurried(
                     until, state.ready_or_signalled(was_woken), seconds, (waiter, state.signalled)
@@ -845,11 +847,12 @@ def _release_method(cls: type) -> Callable[..., None]:
             kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
         else:
             real_release(self)
-        if cls is _RLock and self._is_owned():  # the caller has acquired it more than once
+        if cls is _RLock and self._is_owned():  # it was acquired more than once, and is still held
             return
 
         table.record_release(self)
-        # The last two conditions only save time: without either, ``allow_interruption`` would do nothing.
+        # A fault or a preemption can happen after a program's release. If none is possible, skip the call,
+        # which saves time.
         if is_call_of_program and thread is not None and (thread.has_preemption_enabled or kernel.due_faults):
             table.allow_interruption(caller, "release")
 
@@ -928,12 +931,14 @@ def _get_method(cls: Any) -> Callable[..., Any]:
             return real_get(self, block, timeout)
         if block and timeout is not None and timeout < 0:
             raise ValueError("'timeout' must be a non-negative number")
-        table.allow_interruption(caller, "get")  # allows a preemption
+        table.allow_interruption(caller, "get")  # a fault or a preemption can happen here
         if block and cls.empty(self):
             try:
                 table.wait(self, lambda: not cls.empty(self), timeout)
             except BaseException:  # such as the exception of a signal handler
-                table.wake_one(self)  # if this thread was woken for an item, another one must take that
+                # ``put`` wakes only one thread. If it has chosen this one, pass the wake-up on, or the item
+                # would stay in the queue while the others sleep.
+                table.wake_one(self)
                 raise
         # This raises ``Empty`` if the wait has timed out.
         return real_get(self, block=False)

@@ -104,8 +104,8 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
     if not _trampolines:
         _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
-    # Each new connection redirects the libraries too. But a program may use a connection of an earlier run
-    # without opening a new one, and that mistake is detected only if libpq is already redirected.
+    # Redirect libpq's calls of the C library now, and not only when a program opens a connection. A program
+    # may wrongly use a connection from an earlier run, and only a redirected call can detect that.
     _redirect_libraries(kernel)
 
 

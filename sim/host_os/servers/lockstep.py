@@ -313,9 +313,10 @@ class RealServer:
         self._finish_starting()
         shared = self._shared
         shared.wall = wall_ns
+        # The server's monotonic clock is ahead of the host's by the time that the server took to start.
         shared.monotonic = monotonic_ns + self._monotonic_offset_ns
-        # ``earliest`` is the slot with the next deadline. Waking that process is enough, because it passes
-        # the turn on to all others that are due.
+        # ``earliest`` is the index of the server's process with the next deadline. Waking that process is
+        # enough: when it waits again, it wakes the next process that is due.
         if shared.processes[shared.earliest].deadline <= shared.monotonic:
             self._give_turn(shared.earliest)
             self._require_alive()

@@ -311,16 +311,20 @@ class Incarnation:
             self._known_leader = _KnownLeader(term, leader)
 
     def _record_confirmation(self, envelope: Envelope) -> None:
-        """Record the newest message that this server and the sender have each received from the other.
+        """Track which of this server's messages the sender of ``envelope`` is known to have received.
 
-        The rules use this to check that a majority has confirmed a leader before it responds to a read.
+        Before a leader responds to a read, a majority must have received a message that it sent after the
+        read arrived. To let the rules check that, each envelope has two step numbers: ``sent_step`` says when
+        it was sent, and ``confirmed_step`` echoes the highest ``sent_step`` that its sender has received from
+        its receiver.
         """
         sender = envelope.sender
-        # The next message to the sender will carry this value as its ``confirmed_step``.
+        # Remember the number that the next message to the sender will echo.
         if envelope.sent_step > self._newest_received_steps[sender]:
             self._newest_received_steps[sender] = envelope.sent_step
 
-        # A sender in a later term no longer accepts this server as its leader, so it confirms nothing.
+        # Record the sender's echo. But a sender in a later term no longer accepts this server as its leader,
+        # so it confirms nothing.
         message = envelope.message
         has_term = type(message) in _HANDLER_NAMES  # the student's own messages need not have one
         is_from_later_term = has_term and message.term > self.in_memory.term
@@ -399,9 +403,11 @@ class Incarnation:
         try:
             self._host.check_outgoing(self, to, message)
         except RuleViolation as violation:
-            self._raise_after_handler(violation)
+            self._raise_after_handler(violation)  # if it were raised here, the student's code could catch it
+        # The rules report a server that sends nothing for too many timeouts. Restart those counts.
         self.silent_heartbeats[to] = 0
         self.silent_timeouts = 0
+        # The two step numbers let the rules check reads; see ``_record_confirmation``.
         envelope = Envelope(
             self.me, to, message, sent_step=self._host.steps, confirmed_step=self._newest_received_steps[to]
         )

@@ -309,8 +309,8 @@ class SharedState:
             return None
 
     def _fingerprint(self, value: Any) -> str:
-        """Return a text that changes when a server changes the value or replaces it."""
-        mutable_part = self._mutable_part(value)
+        """Return a text that changes when a server modifies a shared variable's value or assigns another."""
+        mutable_part = self._mutable_part(value)  # a container, or the attributes of a student's object
         if mutable_part is not None:
             return _safe_repr(mutable_part)
         if isinstance(value, int | float | str | bytes | tuple | frozenset | None):

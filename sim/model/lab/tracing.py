@@ -106,11 +106,18 @@ class LabRecorder(ScheduleRecorder):
         persistent_before: PersistentState,
         entries: tuple[raft.Entry, ...],
     ) -> Effects:
-        """Return what a step has done, except for snapshots, in the form of the core's ``Effects``.
+        """Describe a step of a student's server as the Raft core's ``Effects``, which a trace consists of.
 
-        The arguments are those of ``record_step``.
+        Snapshots are left out.
+
+        Args:
+            event: The cause of the step, or None for the server's start.
+            server: The server after the step.
+            before, persistent_before: Its state and its persistent attributes before the step.
+            entries: The entries that the step has appended or replaced in its log.
         """
         after = server.state
+        # The trace shows an entry as ``committed`` in the step that applies it to the state machine.
         applied: tuple[raft.Entry, ...] = ()
         if self._has_state_machine and isinstance(event, raft.Applied):
             applied = before.log.entries(event.index, event.index)

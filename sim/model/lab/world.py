@@ -331,9 +331,10 @@ class LabWorld(World):
         # In the parts of the lab that require ReadIndex, gets have their own handler and bypass the log.
         trace_event: Event
         if request.operation == "get" and LabAction.READ in self.acts:
-            self.rules.clients.record_get(self.servers[leader], request, handling_step=self.steps + 1)
+            handling_step = self.steps + 1  # ``_run_step`` increments the count before it calls the handler
+            self.rules.clients.record_get(self.servers[leader], request, handling_step=handling_step)
             handler = "on_read"
-            trace_event = raft.ReadIndex(self.steps)  # any unique number would do
+            trace_event = raft.ReadIndex(self.steps)  # the step count serves as a unique ID of the read
         else:
             handler = "on_client_request"
             trace_event = raft.Propose((trace_label(request),))

@@ -419,7 +419,9 @@ class _CallModel:
         try:
             result = await self.db.call(OutdatedJournal.count, [0])
         except (Rejected, OutcomeUnknown):
-            return  # a query has no effect, so either error is truthful
+            # The error may come from the wrong type or from a fault. ``Rejected`` promises that the call had
+            # no effect, which always holds for a query, so both errors are acceptable.
+            return
         raise Anomaly(f"a query returned {result!r} instead of a str")
 
     async def _check_command_with_outdated_class(self) -> None:

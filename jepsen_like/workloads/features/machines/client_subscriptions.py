@@ -93,6 +93,7 @@ async def _emit_events(feature: FeatureClient, progress: _Progress, count: int) 
 
     Emit fewer if more than ``_BACKLOG_MAX`` events would be unacknowledged.
     """
+    # ``post`` emits the events up to the number ``last``, so it is safe to retry.
     last = min(progress.last_event + count, progress.highest_acknowledged + _BACKLOG_MAX)
     progress.last_event = await retry_if_unknown(partial(call, feature, Journal.post, last))
 
@@ -143,7 +144,8 @@ class _CompetingConsumers:
     async def _start_consumers(self) -> None:
         """Start a consumer for each client, and wait until one of them holds the subscription's lock."""
         progress = self.progress
-        # A new subscription may start after any of the initial events, so these must exist first.
+        # The first consumer creates the subscription at a position of up to ``_INITIAL_EVENT_COUNT``, so that
+        # many events must exist by then. With a count of 0, the call only refreshes ``progress.last_event``.
         missing_events = 0 if progress.subscription_exists else _INITIAL_EVENT_COUNT - progress.last_event
         await _emit_events(self.feature, progress, count=missing_events)
         for participant in self.group.participants:

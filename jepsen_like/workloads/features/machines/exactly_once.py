@@ -74,7 +74,8 @@ class Meter(StateMachine):
         """Increment the counter and set a timer. Return the count and a ticket, which is random."""
         count = self.counts.get(client, 0) + 1
         self.counts[client] = count
-        # Draw the ticket at random, so that a second run of the same call would return a different result.
+        # Refill a pool with random numbers, and pop an arbitrary one as the ticket. If the cluster ran this
+        # call twice, the two results would then differ.
         missing_tickets = _TICKET_POOL_SIZE - len(self.tickets)
         self.tickets |= {random.getrandbits(32) for _ in range(missing_tickets)}
         ticket = self.tickets.pop()
@@ -254,6 +255,7 @@ class _MeterModel:
         )
         text = f"a query read {count} after a call had returned {highest_returned}"
         feature.check(count >= highest_returned, text, violates="fresh read")
+        # Each call emits an event. If the query has seen an uncommitted call, its last event is uncommitted.
         await self._check_event_is_committed(last_event)
         return count, last_event
 

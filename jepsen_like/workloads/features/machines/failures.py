@@ -296,12 +296,12 @@ class _MistakeCheck:
     def __init__(self, number: int, place: str, mistake: str) -> None:
         self.number = number  # the number of this check; a run's first check is 1
         self.place = place  # the code that makes the mistake; for example, "timer"
-        self.mistake = mistake
+        self.mistake = mistake  # what that code does wrong on purpose; for example, "timeout" or "exit"
         self.exported = rpc.ExportResponse()  # the first release's state, after ``export_first_release``
         self._last_event = 0  # the number of the last event that ``plant_mistake`` has emitted
-        self._possible_run_counts: tuple[int, ...] = (0, 1)  # of the faulty command or timer
+        self._possible_run_counts: tuple[int, ...] = (0, 1)  # how often that code may have succeeded
         self._has_sent_command = False
-        self._effects_expected_by = 0.0  # in virtual seconds
+        self._effects_expected_by = 0.0  # the virtual time by which the mistake should have happened
 
     async def plant_mistake(self, feature: FeatureClient) -> None:
         """Reset the state of the first release, and store in it which code must make which mistake."""

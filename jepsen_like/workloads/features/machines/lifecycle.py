@@ -84,9 +84,10 @@ _SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dic
     },
 )
 async def run_lifecycle(feature: FeatureClient) -> None:
-    """Move the state to the next release, or continue an earlier attempt to do so.
+    """Move a state machine's state to its next release by export and import or by renaming, and check it.
 
-    This tests that a move preserves the state, and converts each item, event and timer exactly once.
+    This tests that a move preserves the state, and converts each item, event and timer exactly once. If the
+    previous iteration was interrupted, this one continues its move.
     """
     # The model lasts for the whole run, even if this client is restarted.
     model: _StockModel = feature.recorder.shared.setdefault(_SHARED_MODEL_KEY, _StockModel())
@@ -213,12 +214,13 @@ class _StockModel:
         self.command_number += 1  # otherwise the state machine would ignore ``edit`` as a duplicate
         actions = ["replace", "reverse"]
         if self.release.has_color:
-            self.edit_count += 1
+            self.edit_count += 1  # only the releases with colors count their edits
             actions += ["blue"] * 4  # the most likely action, because a later rollback must preserve colors
         edits = []
         for key in self.rng.sample(range(len(self.items)), _EDITS_PER_MOVE):
             action = self.rng.choice(actions)
-            if self.items[key].price in BROKEN_PRICES:  # the other actions would have to read the item
+            # The conversion of an item with such a price fails on purpose, so a command cannot read it.
+            if self.items[key].price in BROKEN_PRICES:
                 action = "replace"
             self._edit_item_in_model(key, action)
             edits.append((key, action))
@@ -304,8 +306,11 @@ class _StockModel:
             shipped: The state machine's log of fired timers, as pairs of the timer's key and whether its
                 argument was an intact item.
         """
+        # Build the expected log from the actual one, without duplicates and without the timers that are never
+        # due. If the log contains either, the comparison fails.
         fired_keys = {key for key, _had_intact_item in shipped}
         legal_keys = [key for key in sorted(fired_keys) if self.timer_delays[key] != _NEVER_SECONDS]
+        # A timer's argument is intact unless the item has a price whose conversion fails on purpose.
         expected = [[key, not self._was_created_broken(key)] for key in legal_keys]
         feature.check_equal(f"the fired timers of {self.machine_name}", sorted(shipped), expected)
         self.fired_timer_keys = fired_keys

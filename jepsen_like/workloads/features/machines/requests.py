@@ -235,10 +235,10 @@ class _Poller(AsyncIterator[None]):
 
 
 async def raise_timeout(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
-    """Raise ``Indeterminate`` for a wait that has timed out, with a message that names the cause.
+    """Raise ``Indeterminate`` for a wait that has timed out. If the database is full, the message says so.
 
-    A full database stops the leader's background work, so it can cause a timeout. The message must then
-    report the full database, or else the timeout would fail the run in the workload's final iteration.
+    After all faults have healed, a timeout fails the run, unless its message reports a full database. That is
+    a valid excuse, because a full database stops the leader's background work.
     """
     # If the database is full, this write raises ``Indeterminate`` with the message that says so.
     probe_key = f"g/{feature.kind}/space".encode()

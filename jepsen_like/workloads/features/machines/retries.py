@@ -235,7 +235,8 @@ class _Session:
             first_pending: The lowest sequence number whose outcome the client claims to need.
         """
         rng = self.feature.rng
-        # Include the calls below ``first_pending``, because a delayed request could still contain them.
+        # The client has at most ``_PENDING_CALLS_MAX`` calls in flight, from ``first_pending`` on. Also
+        # include the finished calls below it, because a delayed request could still contain them.
         started_calls = range(first_pending + _PENDING_CALLS_MAX)
         senders = []
         for _ in range(2):

@@ -122,13 +122,13 @@ def votes_between_logs(script: Script) -> None:
 
 
 def _depose_leaders(script: Script, leaders: tuple[int, int], deposer: int, voters: list[int]) -> None:
-    """Make the isolated leaders of the terms 1 and 2 step down, without changing any log.
-
-    Two campaigns take ``deposer`` from term 1 to term 3. It then rejects the requests of both leaders.
-    """
+    """Make the isolated leaders of the terms 1 and 2 step down, without changing any log."""
+    # Two campaigns take ``deposer`` from term 1 to term 3. It is isolated before any vote reaches it, so it
+    # never leads and appends nothing.
     for _ in range(2):
         script.request_votes_and_isolate(deposer, voters, extra_delays=0)
         script.wait(delays=2)
+    # ``deposer`` rejects the requests of each leader, which learns of term 3 from the reply.
     for leader in leaders:
         script.replicate_and_apply(leader, followers=[deposer])
 

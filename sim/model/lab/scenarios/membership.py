@@ -418,9 +418,10 @@ def _elect_with_early_replies(script: Script, candidate: int, early_voter: int) 
     voters = script.other_servers(candidate)
     script.isolate_all()
     other_leaders = [leader for leader in script.world.leaders() if leader != candidate]
-    script.restart(*other_leaders)  # a leader may ignore candidates
+    script.restart(*other_leaders)  # makes them followers, because a leader may ignore candidates
     _time_out_until_campaign(script, candidate)
     late_voters = [voter for voter in voters if voter != early_voter]
+    # An extra 5% of the usual message delay is enough to decide the order of the replies.
     script.delay_messages_to(late_voters, delays=0.05)
     script.elect_and_isolate(candidate, voters)
 

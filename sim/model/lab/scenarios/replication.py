@@ -190,7 +190,8 @@ def divergent_logs(script: Script) -> None:
     # If this part of the lab has crashes, both logs must also survive a restart.
     if ActionKind.CRASH in script.world.acts:
         script.restart(longer, newer)
-    # The longer log is less up-to-date, so ``newer`` must not vote for it.
+    # Let ``longer`` campaign. ``newer`` must refuse its vote, because the last term of a log counts before
+    # its length. If ``longer`` does not win, the scenario ends here, which is not a failure.
     script.elect_and_isolate(longer, voters=script.rng.choice(([newer], [newer, *rest])))
 
 
@@ -249,7 +250,8 @@ def lost_replies(script: Script) -> None:
     # After the scenario, only a bare majority runs. It includes the first follower, whose replies are lost in
     # both rounds below. So the cluster can commit only if replication to that follower recovers.
     script.survivors = script.servers[: script.majority_size]
-    # In the parts with snapshots, make the batches below so large that a few of them cause a snapshot.
+    # A server takes a snapshot after ``log_limit`` entries, so about three of the batches below cause one.
+    # The limit is 0 in the parts of the lab without snapshots.
     extra_commands = script.log_limit // 3
     # First the replies of one follower are lost, and then those of all.
     for silent in (followers[:1], followers):

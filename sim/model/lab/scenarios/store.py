@@ -147,9 +147,9 @@ def deposed_leader(script: Script) -> None:
     The old leader's store lacks that write, so it must not serve the get. The scenario offers it three kinds
     of false confirmation: replies from too few followers, old replies, and rejections.
     """
-    old, loyal, new, *rest = script.servers
+    old, loyal, new, *rest = script.servers  # ``loyal`` will be the only follower that stays with ``old``
     script.elect_and_isolate(old, voters=[loyal, new, *rest])
-    # These calls leave replies on the links, which are delivered again below.
+    # These calls produce replies, which ``_offer_false_confirmations`` later delivers again.
     for operation in ("append", "get", "get"):
         script.call_and_apply(old, client=1, operation=operation, followers=[loyal, new, *rest])
     # After a restart, a solution numbers its rounds of heartbeats from the beginning again. The numbers in
