@@ -349,10 +349,12 @@ class _CrashSweep:
         yield from self._crash_within_allowance(optional_lines)
 
     def _single_crashes(self) -> Iterator[CrashSequence]:
-        """Return an iterator that passes over this shard's points several times, one crash at a time."""
-        one_pass = [(point,) for point in self._shard_points]
+        """Return the crashes to try, one per run. They cover this shard's crash points several times."""
+        one_pass = [(point,) for point in self._shard_points]  # each sequence has only one crash
         if self._stage.crash_kind in POWER_CUTS:
-            return cycle(one_pass)  # the seed decides what a power cut loses, so every repeat is useful
+            # The seed decides what a power cut loses, so every repeat is useful. The budget ends the cycle.
+            return cycle(one_pass)
+        # A kill loses no written data, so a few repeats with other seeds suffice.
         return iter(one_pass * (1 + _KILL_REPEATS))
 
     def _has_allowance(self, share: float = 1.0) -> bool:

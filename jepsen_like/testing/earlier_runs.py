@@ -80,12 +80,13 @@ def _find_evidence_of_leak(
         passes_in_isolation = _passes_in_new_interpreter(pytest_command, failure.plan)
         if passes_in_isolation is True:
             return "the same plan passes in a new interpreter"
-        if passes_in_isolation is False:
+        if passes_in_isolation is False:  # it fails without any earlier run too
             return None
-    # The test cannot be run in a new interpreter, so look for evidence in this one. If the failing run has no
-    # faults, repeat the first run, which had none either. If that passed then and fails now, some state has
-    # changed in between.
-    if has_first_run_passed and not failure.plan.schedule:
+    # There is no pytest command, or it could not run the test. So look for evidence in this interpreter, by
+    # repeating the search's first run. If that passed then and fails now, some state has changed in between.
+    # The first run had no faults, so this explains only a failure that has none either.
+    failure_has_faults = bool(failure.plan.schedule)
+    if has_first_run_passed and not failure_has_faults:
         first_plan = TestPlan(seed=0)
         if run_plan(first_plan).error:
             return "the first run passed, but fails when it is repeated"

@@ -392,18 +392,19 @@ def _is_substitute(kind: type) -> bool:
 
 @cache
 def _substitute_class(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
-    """Create an exception class with the described name, whose instances print a stored message."""
+    """Create a stand-in for an exception class of another process. It has that class's name and module.
+
+    It lacks the original's ``__str__``, so an instance stores the original's text in ``_MESSAGE_ATTRIBUTE``.
+    """
 
     def message(error: BaseException) -> str:
         return getattr(error, _MESSAGE_ATTRIBUTE) or BaseException.__str__(error)
 
-    # Having ``_MESSAGE_ATTRIBUTE`` marks the class as a substitute. An instance that copies an exception
-    # overrides it with the original's text.
     namespace = {
         "__module__": described.module,
         "__qualname__": described.name,
         "__str__": message,
-        _MESSAGE_ATTRIBUTE: "",
+        _MESSAGE_ATTRIBUTE: "",  # the default; ``_is_substitute`` also recognizes the class by it
     }
     _, _, unqualified_name = described.name.rpartition(".")
     return type(unqualified_name, bases, namespace)

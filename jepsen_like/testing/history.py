@@ -197,7 +197,7 @@ class History:
             IndexError: There is no option, so the model cannot serve the call in this state.
             RuntimeError: The caller is not a model that ``check`` runs.
         """
-        return choose(options)
+        return choose(options)  # the module's function, not this method
 
     def check(self, model: str | Callable[[], object]) -> None:
         """Check that some sequential order of the calls, consistent with real time, explains all results.
@@ -625,9 +625,13 @@ class _ClassModel:
             )
 
     def _detect_randomness_once(self, state: _HashableInstance, index: int) -> None:
-        """Examine the call with this index for randomness, unless that has already been done.
+        """Test whether the model's method for a call is nondeterministic, unless that has already been done.
 
-        If the call raises in this state, it is examined again when it next runs.
+        If it is, ``_detect_randomness`` records that in ``limitation``. If the method raises in this
+        ``state``, the test is inconclusive, and is repeated when the search next makes the call.
+
+        Args:
+            index: The position of the call in ``_calls``.
         """
         if index not in self._checked_for_randomness:
             with suppress(Exception):  # the search gets the same exception when it makes the call

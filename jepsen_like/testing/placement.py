@@ -348,7 +348,8 @@ class FaultPlacer:
         self._hosts = baseline.hosts
         #: The hosts that run several programs concurrently.
         self._shared_hosts = baseline.shared_hosts
-        #: The operations at which faults can start, by role and then by host.
+        #: The I/O operations of the baseline at which faults can start, by role and then by host. A role is a
+        #: class of operations, such as "write" or "send".
         self._operations_by_role = _index_operations(baseline)
         #: The hosts that write files.
         self._writing_hosts = tuple(
@@ -357,8 +358,8 @@ class FaultPlacer:
         #: A fault at a uniformly random time starts within this time from the start of the test.
         self._window_ms = max(int(baseline.active_seconds * _WINDOW_FACTOR * 1000), _WINDOW_MS_MIN)
 
-        # DNS faults matter most together with faults that make programs reconnect, so they are added to
-        # finished schedules.
+        # DNS faults matter most together with faults that make programs reconnect. So the scenarios and the
+        # uniform faults below exclude them, and ``maybe_add_dns_fault`` adds one to a finished schedule.
         other_kinds, dns_kinds = split_dns(kinds)
         uses_network = self._has_members or "send" in self._operations_by_role
         #: The kinds that ``maybe_add_dns_fault`` may add.
@@ -688,7 +689,8 @@ def _pick_operation(
 
 def _random_time_during(rng: random.Random, placed: _PlacedFault) -> float:
     """Return the time in seconds at which 25%, 50%, 75% or 100% of a fault has passed."""
-    length_ms = placed.fault.duration or placed.fault.amount  # a delayed message has only an amount
+    # A fault that delays a message has no ``duration``. Its ``amount`` is the delay.
+    length_ms = placed.fault.duration or placed.fault.amount
     quarters = rng.randint(1, 4)
     elapsed_ms = length_ms * quarters / 4
     return placed.at + elapsed_ms / 1000

@@ -437,9 +437,8 @@ class DecoratedTest:
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
-            hash_seeds = (
-                _hash_seeds_for_replay()
-            )  # a range of seeds to try, if Python has drawn an unknown one
+            # This is a range of seeds to try if Python has drawn a random one, which cannot be recovered.
+            hash_seeds = _hash_seeds_for_replay()
         return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
 
     def _save_artifacts(

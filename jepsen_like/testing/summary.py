@@ -127,6 +127,7 @@ class Summary:
         counts = self._describe_tried_points()
         if counts:
             lines.append(f"crash points tried: {', '.join(counts)}")
+        # No crash can be tried after ``wait_until_healed``, so the lines that run only then count as missed.
         source_lines = _lines_of(self._baseline_points) | self._lines_after_healing
         missed_lines = source_lines - _lines_of(self._crashed_points)
         if missed_lines:

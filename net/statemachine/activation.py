@@ -106,7 +106,8 @@ class Activation(Transaction):
     def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:
         """Return the writes that restart each unfinished rewrite whose work the new ``schema`` changes.
 
-        A rewrite stores its progress in a row. Without that row, it starts again at the first value.
+        A rewrite converts the old values of a field, of the events or of the timers in the background, and
+        stores its progress in a row. Deleting that row makes it start again at the first value.
         """
         if self.previous_schema is None:
             return []
@@ -138,12 +139,14 @@ class Activation(Transaction):
 
     def _carry_over_changed_fields(self, fields: dict[str, Any], plan: Plan) -> None:
         """Add to an instance's ``fields`` the old values that the new class cannot load from their rows."""
-        for name, steps in plan.moved.items():  # these change between a dict and a table
+        # A field that changes between a dict and a table needs other rows, so read all of its items now.
+        for name, steps in plan.moved.items():
             fields[name] = self._read_moved_field(name, plan.before[name], steps)
+        # A field whose new type does not fit its stored value starts with that value as plain dicts and
+        # lists. The user's ``upgrade`` must replace it with a value of the new type, or the activation fails.
         for name in plan.unreadable:
-            if name in self.scope.definition.schema.fields:
-                # The field's new type does not fit its stored value, so ``upgrade`` gets that as plain data.
-                # Unless it assigns a value of the new type, the activation fails.
+            is_still_declared = name in self.scope.definition.schema.fields
+            if is_still_declared:
                 fields[name] = self.former_value(name)
 
     def _add_initial_values(self, fields: dict[str, Any], plan: Plan) -> None:
@@ -218,10 +221,12 @@ class Activation(Transaction):
         if name not in self.plan.before:
             available = ", ".join(self.plan.before) or "none"
             raise KeyError(f"no field {name!r} is stored; available: {available}")
-        # ``_check_not_renamed`` allows a field to be deleted if ``upgrade`` has looked at it.
+        # Record the read. It shows that ``upgrade`` handles this field, so ``_check_not_renamed`` need not
+        # suspect a forgotten rename.
         self.read_fields += (name,)
         stored = self.plan.before[name]
-        # These steps are from earlier deployments, so the value has the form that the previous class saw.
+        # Apply only the pending conversions of earlier deployments (``stored.steps``), and none of the new
+        # class. The value then has the form that the previous class saw.
         return self._read_plain(stored, stored.steps)
 
     def _read_plain(self, stored: Stored, steps: Sequence[Step]) -> Any:

@@ -136,7 +136,8 @@ def _hash(value: object) -> bytes:
 def code_identity(function: object) -> tuple[object, ...]:
     """Return values that change when the code of a function changes.
 
-    They become part of the identity of a suspect, so that a release which corrects it gets new attempts.
+    The cluster gives up on code that repeatedly crashes the leader. These values are part of the key under
+    which it counts the attempts, so a release that corrects the function starts with a new count.
     """
     code = getattr(function, "__code__", None)
     if code is None:
@@ -303,7 +304,11 @@ class Attempts:
         self._rows.write(suspect.group, suspect.key, value=None)
 
     def _load(self, suspect: CrashSuspect, now: float) -> Attempt | None:
-        """Return the last attempt of a suspect; None if it has none, or if its rejection has expired."""
+        """Return the last recorded attempt of a call that may have crashed a leader; None if there is none.
+
+        Once the cluster has given up on such a call, it rejects the call for a limited time. After that, the
+        result is None too, so that the call gets new attempts.
+        """
         data = self._rows[suspect.group].get(suspect.key)
         if data is None:
             return None

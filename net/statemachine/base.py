@@ -107,8 +107,8 @@ class StateMachine(metaclass=_MachineClass):
         """Create an instance for a unit test. A member creates its instances without this method."""
         definition_of(cls)  # raises TypeError if the class is invalid
         machine = super().__new__(cls)
-        machine._transaction = None
-        machine._alone = None
+        machine._transaction = None  # only an instance that runs a command or a query has one
+        machine._alone = None  # the stand-in for the cluster, which ``_standalone`` creates on first use
         return machine
 
     def __init_subclass__(cls, *, name: str = "", version: int = 1, **rest: Any) -> None:

@@ -382,7 +382,8 @@ def _has_non_field_attributes(value: Any) -> bool:
     """Return whether ``value``, or any record in it, has an attribute that is not a declared field."""
     if _non_field_attributes(value):
         return True
-    parts = _parts_of(value) or ()
+    parts = _parts_of(value) or ()  # the elements of a collection, or the field values of a record
+    # Skip None, bool, int and str (``EXACT_IN_JSON``) to save time, because they contain no record.
     return any(_has_non_field_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
 
 
@@ -396,6 +397,7 @@ def _lost_attribute(value: Any, decoded: Any) -> str:
             return name
         original = vars(value)[name]
         derived = vars(decoded)[name]
+        # An object without ``__eq__``, such as a lock, never equals its new copy, so that is no loss.
         if _is_compared_by_value(original) and original != derived:
             return name
     return ""

@@ -117,7 +117,8 @@ def _retained_event_classes(rows: Rows, machine: str, active: Schema) -> list[st
 def _estimate_bytes_as_dict(table: Group) -> int:
     """Estimate from its first items how many bytes a table would take as one encoded dict.
 
-    A dict encodes its keys differently, and its values lack the stamps that precede those of a table.
+    The two sizes differ: a dict encodes its keys differently, and each row of a table may start with a stamp,
+    which tells the version of its type. So this scales the table's size by the ratio in a sample.
     """
     sample_bytes_as_rows = 0
     sample_bytes_as_dict = 0
@@ -430,7 +431,8 @@ def _merge_parameters(
 ) -> Shape:
     """Check that timers which were set for the ``old`` parameters of a command can call the ``new`` ones.
 
-    Return ``new``, followed by the optional parameters that only ``old`` has, which are marked as hidden.
+    Return ``new``, followed by the optional parameters that only ``old`` has. Those are marked as hidden,
+    which means that timers may still pass them although the class has removed them.
 
     Args:
         is_called_by_position, is_called_by_name: Whether any pending timer passes its arguments in that way.
@@ -443,7 +445,8 @@ def _merge_parameters(
     always_given = set()  # the new parameters for which every timer has an argument
     for position, (old_name, old_parameter) in enumerate(_parameters_by_name(old).items()):
         if is_called_by_position:
-            # An earlier class has removed a hidden parameter, so another name in its place is not a rename.
+            # Another name at this position is a harmless rename, unless a timer passes the old name, or an
+            # earlier class has already removed the old parameter.
             can_rename = not is_called_by_name and not old_parameter.is_hidden
             new_name = _name_at_position(new_names, old_name, position, can_rename)
         else:
@@ -461,9 +464,10 @@ def _merge_parameters(
 
 
 def _hide_removed_parameter(name: str, parameter: Shape) -> Shape:
-    """Mark a parameter that the new class lacks as hidden. Raises ``Mismatch`` if it was required.
+    """Mark a parameter of a timer's command as hidden: it stays in the schema, but the new class lacks it.
 
-    A rollback may remove an optional parameter, because only the timers that pass it will fail.
+    A pending timer that passes the parameter will fail. Every timer passes a required parameter, so removing
+    one raises ``Mismatch``. Removing an optional one is allowed, so that a release can be rolled back.
     """
     if not parameter.is_optional:
         raise Mismatch(f"{name} is stored, but the class does not have it")

@@ -263,14 +263,15 @@ def _reject_unconverted_rename(shape: Shape, record: dict[str, Any]) -> None:
 
 
 def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
-    """Append the defaults of the trailing attributes that a record, stored as an array, lacks."""
-    present = len(record)
+    """Complete a record that is stored as an array: append the defaults of the attributes that it lacks."""
+    attribute_count = len(record)
     if shape.tag:
-        present -= 1  # the first element is the tag
-    missing = list(shape.parts.values())[present:]
+        attribute_count -= 1  # the first element is the tag
+    missing = list(shape.parts.values())[attribute_count:]
     for part in missing:
+        # A default is stored as bytes, even if its value is None. So None means that there is no default.
         if part.default is None:
-            # This attribute has no default. Appending the later ones would put them at the wrong positions.
+            # Stop here, because the later attributes would land at the wrong positions.
             break
         record.append(as_plain(part.default))
 
@@ -415,9 +416,9 @@ class StampedCodec(Codec):
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
-        # The base codec does the check, but understands neither the stamp nor the hidden attributes in
-        # ``data``. The stamp is a prefix that can be cut off. Hidden attributes are inside the records, so
-        # the value must be encoded again without them.
+        # The base codec does the check, but it knows only the declared type, and ``data`` has two additions.
+        # The stamp is a prefix, which can be cut off. Hidden attributes, which are stored although the class
+        # lacks them, are inside the records. To remove those, the value must be encoded again.
         if self._has_hidden_attributes:
             base_encoding = self._base.encode(value)
         else:

@@ -52,10 +52,13 @@ class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     stamp: int = 0  # see ``conversion``
 
     def to_stored_bytes(self) -> bytes:
-        """Return the bytes that a member stores for this value: the prefix for its stamp, then msgpack."""
+        """Return the bytes that a member stores for this value: the prefix for its stamp, then msgpack.
+
+        The stamp is a number that tells which conversions the value has already had.
+        """
         if self.raw is UNSET:
             data = msgpack.encode(json.decode(self.value))
-        else:
+        else:  # the export includes the msgpack itself, because the JSON does not determine it
             data = self.raw
         return stamp_prefix(self.stamp) + data
 

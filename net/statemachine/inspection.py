@@ -137,12 +137,15 @@ def _add_requested_field(
 ) -> Steps[str]:
     """Add the field that ``request`` names to ``response``, and for a table up to ``limit`` of its items.
 
-    Return the token of the next page; "" if there is none.
+    Yield to let the event loop run. Return the token of the next page; "" if there is none.
     """
     machine = request.machine
-    if schema.stored[request.field].shape.kind != TABLE:
+    is_table = schema.stored[request.field].shape.kind == TABLE
+    if not is_table:
+        # The response is a page of the list of fields, restricted to this one.
         elements = _field_elements(groups, machine, schema, [request.field], request.after)
         return (yield from _fill_page(response.fields, elements, limit))
+    # Each response describes the table, and has one page of its items.
     response.fields.append(_describe_field(groups, machine, schema, request.field))
     table_group, _ = locate_values(machine, schema, request.field)
     elements = _item_elements(groups.get(table_group, _NO_ROWS), request.after)

@@ -206,13 +206,14 @@ class Lifecycle:
         """Raise ``RpcRejected`` unless ``request`` may replace the ``current`` operation of a name.
 
         That is allowed in two cases. A deletion may abandon an import. And any request may reuse the former
-        name of a renamed state machine, where a "renamed" operation remains, once all rows have moved.
+        name of a state machine once its renaming has finished.
         """
         if current.kind == "import" and request.kind == request.DELETE:
             return
         if current.kind != "renamed":
             raise current.rejection(name)
-        # The operation that moves the rows is stored under the new name, and refers back to this one.
+        # A renaming has two operations, whose ``other`` names refer to each other. "renamed" stays under the
+        # former name. "rename" is under the new name, and exists only until all rows have moved.
         new_name = current.other
         renaming = self.operations.get(new_name)
         if renaming is not None and renaming.kind == "rename" and renaming.other == name:
@@ -504,12 +505,12 @@ def _validate(request: rpc.ManageRequest) -> None:
 
 
 def _is_same_command(operation: Operation, request: rpc.ManageRequest) -> bool:
-    """Return whether a request has the kind, the file and the former name of an operation."""
+    """Return whether a request repeats the operator's command that has started an unfinished operation."""
     requested_kind = request.Kind.Name(request.kind).lower()  # such as "import" for IMPORT
     return (
         operation.kind == requested_kind
-        and operation.checksum == request.checksum
-        and operation.other == request.source
+        and operation.checksum == request.checksum  # for an import, this identifies the file
+        and operation.other == request.source  # for a renaming, both are the former name
     )
 
 
@@ -576,11 +577,13 @@ def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
     due = timer.due + shift_difference
     if not isfinite(due):
         raise ValueError("its due time is not finite")
-    if shift_difference == 0 and due > 0:
-        return row.value  # no adjustment is needed
     # The index of due times sorts by the bytes of each float, which gives the wrong order if the sign bit is
     # set. So a negative due time, or -0.0, becomes 0.0.
-    return _encode(replace(timer, due=max(0.0, due)))
+    if due <= 0:
+        return _encode(replace(timer, due=0.0))
+    if shift_difference == 0:
+        return row.value  # no adjustment is needed
+    return _encode(replace(timer, due=due))
 
 
 def _imported_subscription(row: rpc.MachineRow) -> bytes:

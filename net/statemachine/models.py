@@ -67,7 +67,9 @@ def model_as_given(value: Any) -> dict[str, Any]:
             continue
         if _is_single_literal(field.annotation):
             continue  # it may be the discriminator of a union, which the member needs for decoding
-        if values[name] == _reproducible_default(field):  # the caller may have changed a default in place
+        # A field that was never set can still differ from its default, as after ``model.tags.append(...)``.
+        # Omit it only if the member would fill in an equal value.
+        if values[name] == _reproducible_default(field):
             del values[name]
     return values
 
@@ -310,10 +312,11 @@ class _WireTypes:
 
     def __init__(self, validate: bool) -> None:
         self._validate = validate  # whether ``restore`` runs the validators of models
-        self._generated_structs: dict[
-            tuple[Any, str | None], Any
-        ] = {}  # by original class and discriminator field
-        self.originals: dict[Any, _OriginalClass] = {}  # by generated Struct
+        #: msgspec cannot decode a Pydantic model, so it decodes a generated Struct instead. These are the
+        #: Structs, by the original class and the name of its discriminator field.
+        self._generated_structs: dict[tuple[Any, str | None], Any] = {}
+        #: The reverse: for each generated Struct, the class into which ``restore`` turns its instances.
+        self.originals: dict[Any, _OriginalClass] = {}
 
     def wire_type(self, kind: Any, model: Any = None) -> Any:
         """Return an annotation that msgspec can decode in place of ``kind``.
@@ -534,8 +537,13 @@ def _find_discriminator(models: list[Any]) -> str | None:
 
 
 def _build_validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
-    """Return a model with these field values. Its validators run unless an equal model is in ``exempt``."""
-    # An exempt model was read from the state, where every field is stored.
+    """Return a model with these field values. Its validators run unless an equal model is in ``exempt``.
+
+    Args:
+        exempt: The models that the call has read from the state. They stay acceptable even if their
+            validators have become stricter since they were stored.
+    """
+    # A stored model has a value for every field, so incomplete ``values`` cannot come from an exempt one.
     has_all_fields = len(values) == len(cls.__pydantic_fields__)
     if exempt is not None and has_all_fields:
         unvalidated = _build_unvalidated(cls, values)

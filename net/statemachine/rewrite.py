@@ -412,9 +412,10 @@ class RewriteBatch(Transaction):
             raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
 
     def _field_codec(self) -> StampedCodec:
-        """Return the codec of the target, which must be a field.
+        """Return the codec of the field that this batch rewrites. Do not call this for events or timers.
 
-        Only a field with steps is rewritten, and such a field always has a ``StampedCodec``.
+        A field is rewritten only after its type has changed. Such a field always has a ``StampedCodec``,
+        which can read the values of earlier types.
         """
         definition = self.scope.definition
         if self.target in definition.tables:

@@ -187,11 +187,14 @@ class Plan:
                 self.unreadable[name] = str(reason)
 
     def _check_omitted_field(self, name: str, schema: Schema, active: Schema) -> None:
-        """Raise ``Mismatch`` unless the new class may lack a stored field, as it may in a rollback."""
-        # If the active class already lacks the field, the fields that are added now are not new names for it.
-        possible_new_names = []
-        if name in active.fields:
-            possible_new_names = [field for field in schema.fields if field not in self.before]
+        """Raise ``Mismatch`` unless the new class, ``schema``, may lack the stored field ``name``.
+
+        It may in a rollback, which keeps the version. But a class that removes one field and adds another at
+        the same time has probably renamed the field, and would start without its data.
+        """
+        added_fields = [field for field in schema.fields if field not in self.before]
+        is_removed_now = name in active.fields  # otherwise an earlier deployment has removed it
+        possible_new_names = added_fields if is_removed_now else []
         Merger(is_same_version=self._is_same_version).check_can_hide(name, possible_new_names)
 
     def _unused_row_name(self, field: str) -> str:
@@ -222,10 +225,11 @@ class Plan:
 
         merger = Merger(is_same_version=self._is_same_version)
         shape = merger.merge(name, stored.shape, new)
-        # Old values need a step if they must be converted, or must get the default of a new attribute.
-        needs_step = merger.has_new_attribute or shape.conversion_versions()
-        if not needs_step:
+        must_update_old_values = merger.has_new_attribute or shape.conversion_versions()
+        if not must_update_old_values:
             return replace(stored, shape=shape)
+        # A ``Step`` records the update: the conversions, and the defaults of new attributes. Values that are
+        # written from now on carry the next stamp. A value with a lower one gets the update when it is read.
         step = Step(stamp=stored.stamp + 1, shape=shape.row_shape)
         return Stored(stored.row, shape, stamp=step.stamp, steps=(*stored.steps, step))
 
@@ -248,9 +252,13 @@ class Plan:
 
 
 def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
-    """Return the stored fields of ``active``, under the names that ``formerly`` gives them in ``schema``."""
+    """Return the stored fields of the ``active`` schema, under the names that the new ``schema`` uses.
+
+    A class renames a field with ``tercet.field(formerly=...)``. All other fields keep their names.
+    """
+    # ``stored`` also has entries for the events and the timers.
     fields = {name: stored for name, stored in active.stored.items() if is_field(name)}
-    # ``formerly`` has no effect once a field with the new name is stored.
+    # If a field with the new name is stored, the rename has already happened, and must not be repeated.
     new_names = {former: name for name, former in schema.formerly.items() if name not in fields}
     return {new_names.get(name, name): stored for name, stored in fields.items()}
 
@@ -322,12 +330,17 @@ class Merger:
     def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
         """Merge the attributes or elements of a stored and a declared shape of one kind. Raises ``Mismatch``.
 
-        Return ``new`` with the merged parts, and with the attributes that only ``old`` has marked as hidden.
+        Return ``new`` with the merged parts. An attribute that only ``old`` has is added and marked as
+        hidden: it stays stored although the class does not see it, as after a rollback.
+
+        Args:
+            path: Names the value in messages.
+            can_hide: Whether ``new`` may lack attributes of ``old`` at all.
         """
         _check_required_parts(path, old, new)
         added = [name for name in new.parts if name not in old.parts]
         if added and new.is_record:
-            self.has_new_attribute = True
+            self.has_new_attribute = True  # tells the caller that the stored values need its default
 
         parts = dict(new.parts)
         for name, old_part in old.parts.items():

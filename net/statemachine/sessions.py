@@ -183,10 +183,10 @@ class Sessions:
             return dict.fromkeys(range(call_count), _MISNUMBERED)
         if session is None:
             return dict.fromkeys(range(call_count), _EXPIRED)
-        # ``floor`` is the lowest number that may still run. Usually, all calls are new, so skip the loop.
-        if min(sequences, default=0) >= session.floor and session.row_by_sequence.keys().isdisjoint(
-            sequences
-        ):
+        # ``floor`` is the lowest sequence number that may still run, and ``row_by_sequence`` has the numbers
+        # that have run. Usually all calls are new, and this shortcut saves the loop below.
+        are_all_recent = min(sequences, default=0) >= session.floor
+        if are_all_recent and session.row_by_sequence.keys().isdisjoint(sequences):
             return {}
 
         by_position: dict[int, bytes | Failure] = {}

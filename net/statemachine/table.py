@@ -154,7 +154,8 @@ class Table(MutableMapping[K, V]):
         row_key = self._codec.key.encode_for_insert(key)
         if not self._has_item(row_key):
             self._deleted_keys.pop(row_key, None)  # this call may have deleted the item earlier
-            self._pending_order_changes[row_key] = True  # the next scan adds the key
+            # Updating the sorted keys is costly, so it is put off until the next scan. True means "insert".
+            self._pending_order_changes[row_key] = True
             self._size += 1
         self._live_values[row_key] = value
 
@@ -466,11 +467,13 @@ class ItemCodec:
             writes.append((group, None, None))  # the key None deletes all rows of the group
         for row_key in table._deleted_keys:
             writes.append((group, row_key, None))  # the value None deletes the row
+        # ``_live_values`` has the items that the call has assigned, or has read and may have mutated.
         for row_key, value in table._live_values.items():
             stored = table._stored_rows.get(row_key)
             data = codec.encode(value, stored)  # keeps the attributes of ``stored`` that the class lacks
             if data == stored:
                 continue  # the call has only read this item, or has assigned the same value
+            # Different bytes do not prove a change: a set, for example, may be encoded in another order.
             if stored is None or self._has_changed(value, data, stored):
                 codec.check(value, data, stored_models)  # raises unless it would be read back equal
                 writes.append((group, row_key, data))

@@ -543,8 +543,9 @@ class HostThread:
     def _raise_died(self) -> NoReturn:
         """Raise ``ProcessDied``, with more force if the program keeps catching it.
 
-        A loop around a bare ``except`` would never end. So after a few errors, a trace function raises the
-        error inside the program's handlers too. If that does not end the thread either, it is frozen.
+        A killed program that loops around a bare ``except`` would never end. So after a few errors, a trace
+        function raises the error inside its ``except`` blocks too. If that does not end the thread either,
+        ``freeze`` blocks it forever, because Python cannot kill a thread.
         """
         self._process_died_count += 1
         if self._process_died_count > _CATCHES_MAX:

@@ -283,9 +283,9 @@ class Kernel(ThreadTable):
     def pass_descriptor_to_child(self, descriptor: int, child: Process) -> None:
         """Let a child inherit an open descriptor of the caller."""
         description = self.descriptors[descriptor]
-        description.sharers |= {current_process(), child}
+        description.sharers |= {current_process(), child}  # all processes that have ever had it
         description.references += 1
-        self.holders[descriptor].append(child)
+        self.holders[descriptor].append(child)  # the processes that have this number open now
 
     def descriptors_of(self, process: Process) -> list[int]:
         """Return the open descriptors of a process."""

@@ -670,8 +670,9 @@ def _replacement_for_some_calls(
     All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
     still work on real descriptors, and for the test runner.
     """
-    # A guard normally forbids access to the real disk, and ``harness`` suspends that guard. Some predicates
-    # are false exactly for the callers that need the real disk, such as the import system.
+    # During a run, a guard forbids access to the real disk. For the predicates in ``_MAY_USE_REAL_FILES``, a
+    # false result means that the caller needs the real disk, as the import system does. ``original`` then
+    # runs under ``harness``, which suspends the guard.
     real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
@@ -680,7 +681,7 @@ def _replacement_for_some_calls(
 
         if args and type(args[0]) is int:  # a command has simulated descriptors in place of 0, 1 and 2
             args = (descriptors.resolve_standard(args[0]), *args[1:])
-        inspected_args = args or _path_or_descriptor_among(options)
+        inspected_args = args or _path_or_descriptor_among(options)  # as in ``os.stat(path="a")``
         # The predicates find the caller by its depth in the stack, so they must be called from this frame.
         if not applies(inspected_args):
             with real_call_context():

@@ -288,9 +288,11 @@ class Preemptor:
         self._scheduled = {}
         for fault in scheduled:
             host = fault.targets[0]
-            self._scheduled[host, fault.thread, fault.site, fault.count] = fault
+            visit_number = fault.count  # which of the thread's visits of that place in the code is preempted
+            self._scheduled[host, fault.thread, fault.site, visit_number] = fault
         if Preempt.STALLS in mode:
-            self._rate = max(_RATES)  # only a part of the preemptions become stalls, so make many
+            # A stall is a preemption that can last seconds. Only some preemptions become one, so make many.
+            self._rate = max(_RATES)
         else:
             # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
             self._rate = self._pick(_RATES, "rate")
@@ -636,8 +638,13 @@ class Preemptor:
         return site
 
     def _seed_may_preempt(self, site: _Site, action: str) -> bool:
-        """Return whether the run's mode lets the seed choose preemptions at a site with this action."""
-        if site.name in self.unsafe_sites:
+        """Return whether the run's mode allows random preemptions at a site, which is a place in the code.
+
+        Args:
+            action: What the thread does there. This is the name of a call, such as "acquire", or a point
+                inside the code under test, such as "enter-work".
+        """
+        if site.name in self.unsafe_sites:  # a preemption there has hung an earlier run
             return False
         if action.startswith(_IN_CODE_ACTION_PREFIXES):
             return Preempt.CODE in self._mode

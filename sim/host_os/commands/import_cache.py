@@ -112,7 +112,7 @@ class ImportCache:
             if not is_cacheable:
                 return spec
             self._locations[query] = None if spec is None else _location_of(spec)
-            self.added.locations[query] = self._locations[query]
+            self.added.locations[query] = self._locations[query]  # so that later runs start with this entry
         location = self._locations[query]
         if location is None:
             return None
@@ -151,7 +151,7 @@ class ImportCache:
         key = pattern, int(flags)
         if key not in self._patterns:
             self._patterns[key] = _real_compile_pattern(pattern, flags)
-            self.added.patterns.append(key)
+            self.added.patterns.append(key)  # so that ``preload`` can compile it in advance for later runs
         return self._patterns[key]
 
     def derive_key(self, function: Callable[..., bytes], /, *args: Any, **options: Any) -> bytes:

@@ -132,9 +132,9 @@ class Importer:
         """
         if not self._switcher.is_in_command:
             return _real_find_and_load(name, import_)
-        if name in self._switcher.shared:
+        if name in self._switcher.shared:  # the test and all commands use one copy of this module
             return self._import_shared(name, import_)
-        # The rest follows importlib's function, but with a simulated lock.
+        # The command gets its own copy. The rest follows importlib's function, but with a simulated lock.
         with _holding_import_lock(self._switcher.active, name):
             # Another thread may have imported the module while this one waited for the lock.
             module = sys.modules.get(name, MISSING)

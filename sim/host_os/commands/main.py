@@ -54,11 +54,14 @@ class Commands:
         return self._switcher is not None and self._switcher.is_in_command
 
     def begin(self, command: Command) -> None:
-        """Give the calling process its own modules and environment."""
+        """Prepare the calling process to run a command line: give it its own modules and environment."""
+        # The switcher puts a process's modules and environment in place whenever that process runs. Python is
+        # patched for that only when the run's first command begins.
         if self._switcher is None:
             self._switcher = self._patch_python()
-        current_kernel().state().runs_command = True
-        current_kernel().state().arguments = command.arguments  # the simulated /proc shows them
+        state = current_kernel().state()
+        state.runs_command = True
+        state.arguments = command.arguments  # the simulated /proc shows them
         self.command_by_process[current_process()] = command
         self._switcher.add_and_activate(current_process(), command.environment)
 

@@ -173,8 +173,11 @@ class _Session:
 
     def check_caller(self, process: Process) -> None:
         """Raise an error unless the calling thread of ``process`` may use the connection."""
+        # If the process that opened the connection has ended, that has closed the connection. ``sqlite3``
+        # then rejects the call itself.
         if process is not self.process and self.process.alive:
             refuse("an SQLite connection of another process", "let each program open its own")
+        # This is the check of ``check_same_thread``. Without that option, ``_creator`` is None.
         if self._creator is not None and self._creator.thread is not current_kernel().running_thread:
             raise sqlite3.ProgrammingError(
                 _WRONG_THREAD_MESSAGE.format(self._creator.ident, threading.get_ident())
@@ -284,11 +287,14 @@ class _Session:
 
 def _close_at_exit() -> None:
     """Close the connections of a program that ends normally, as CPython does. That checkpoints a WAL."""
-    if len(current_kernel().state().threads) > 1:  # a daemon thread may still use them
+    # The non-daemon threads have been joined, so any thread besides the caller is a daemon.
+    has_daemon_thread = len(current_kernel().state().threads) > 1
+    if has_daemon_thread:  # it may still use the connections
         return
-    for session in list(current_process().sockets.values()):
-        if isinstance(session, _Session):
-            session.call(session.close)
+    # Despite its name, ``sockets`` holds every resource that ends with the process.
+    for resource in list(current_process().sockets.values()):
+        if isinstance(resource, _Session):
+            resource.call(resource.close)
 
 
 _EXIT_HANDLER: Final = ExitHandler(function=_close_at_exit, call=_close_at_exit)

@@ -386,7 +386,8 @@ def _init_simulated_file(raw: FileIO, file: Any, descriptor: int, binary_mode: s
         if not _is_descriptor(file):  # a descriptor that the program has passed stays open
             current_kernel().close(descriptor)
         raise os_error(errno.EISDIR, file)
-    # A subclass can make this assignment fail, and the object must not count as open then.
+    # Set the name before ``_simulated``, which marks the object as open. A subclass can make the assignment
+    # of the name raise, and the object must stay closed in that case.
     raw.name = file
     raw._simulated = _FileState(descriptor, binary_mode, bool(closefd), file_status.st_blksize)
     if "a" in binary_mode and raw._simulated.seekable:

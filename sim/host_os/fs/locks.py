@@ -132,6 +132,7 @@ class _LockManager:
 
     def _on_close(self, file: Description, process: Process) -> None:
         """Release the locks that end when ``process`` closes a descriptor of ``file``."""
+        # A file has two independent tables: one for POSIX and OFD locks, and one for ``flock``.
         for is_flock in (False, True):
             table = self._tables.get((_file_identity(file), is_flock))
             if table is None:

@@ -57,6 +57,7 @@ def _lock_of(buffered: Any) -> Any:
     fields = buffered.__dict__
     lock = fields.get("_tercet_lock")
     if lock is None:
+        # Two threads can get here together. ``setdefault`` gives both the same lock.
         lock = fields.setdefault("_tercet_lock", threading.RLock())
     return lock
 

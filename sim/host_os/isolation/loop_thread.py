@@ -132,7 +132,8 @@ class LoopThread:
         """Return an unstarted thread for ``function``, with the calling thread's name and context."""
         caller = threading.current_thread()
         target = partial(copy_context().run, self._main, function, is_daemon=caller.daemon)
-        # It starts as a daemon, so that Python can exit even if it is abandoned.
+        # The thread starts as a daemon, so that Python can exit even if the run hangs. ``_main`` then sets
+        # its flag to ``is_daemon``, so that the threads of the run inherit the caller's setting.
         return threading.Thread(target=target, name=caller.name, daemon=True)
 
     def _join_or_freeze(self, thread: threading.Thread) -> None:

@@ -430,8 +430,9 @@ class _Supervisor:
             open_how_address = args[2]
             (flags,) = struct.unpack("Q", self._read_memory(open_how_address, size=8))  # the first field
             return not flags & WRITE_FLAGS
-        # The filter passes the other two on only if they open for writing. Their flags follow the path.
-        flags = args[call.subject_position + 1]
+        # The seccomp filter can read the flags of ``open`` and ``openat`` itself, and has already allowed the
+        # calls that only read. So this call opens for writing.
+        flags = args[call.subject_position + 1]  # the argument after the path
         return bool(flags & _O_TMPFILE)  # such a file has no name, and disappears when it is closed
 
     def _is_harmless_signal(self, target_pid: int, signal_number: int) -> bool:

@@ -23,6 +23,7 @@ class Keepalive:
     """Probes the peer of an idle connection, until the connection ends or ``stop`` is called."""
 
     def __init__(self, endpoint: Endpoint, settings: KeepaliveSettings) -> None:
+        """Start the timer for the first probe, which is due after ``settings.idle_seconds``."""
         #: The end that sends the probes.
         self._endpoint = endpoint
         #: When to probe, and how often.

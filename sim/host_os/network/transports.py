@@ -151,7 +151,9 @@ class TcpTransport(Transport):
         if self.is_listening():
             raise os_error(errno.EINVAL)
         count = 0 if self._endpoint is None else self._endpoint.available
-        self._bytes_seen = self._bytes_read + count  # the next read must not return less than this promises
+        # The simulator shortens reads at random. Record that the program knows of these bytes, so that its
+        # next read returns them all.
+        self._bytes_seen = self._bytes_read + count
         return count
 
     def local_address(self) -> Address:
@@ -264,7 +266,9 @@ class TcpTransport(Transport):
             return self._endpoint.readable or self._is_reading_shut_down
         if self._listener is not None and self._listener.backlog:  # it is listening
             return self._listener.readable
-        return self._attempt is None  # a read of an unconnected socket fails immediately
+        # A read waits while the socket is connecting. On any other unconnected socket, it fails immediately.
+        is_connecting = self._attempt is not None
+        return not is_connecting
 
     def writable(self) -> bool:
         """Return whether a write would not block. That includes a write that would fail."""
@@ -339,9 +343,10 @@ class TcpTransport(Transport):
         return self._bytes_read >= start_of_latest_send
 
     def _choose_packet_end(self, sender: Endpoint, size: int) -> int:
-        """Return ``size``, or at random a smaller number of the unread bytes at which a packet would end.
+        """Return how many of ``size`` unread bytes a read gets: usually all, but at random a shorter part.
 
-        A packet ends where one of the ``send`` calls of ``sender`` has ended, or after a full TCP segment.
+        A short read imitates data whose later packets have not arrived yet, so it ends where a packet would:
+        at the end of one of the ``send`` calls of ``sender``, or after a full TCP segment.
         """
         is_loopback = sender.process.host is self.process.host
         segment = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES

@@ -1017,7 +1017,8 @@ def _replace_methods() -> None:
     """Make the built-in lock and queue types, and all existing conditions, use the simulated methods."""
     for cls, methods in _SIMULATED_METHODS.items():
         set_methods(cls, methods)
-    # A ``Condition`` from before the run has stored the real methods of its lock. Properties override them.
+    # A ``Condition`` stores its lock's methods as instance attributes. In one from before the run, these are
+    # the real methods. A property of the class overrides such an attribute, and returns the simulated method.
     for name, own_method in _CONDITION_METHODS.items():
         setattr(threading.Condition, name, _rebinding_property(name, default=own_method))
 

@@ -136,8 +136,10 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     if caller is not None and timeout is None and not _has_ended(thread):
         locks.record_wait_and_check_deadlock(caller, target)
     try:
-        # A main thread counts as ended once its function has returned, so wake up at that event too.
-        block("Thread.join", lambda: _has_ended(thread), timeout, target.exited, target.state.main_ended)
+        # As in CPython, a main thread can be joined once its function has returned, although it then still
+        # waits for the other threads. So two events can end the wait.
+        wakeup_events = (target.exited, target.state.main_ended)
+        block("Thread.join", lambda: _has_ended(thread), timeout, *wakeup_events)
     finally:
         if caller is not None:
             locks.forget_wait(caller)

@@ -170,6 +170,7 @@ class LabChoices(RandomChoices):
         member_count = settings.voters if settings.voters else settings.nodes  # 0 means all nodes
         first_candidate = rng.randint(1, member_count)
         # The run should not begin by waiting for an election timeout, so cause one in the first microsecond.
+        # In the lab, the action HURRY makes a server's timer expire, whatever its ``amount`` is.
         first_timeout = Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)
         actions = [first_timeout]
         actions_per_kind = rng.choice((4, 12))  # a quiet run or a busy one

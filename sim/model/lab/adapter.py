@@ -307,7 +307,9 @@ class Incarnation:
 
         The student's server need not track its leader, but the rules and the trace need to know it.
         """
-        if term >= self.in_memory.term and self._known_leader != (term, leader):
+        is_outdated = term < self.in_memory.term
+        is_already_known = self._known_leader == (term, leader)
+        if not is_outdated and not is_already_known:
             self._known_leader = _KnownLeader(term, leader)
 
     def _record_confirmation(self, envelope: Envelope) -> None:
@@ -505,7 +507,8 @@ class Incarnation:
     def next_index(self, peer: int) -> int:
         """Return the server's ``next_index`` for a peer, or 1 if it has no int there.
 
-        A solution need not use the attribute ``next_index``, so it may hold anything.
+        A student's solution need not use the attribute ``next_index``, so it may be missing or hold anything.
+        The default, 1, is the lowest valid index.
         """
         indexes = getattr(self.student_server, "next_index", None)
         index = indexes.get(peer) if isinstance(indexes, dict) else None

@@ -131,11 +131,12 @@ class _LivenessPhase:
     """The goals of the liveness phase. Creating it ends all faults, and leaves a majority running."""
 
     def __init__(self, world: LabWorld) -> None:
+        """Begin the phase: end all faults, and keep only some servers running, which must make progress."""
         self._world = world
         self._has_membership_changes = LabAction.RECONFIGURE in world.acts
         self._goal_servers: tuple[int, ...] = ()  # the servers that must reach each goal
         self._current_members = self._committed_members()  # as of the latest choice of ``_goal_servers``
-        # The schedule's last action, FINALE, has a bit mask of the servers that should keep running.
+        # In the schedule's last action, FINALE, ``node`` is a bit mask of the servers to keep running.
         finale = world.choices.liveness_phase(world.now)
         survivors = self._choose_survivors(planned=members_of(finale.node))
         # The trace shows the servers that really keep running, which may differ from the planned ones.

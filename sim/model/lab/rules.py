@@ -124,12 +124,13 @@ class Rules:
             self._elections.check_sent_vote(sender, candidate=to, term=message.term)
 
     def _check_sender_leads(self, sender: Incarnation, request: AppendEntries | InstallSnapshot) -> None:
-        """In a strict run, check that the sender of a leader's request leads the request's term."""
-        if not self._strict:
+        """Check that the sender of a leader's request leads the request's term."""
+        if not self._strict:  # other runs continue, so that the student sees the damage of the mistake
             return
-        leader = self._invariants.leaders.get(request.term)
-        # ``leaders`` is updated after the step, so a server that has just won is known only by its role.
-        if leader != sender.me and sender.student_server.role != _LEADER:
+        is_recorded_leader = self._invariants.leaders.get(request.term) == sender.me
+        # ``leaders`` is updated only after the handler has returned. A server that has won the election in
+        # the running handler is not recorded yet, so accept its role too.
+        if not is_recorded_leader and sender.student_server.role != _LEADER:
             text = f"n{sender.me} sends {type(request).__name__} in term {request.term}"
             raise RuleViolation("not leader", f"{text}, which it does not lead")
 
@@ -463,7 +464,11 @@ def _check_heartbeats_sent(leader: Incarnation) -> None:
 def _check_commit_of_earlier_term(leader: Incarnation, holders: list[int]) -> None:
     """Check that an entry of an earlier term, which a leader has just committed, is stored on every member.
 
-    If only a majority stores it, a later leader can still overwrite it (section 5.4.2).
+    Raft forbids committing such an entry by counting replicas: if only a majority stores it, a later leader
+    can still overwrite it (section 5.4.2). If all members store it, no leader can, so that case is allowed.
+
+    Args:
+        holders: The servers that store the entry.
     """
     if not set(holders).issuperset(leader.members):
         text = f"{_describe_commit(leader)} by counting replicas in term {leader.state.current_term}"

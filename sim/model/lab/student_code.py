@@ -294,7 +294,10 @@ class SharedState:
         return value.__module__ in self._module_names
 
     def _mutable_part(self, value: Any) -> Any:
-        """Return a container itself, the attributes of an instance of a student's class, or else None."""
+        """Return the part of a value that a server could change in place, or None if it has none.
+
+        That is a container itself, or the dict of attributes for an instance of a student's class.
+        """
         if isinstance(value, _CONTAINERS):
             return value
         if self._is_student_class(type(value)):

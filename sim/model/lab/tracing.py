@@ -224,7 +224,10 @@ class LabRecorder(ScheduleRecorder):
 
 
 def _new_configuration(server: Incarnation, persistent_before: PersistentState) -> raft.SnapshotMeta | None:
-    """Return a server's members if its step has changed them, in the form in which the core reports that."""
+    """Return a server's new members if its latest step has changed them, or else None.
+
+    The trace uses the format of Tercet's own Raft core, which reports a configuration as a ``SnapshotMeta``.
+    """
     old_members = latest_members(persistent_before.log, persistent_before.snapshot)
     if set(server.members) == set(old_members):
         return None

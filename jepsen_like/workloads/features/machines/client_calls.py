@@ -97,7 +97,8 @@ async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
     host_count = feature.context.count
     host = feature.context.number % host_count  # each restart adds ``host_count`` to a client's number
-    # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
+    # The workload runs on two hosts, which see the same dict ``shared``. The first host to get here stores
+    # its number there, and checks subscriptions for the whole run.
     subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)
     if host == subscribing_host:
         await check_named_subscription(feature)

@@ -215,11 +215,11 @@ class _CompetingConsumers:
                 events = self._subscribe(participant)
 
     async def _consume_while_holding_lock(self, events: NamedSubscription[Story]) -> None:
-        """Wait for the subscription's lock, and receive stories until this consumer leaves or loses it.
+        """Take the subscription's lock, and receive events until this consumer stops or loses the lock.
 
         This tests that a consumer does not begin before the last acknowledged event.
         """
-        async with events:
+        async with events:  # waits for the lock
             acknowledged_before = self.progress.highest_acknowledged
             start = events.position
             self.progress.subscription_exists = True
@@ -227,8 +227,8 @@ class _CompetingConsumers:
             # Entering a subscription that is already open must fail.
             await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
             await self._receive_stories(events)
-        # This check is valid only if the consumer has kept its lock, because otherwise the other one may have
-        # acknowledged more in the meantime. So it follows the block, which raises if the lock was lost.
+        # If this consumer has lost the lock, ``acknowledged_before`` may include later acknowledgments of the
+        # other consumer. Leaving the block raises in that case, so the check comes after the block.
         text = f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
         self.feature.check(start is not None and start >= acknowledged_before, text)
 

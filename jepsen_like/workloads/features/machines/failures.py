@@ -130,8 +130,10 @@ class FragileA(_Fragile):
 
     def _replace_jobs(self, place: str, faulty: Job) -> None:
         """Store and emit new jobs. The first item or event is ``faulty`` if ``place`` names it."""
+        # ``place`` names the code that makes the mistake. "item" is the conversion of a table item, and
+        # "event" that of an event. With any other place, all jobs are harmless.
         self.jobs.clear()
-        self.emit(Prepared(self.check))
+        self.emit(Prepared(self.check))  # unlike the jobs, this event needs no conversion
         for number in range(_JOBS_PER_CHECK):
             is_first = number == 0
             self.jobs[number] = faulty if is_first and place == "item" else Job(self.check)
@@ -342,12 +344,14 @@ class _MistakeCheck:
         feature.check(runs in self._possible_run_counts, text)
 
     async def verify_upgrade(self, feature: FeatureClient) -> None:
-        """Check that the faulty upgrade is atomic, and how the cluster answers requests after it."""
+        """Check that an upgrade with a deliberate mistake is atomic, and which requests work after it."""
         await self.wait_for_mistake_to_take_effect(feature)
         # Listing the state machines must work, even if the upgrade of one of them fails.
         await expect_ok(feature, "List", rpc.ListMachinesRequest())
-        # The other mistakes, a timeout and an exit, happen only while the simulator injects them.
+        # A mistake in a field always fails the upgrade. A timeout or an exit happens only while the simulator
+        # injects that fault, so such an upgrade may also succeed.
         must_fail = self.mistake in _MISTAKES_THAT_ALWAYS_FAIL_UPGRADES
+        # The rejection of a query takes several seconds, so check it only half of the time.
         if must_fail and feature.rng.random() < 0.5:
             await _check_query_is_rejected(feature)
         await self._check_upgrade_is_atomic(feature, must_fail=must_fail)
@@ -386,7 +390,10 @@ class _MistakeCheck:
                 return
 
     async def _conversion_counts(self, feature: FeatureClient) -> list[int]:
-        """Return how often each of this check's table items or events has been converted."""
+        """Return how often each job of this check has been converted. A job counts that itself.
+
+        The jobs are table items or events, depending on which of the two conversions has the mistake.
+        """
         if self.place == "item":
             state = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
             jobs = [item.value for item in state.items]

@@ -211,7 +211,9 @@ class Ledger(StateMachine):
     @query
     def read(self, seed: int, since: int) -> Report:
         """Observe the whole state, and run a program, whose changes must be discarded."""
-        # ``seeds`` logs the committed programs in order. The caller already knows the first ``since``.
+        # A program is a series of random reads and writes that a seed determines. ``seeds`` logs the
+        # committed programs in order. The caller knows the first ``since`` of them, and needs the others to
+        # bring its model to the state that this query sees.
         earlier_seeds = list(self.seeds.values(start=since))
         observations = observe_tables(self)
         observations += run_program(self, seed)

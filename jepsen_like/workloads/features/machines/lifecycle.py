@@ -123,6 +123,9 @@ class _StockModel:
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
         """Yield endless steps. Each iteration moves the state to another release, edits it and compares it.
 
+        A step is an async function that the caller runs before it resumes this generator. A release is one
+        version of the state machine's class.
+
         The state begins in the first release, and ``SUCCESSORS`` lists the releases to which it can move from
         each. Once it has reached the last release, which has no successors, a new state begins.
         """
@@ -333,7 +336,10 @@ class _StockModel:
         feature.check_equal(f"{what} of {self.machine_name}", item_json, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
-        """Check that each item's event is converted, and that a subscription stops at a broken one."""
+        """Check that each item's event is converted, and that a subscription stops at a broken one.
+
+        An event is broken if it contains an item whose conversion to the new release deliberately fails.
+        """
         # ``fill`` has emitted one event per item, and no event has followed them.
         first_event = self.last_event - len(self.initial_prices) + 1
         await self._wait_for_converted_events(feature, first_event)
@@ -359,9 +365,9 @@ class _StockModel:
                 return
 
     def _compare_event(self, feature: FeatureClient, event: Any, price: int) -> None:
-        """Check that the event for the item with this price has that item, or an error if it is broken."""
-        is_broken = price in BROKEN_PRICES
-        feature.check(bool(event.error) == is_broken, f"the event for {price} is {event}")
+        """Check that an event contains the item with this price, or an error if it cannot be converted."""
+        must_fail_conversion = price in BROKEN_PRICES
+        feature.check(bool(event.error) == must_fail_conversion, f"the event for {price} is {event}")
         if not event.error:
             data = json.loads(event.data)
             item = data.get("item", data)  # the event contains an item, or is one

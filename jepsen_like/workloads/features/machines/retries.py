@@ -377,12 +377,13 @@ def _calls_failed_by_expiry(sequences: list[int], outcomes: rpc.CallResults) -> 
 async def check_idempotency_keys(feature: FeatureClient) -> None:
     """Check that a call with an idempotency key runs once, although it is sent several times.
 
-    This prepares three calls and sends four random picks of them, so at least one is sent twice. The next
-    iteration repeats some, often after a change of leader. Another check reuses the key of a failed call.
+    This prepares three calls and sends four random picks of them, so at least one is sent twice. Finally, it
+    checks what happens when the key of a failed call is reused.
     """
     auth_before = await auth_status(feature)
     keyed_calls = _CallsWithIdempotencyKeys(feature, auth_before, count=3)
-    # This is set first, so that it also runs if the calls below have an unknown outcome.
+    # The workload's next iteration runs ``deferred_check``, which sends some of the calls again, often after
+    # a change of leader. Set it now, because a call with an unknown outcome ends this iteration early.
     feature.deferred_check = keyed_calls.repeat
     await keyed_calls.send_random_picks(count=4)
     # With a low limit, the cluster could forget the key in the middle of this check.

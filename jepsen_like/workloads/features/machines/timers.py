@@ -140,6 +140,8 @@ class _ArmedTimers:
         """
         rng = self.feature.rng
         await self._wait_until_broken_timer_fails()
+        # ``ResetTime`` can set the replicated time back, after which due times cannot be compared with the
+        # time at which the timers were set.
         if not was_time_reset(self.feature):
             self._check_due_time_of_far_timer()
             self._check_backoff_of_broken_timer()
@@ -201,10 +203,11 @@ class _ArmedTimers:
     def _check_backoff_of_broken_timer(self) -> None:
         """Check that each retry of the failing timer has postponed it by at least the minimum backoff."""
         broken = self.inspected_timers["broken"]
-        # Each failure schedules a retry, except for the one that suspends the timer.
+        # Each failure schedules a retry. The exception is the last failure of a suspended timer, which the
+        # cluster has stopped retrying.
         retry_count = broken.failures - 1 if broken.is_suspended else broken.failures
-        # Each retry has moved the due time later, so the time from ``arm`` to the current due time includes
-        # the backoffs of all retries.
+        # Each retry has moved the due time later. So the time from when the timer was set (``armed_at``) to
+        # its current due time includes the backoffs of all retries.
         delay = self._due_time("broken") - self.armed_at
         text = f"a timer was retried without backoff: {broken}"
         self.feature.check(delay >= _BACKOFF_SECONDS_MIN * retry_count, text)

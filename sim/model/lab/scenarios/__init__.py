@@ -184,7 +184,8 @@ def play(world: LabWorld, scenario: Scenario) -> None:
         _end_fault_phase(world, script.survivors)
     except BaseException:
         # An event at ``world.now`` has raised, usually for a violated rule. A replay must include that event,
-        # so its fault phase must end later. Adding 2 keeps an even time even.
+        # so its fault phase must end later. Add 2 µs instead of 1, so that an even time stays even: the odd
+        # microseconds are reserved for actions.
         world.settings = replace(world.settings, duration_us=world.now + 2)
         raise
     world.settings = replace(world.settings, duration_us=world.now)

@@ -31,11 +31,14 @@ def split_vote(script: Script) -> None:
 
 
 def late_votes(script: Script) -> None:
-    """Some votes arrive after their candidate has started the next election. Then one new vote arrives."""
+    """Some votes arrive after their candidate has started the next election. Then one new vote arrives.
+
+    This catches a solution that counts the votes of both elections together. Times are in message delays.
+    """
     candidate, *voters = script.servers
+    # The first election starts. Its requests take ``LONG_DELAY`` longer, so they are still in flight.
     script.request_votes_and_isolate(candidate, voters)
-    # The first election's requests are still in flight. In half of the runs, the votes will be delayed until
-    # the next election has started.
+    # In half of the runs, the votes that answer them are delayed until the next election has started.
     vote_delay = script.rng.choice((0, 3 * LONG_DELAY))
     script.delay_messages_to([candidate], delays=vote_delay)
     # Either one voter or all of them can reply.
@@ -44,8 +47,8 @@ def late_votes(script: Script) -> None:
     # Wait until the delayed requests have arrived and the voters have replied.
     script.wait(delays=LONG_DELAY + 3)
     script.delay_messages_to([candidate], delays=0)
-    # In the next election, only the third voter can reply, if there is one. Its vote and the candidate's own
-    # are too few, because a cluster with a third voter has at least four servers.
+    # The next election starts. Only the third voter can reply, if there is one. The cluster then has at least
+    # four servers, so that vote and the candidate's own are no majority.
     script.request_votes_and_isolate(candidate, voters, extra_delays=2 * LONG_DELAY)
     third_voter_if_any = voters[2:3]
     script.connect_only([candidate, *third_voter_if_any])
@@ -162,6 +165,6 @@ def stale_votes(script: Script) -> None:
     script.campaign_until_first_vote(first, voters=[rest[0]])
     script.wait(delays=2)
     script.replay_old_messages(to=first, kinds=[VoteReply])
-    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. Finally, ``second``
-    # seeks another term from the two servers that have received no request of that election.
+    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. Two servers have
+    # not voted in that term, so ``second`` can win the same term with their votes: it would have two leaders.
     script.elect_and_isolate(second, voters=[voter, rest[1]])

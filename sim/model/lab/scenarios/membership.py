@@ -66,7 +66,10 @@ def _replicate_change_partially(script: Script, leader: int) -> None:
 
 
 def overwritten_change(script: Script) -> None:
-    """Entries remove a change from a server's log. That server then campaigns."""
+    """A new leader's entries overwrite an uncommitted membership change in the old leader's log.
+
+    The old leader then campaigns, which shows whether it has undone the change in its configuration.
+    """
     members = _initial_members(script)
     old, new, *rest = members
     script.elect_and_commit(old, followers=[new, *rest])
@@ -92,11 +95,14 @@ def overwritten_change(script: Script) -> None:
 
 
 def discarded_change(script: Script) -> None:
-    """A snapshot removes a change from a server's log. That server then campaigns."""
+    """A new leader's snapshot removes an uncommitted membership change from the old leader's log.
+
+    The old leader then campaigns, which shows whether it has undone the change in its configuration.
+    """
     old, new, *rest = _initial_members(script)
     script.elect_and_commit(old, followers=[new, *rest])
-    # The old leader appends a change in isolation. In two of three runs, so many commands precede it that it
-    # lies beyond the next leader's snapshot, which covers about ``log_limit`` entries.
+    # The old leader appends a change in isolation. The new leader's snapshot will cover about ``log_limit``
+    # entries. In two of three runs, more commands than that precede the change, so it has a higher index.
     script.isolate_all()
     changed = _choose_changed_server(script, old, rest, may_remove_leader=True)
     beyond_snapshot = script.log_limit + 4
@@ -199,7 +205,10 @@ def change_after_snapshot(script: Script) -> None:
 
 
 def restart_after_change(script: Script) -> None:
-    """A server restarts with a change in its log or in its snapshot, and then campaigns."""
+    """A server restarts with a membership change in its log or in its snapshot.
+
+    It then campaigns, which shows whether it has restored the changed configuration.
+    """
     rng = script.rng
     leader, follower, *_ = script.servers
     script.elect_and_isolate(leader, voters=script.other_members(leader))
@@ -327,9 +336,10 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
 
 
 def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
-    """A follower whose snapshot covers a change receives an older snapshot again. It then campaigns.
+    """A follower whose snapshot includes a membership change receives an older snapshot again.
 
-    If ``is_stale``, another server leads by then, so the old request is also from an earlier term.
+    It then campaigns, which shows whether it has kept the newer configuration. If ``is_stale``, another
+    server leads by then, so the old InstallSnapshot request is also from an earlier term.
     """
     leader, follower, other, added, _ = script.servers
     # The follower misses the first entries, and catches up from a snapshot.
@@ -341,7 +351,6 @@ def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
     _commit_change(script, leader, added)
     script.propose(leader, count=script.log_limit + 1)
     script.replicate_and_apply(leader, followers=script.other_members(leader))
-    # With another leader, the old InstallSnapshot is also from an earlier term.
     if is_stale:
         _isolate_and_drain(script)
         # A server that is in contact with a leader may ignore candidates. A restart ends that contact.

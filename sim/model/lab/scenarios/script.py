@@ -78,11 +78,13 @@ class Script:
         self.world = world
         # The script has a generator of its own, so that its decisions depend only on the seed.
         self.rng = random.Random(f"{world.settings.seed}/script")
+        # A scenario assigns its roles in the order of ``servers``: the shuffled initial members come first.
         members = world.rules.committed_configurations[0].members
         non_members = [server for server in world.ids if server not in members]
         self.servers = self.rng.sample(members, len(members)) + non_members
         self.log_limit = world.settings.snapshot_every
         self.majority_size = len(world.ids) // 2 + 1
+        # After the scenario, only a random majority keeps running, and must make progress.
         survivor_count = self.rng.randint(self.majority_size, len(world.ids))
         self.survivors = self.rng.sample(world.ids, survivor_count)
         self._message_delay_us = world.settings.latency_us
@@ -246,7 +248,13 @@ class Script:
     def call_or_retry(
         self, leader: int, client: int, operation: str, *, loses_responses: bool = False
     ) -> None:
-        """Let a client retry its pending call, or start a call on the key "x" if it has none."""
+        """Let a client start a call on the key "x", or retry its pending call if it has one.
+
+        The world chooses between the two when it performs the ``ClientCall``. A retry ignores ``operation``.
+
+        Args:
+            loses_responses: The client receives no response until it retries.
+        """
         at = self.next_action_time()
         call = ClientCall(
             at=at, node=leader, client=client, operation=operation, key="x", loses_responses=loses_responses
@@ -354,7 +362,7 @@ class Script:
         """Commit new commands until the leader has taken a snapshot of all entries that it has now."""
         last_index = self.last_index(leader)
         self.replicate_and_apply(leader, followers)
-        # One entry more than the limit forces a snapshot.
+        # A server must take a snapshot once it has more than ``log_limit`` applied entries in its log.
         for _ in range(self.log_limit + 1):
             # ``base_index`` is the last index that the leader's snapshot covers.
             if self.state(leader).log.base_index >= last_index:
@@ -372,7 +380,7 @@ class Script:
             limit: The highest number of messages per link.
             before: Only messages that were sent before this time, in microseconds.
         """
-        # The parts of the lab that come before the unreliable network never deliver an old message.
+        # The early parts of the lab promise the student a network that never delivers an old message.
         if LabAction.REPLAY not in self.world.acts:
             return
         for sender in self.servers:

@@ -113,8 +113,9 @@ def repeated_writes(script: Script) -> None:
         # Client 1 retries before its first attempt is committed.
         script.call_or_retry(leader, client=1, operation=operation, loses_responses=True)
         script.replicate_and_apply(leader, followers)
-        # Client 1 retries again, and this time the response arrives. Its next call is then a new write.
+        # Client 1 retries again (a retry ignores ``operation``), and this time the response arrives.
         script.call_and_apply(leader, client=1, operation="append", followers=followers)
+        # Client 1 has no pending call now, so the same step starts a new write.
         script.call_and_apply(leader, client=1, operation="append", followers=followers)
         # A late copy of client 1's first write arrives. Two writes have begun since then: that of client 2,
         # and client 1's new one. An append returns the whole value, so client 3 sees whether the server has
@@ -168,17 +169,20 @@ def deposed_leader(script: Script) -> None:
 def _offer_false_confirmations(script: Script, *, old: int, loyal: int, rest: list[int]) -> None:
     """Send a get to the replaced leader ``old``, and then three kinds of replies that must not confirm it.
 
+    A leader may serve a get only after a majority has confirmed that it still leads (ReadIndex).
+
     Args:
         loyal: The only follower that is still in the old leader's term.
         rest: Followers of the new leader.
     """
-    # Replies from too few followers: two of five servers are no majority.
+    # 1. Too few replies: ``old`` and ``loyal`` are only two of five servers.
     script.call_and_apply(old, client=3, operation="get", followers=[loyal])
-    # Old replies, which were sent before the get arrived.
+    # 2. Old replies, which were sent before the get arrived. The heartbeats after them give ``old`` a chance
+    # to act on them.
     replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
     script.replay_old_messages(to=old, kinds=replayed_kinds)
     script.replicate_and_apply(old, followers=[loyal])
-    # Rejections from the servers in a later term.
+    # 3. Rejections: ``rest`` is in a later term, and so rejects the heartbeats of ``old``.
     script.replicate_and_apply(old, followers=[loyal, *rest])
 
 
@@ -215,8 +219,9 @@ def late_confirmation(script: Script) -> None:
     script.elect_and_isolate(new, voters=rest)
     script.call_and_apply(new, client=3, operation="get", followers=rest)
     script.call_and_apply(new, client=2, operation="append", followers=rest)
-    # The old leader receives another get, and then the replies that were meant for the first one. The second
-    # get usually comes from the same client, in case the solution tracks its gets by client.
+    # The old leader receives another get, and then the replies that were meant for the first one. It must not
+    # count them for the second get, whose result would lack the new leader's write. That get usually comes
+    # from client 3 again, to catch a solution that identifies a get only by its client.
     second_reader = script.rng.choice((3, 3, 3, 1))
     script.call_or_retry(old, client=second_reader, operation="get")
     script.replay_old_messages(to=old, kinds=[AppendReply])
