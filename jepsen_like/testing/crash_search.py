@@ -138,6 +138,7 @@ class CrashSearch:
     def _share_of_stage(self) -> float:
         """Return the share of a stage's budget that goes to crash points rather than to random runs."""
         if not self._baseline.uses_files:
+            # No crash can leave a file half updated, so runs at crash points have little to find.
             return _CRASH_SHARE_WITHOUT_FILES
         # A run at a crash point has only one or two crashes, but a bug in a protocol or between threads
         # usually needs a combination of faults. Such tests therefore get more random runs.

@@ -227,12 +227,12 @@ def _safe_text(show: Callable[[object], str], value: object) -> str:
 
 
 def _describe_variable(value: object) -> _Placeholder:
-    """Return a placeholder with the value's ``repr``, of which a long one loses its middle."""
+    """Return a placeholder that prints as the value's ``repr``. A long text is shortened in the middle."""
     text = _safe_text(repr, value)
     if len(text) > _REPR_CHARS_MAX:
         half = _REPR_CHARS_MAX // 2
         text = f"{text[:half]}...{text[-half:]}"
-    return _Placeholder(text, text)
+    return _Placeholder(representation=text, text=text)
 
 
 def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterator[_DescribedFrame]:

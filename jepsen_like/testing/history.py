@@ -679,7 +679,7 @@ class _ClassModel:
         Returns:
             The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
         """
-        index = operation.value
+        index = operation.value  # an operation of this model has only the index of its recorded call
         assert isinstance(index, int)
         call = self._calls[index]
         make_copy = self._copier_for(state)
@@ -693,8 +693,8 @@ class _ClassModel:
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
             return IMPOSSIBLE
-        # A query cannot change the instance, so skip the cost of hashing and comparing it.
-        if self.observes(operation):
+        is_query = self.observes(operation)
+        if is_query:  # it cannot change the instance, so skip the cost of hashing and comparing the copy
             return state
         return self._intern(instance, before=state)
 

@@ -763,7 +763,7 @@ def _with_random_duration_and_amount(
     """Return the fault with a random duration and amount.
 
     Args:
-        long_ms: The lowest and the highest value of the longest class of durations.
+        long_ms: The range of a long duration. The fault may also get a short or a medium one.
         is_broadcast: The fault starts in the middle of a series of sends to several hosts.
     """
     kind = KINDS[fault.kind]
@@ -778,8 +778,9 @@ def _with_random_duration_and_amount(
         # delayed, and may overtake the rest of the broadcast.
         duration = _BROADCAST_GAP_MS
 
-    # If the amount is a delay, it is the length that was just drawn. The amount of "terminate" is in ms too,
-    # but it is a grace period: a few ms would amount to a kill, and fail correct shutdown code.
+    # The meaning of the amount depends on the kind. If it is a delay, use ``length_ms`` for it. The amount of
+    # "terminate" is in ms too, but it is a grace period: a few ms would act like a kill, and fail correct
+    # shutdown code.
     is_delay = kind.unit == "ms" and fault.kind != "terminate"
     amount = length_ms if is_delay else rng.randint(*kind.amounts)
     return replace(fault, duration=duration, amount=amount)

@@ -324,10 +324,14 @@ class Runner:
         *,
         runs_set_up: bool,
     ) -> SimulatedWorld:
-        """Return the world for one run. It starts with the files and data of the set-up, if that has run.
+        """Return the world for one run.
+
+        A test can have a set-up function, which runs first in a world of its own. Later worlds start with the
+        files and data that it has left.
 
         Args:
             on_command: Called just before the run starts a command.
+            runs_set_up: This world is the one for the set-up function.
         """
         world = create_world(self._world_config, plan, trace)
         world._kernel.on_command = on_command

@@ -120,7 +120,8 @@ class Search:
         self._on_shrink = on_shrink
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
-        self._crash_search = CrashSearch(self._count, baseline, members, shard, summary)
+        run_and_charge = self._count  # runs a plan, and counts the run in the summary and in a budget
+        self._crash_search = CrashSearch(run_and_charge, baseline, members, shard, summary)
 
     @_frozen_heap()
     def run_with_hypothesis(
@@ -217,7 +218,9 @@ class Search:
             tries_crash_points: Whether each stage begins with runs at crash points.
         """
         stage_of = {seed: self._stage_for_seed(seed) for seed in seeds}
-        crash_budget = SearchBudget(runs=max(len(seeds), 1))  # a budget must not be 0
+        # Every seed is run in any case. The runs at crash points are additional, and have a budget of one run
+        # per seed, which must not be 0. A stage may spend it up to the fraction ``stage_end``.
+        crash_budget = SearchBudget(runs=max(len(seeds), 1))
         for stage, stage_end in self._stages_with_ends():
             if tries_crash_points:
                 failure = self._crash_search.find_failure(stage, crash_budget, stage_end)

@@ -234,7 +234,8 @@ def _with_other_seed_or_triggers(plan: TestPlan, attempt: int, rng: random.Rando
     """Return a variation of a plan. Even attempts change its seed, and odd attempts move its triggers.
 
     The shrinker uses this after it has removed a fault, to look for a slightly different timing with which
-    the test still fails. ``attempt`` counts these tries from 0.
+    the test still fails. ``attempt`` counts these tries from 0. A fault's trigger is the operation at which
+    it starts, such as a host's third write.
     """
     if not plan.schedule:  # there is no trigger to move, so every attempt takes a new seed
         return replace(plan, seed=attempt)

@@ -253,8 +253,8 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
         return
     is_private = name.startswith("_")
     is_class_variable = name in members
-    # A private name that is not a field is taken for an ordinary instance attribute. A public name that this
-    # class does not have is allowed, because a subclass may declare it as a field.
+    # The remaining case is a public name that this class does not have. That one is allowed, because a
+    # subclass may declare it as a field. A private name is assumed to be an ordinary instance attribute.
     if is_private or is_class_variable:
         raise TypeError(
             f"{where} assigns self.{name}, which is not a field and would not be replicated: declare it in "

@@ -93,11 +93,11 @@ class Converter:
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
-        """Apply the steps that a value with this stamp has not had yet, and return its current form.
+        """Bring the stored value ``data`` up to date with all later deployments, and return it.
 
-        A step runs its conversions, and then adds the defaults that the class had in that deployment. An old
-        value thus gets the same attributes whenever it is converted, even if a later class has other
-        defaults.
+        Each deployment that affects old values has a step, and the steps have increasing stamps. The value
+        has had those up to ``stamp``. A step runs its conversions, and then adds the defaults that the class
+        had in that deployment. So the result is the same even if a later class has other defaults.
 
         ``data`` may be changed in place. Raises ``TypeError`` if a conversion fails.
         """

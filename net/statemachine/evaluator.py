@@ -191,10 +191,12 @@ class Evaluator:
         #: When the next timer or batch of a rewrite is due; None: there is none.
         self.next_due: float | None = _IMMEDIATELY if self._served else None
         self._is_next_due_outdated = False
-        #: The state machines whose next timer or rewrite waits until an attempt has been replicated.
+        #: The state machines whose next timer or rewrite may have crashed an earlier leader. It waits until
+        #: the log has recorded that this leader is about to run it.
         self.awaiting_attempt: set[str] = set()
         self._timers_paused_until: dict[str, float] = {}  # by state machine
-        self._suspect_ranges: dict[str, _SuspectTimerRange] = {}  # by state machine
+        #: By state machine, the timers that an earlier leader may have run and crashed in.
+        self._suspect_ranges: dict[str, _SuspectTimerRange] = {}
         self._next_key_expiry = _IMMEDIATELY  # when to look for expired idempotency keys
 
     def _start_serving(self, definition: Definition) -> None:
@@ -393,13 +395,19 @@ class Evaluator:
         return why_unreadable(candidate, definition.name, active_schema, contents)
 
     def _continue_rewrite(self, batch: Batch, machine: str) -> UserCodeJob:
-        """Convert some of the values that an earlier class has stored, if the next conversion is due."""
+        """Convert some of the values that an earlier class has stored, if the next conversion is due.
+
+        The conversions run as one call. This yields that call to the runner of user code, and receives its
+        outcome.
+        """
         rewriter = self._rewriters[machine]
         now = self.time.elapsed
         due = rewriter.next_due()
         if due is None or due > now or batch.is_closed:
             return
 
+        # ``suspect`` is None unless the call may have crashed an earlier leader. Such a call may have to
+        # wait, and ``_run_if_allowed`` then returns a ``Decision`` in place of an outcome.
         call, suspect = rewriter.next_batch(self._scope(machine), self.attempts)
         started_at = self._clock()
         outcome = yield from self._run_if_allowed(call, suspect)
@@ -407,13 +415,12 @@ class Evaluator:
             self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
             return
 
-        # The call has not run, because these conversions may have crashed an earlier leader.
-        if outcome is Decision.GIVE_UP:
+        if outcome is Decision.GIVE_UP:  # it has crashed too many leaders
             error = rewriter.give_up(call)
             batch.log.record_error(call.name, error)
-        elif outcome is Decision.AWAIT_MEMBER:  # that leader has yet to report whether they did
+        elif outcome is Decision.AWAIT_MEMBER:  # the earlier leader has yet to report whether it crashed
             rewriter.paused_until = now + _CRASH_REPORT_POLL_SECONDS
-        else:  # the log must first record this leader's attempt
+        else:  # the log must first record that this leader is about to run the call
             self.awaiting_attempt.add(machine)
 
     def _finish_rewrite_batch(
@@ -534,8 +541,8 @@ class Evaluator:
         if failure is None:
             return True
 
-        had_no_thread = isinstance(outcome, Interrupted) and not outcome.has_run
-        if failure is _NO_SPACE or had_no_thread:
+        could_not_start = isinstance(outcome, Interrupted) and not outcome.has_run
+        if failure is _NO_SPACE or could_not_start:
             # The command is not at fault, so the timer is put back without counting a failure. Timers fire in
             # order, so all timers of this state machine pause before the next try.
             timers.put(timer)
@@ -814,20 +821,23 @@ class Evaluator:
         """Run a call that a client retries, add its writes to the entry, and return its result or failure.
 
         The client got no response the first time, perhaps because the call crashed the leader. So the call
-        runs only after the log has recorded the attempt. Until then, this sets ``progress.wait_reason`` and
-        returns None.
+        runs only after the log has recorded that it is about to run, which lets later leaders count the
+        crashes. Until then, this sets ``progress.wait_reason`` and returns None.
+
+        To run the call, this yields it to the runner of user code, and receives its outcome.
         """
         request = progress.request
         outcome = yield from self._run_if_allowed(call, _call_suspect(request))
-        if outcome is Decision.GIVE_UP:
+        if outcome is Decision.GIVE_UP:  # it has crashed too many leaders
             batch.log.record_error(call.name, GIVEN_UP)
             return unexpected_failure(f"{call.name} {GIVEN_UP}")
-        if isinstance(outcome, Decision):
+        if isinstance(outcome, Decision):  # it may not run yet
             progress.wait_reason = outcome
             return None
 
         if isinstance(outcome, Outcome) and outcome.timers:
             # The earlier leader may have survived this call, but crashed in a timer that the call had set.
+            # So the timers that are due now must also be recorded in the log before they run.
             self._mark_due_timers_as_suspects(request.groups[0].machine)
         failure = self._add_to_entry(batch, call, outcome)
         if failure is not None:

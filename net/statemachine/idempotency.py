@@ -74,6 +74,7 @@ class KeyedCall:
     """The hashes that identify a call with an idempotency key."""
 
     def __init__(self, user: str, key: str, calls: Calls) -> None:
+        """Hash the call in ``calls``. A request with the idempotency key ``key`` has only one call."""
         self.user_hash = _hash(user.encode())
         self.index_key = _hash(self.user_hash + key.encode())  # the key of its row in the index
         self.key = key  # for messages
@@ -181,8 +182,9 @@ class IdempotencyKeys:
         self._rows.write(self._records_group, record_key, None)
         self._rows.write(self._index_group, record.index, None)
         size = 0 if record.outcome is None else outcome_size(record.outcome)
-        usage.first += 1
-        # ``first_outcome`` is the next key to lose its outcome, so it must not be a deleted one.
+        usage.first += 1  # a user's keys are numbered by age, and this is the number of the oldest
+        # ``first_outcome`` is the number of the oldest key that may still have an outcome. That cannot be a
+        # deleted key.
         usage.first_outcome = max(usage.first_outcome, usage.first)
         usage.outcome_bytes -= size
         return size

@@ -467,10 +467,10 @@ class Lifecycle:
         # Remember the ID, so that a repeated request finds the operation done and does not start it again.
         completed = [*self._completed_ids(), operation.id]
         self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_IDS_MAX:]))
-        if operation.schema:  # of an import or a renaming
+        if operation.schema:  # only an import or a renaming has one; storing it lets calls find the state
             self._rows.write(SCHEMAS, name.encode(), operation.schema)
         self.has_work = self._next_name_to_advance() is not None
-        self.has_changed_schemas = True
+        self.has_changed_schemas = True  # makes the leader rebuild what it has derived from the rows
 
     def _completed_ids(self) -> list[int]:
         """Return the IDs of the last completed operations, oldest first."""

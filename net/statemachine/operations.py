@@ -71,7 +71,10 @@ def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
 
 
 def unavailability_error(groups: Mapping[str, Group], machine: str) -> RpcRejected | None:
-    """Return the error for a name that has an operation; None if it has none."""
+    """Return the error for a request to a state machine that is being imported, renamed or deleted.
+
+    The old name of a renamed state machine gets an error too. For any other name, return None.
+    """
     rows = groups.get(OPERATIONS)
     if not rows:
         return None

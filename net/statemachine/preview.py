@@ -135,7 +135,8 @@ def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> _Preview:
 
 def complete_json(data: bytes) -> str:
     """Return a msgpack value as JSON, like ``preview``, but without a limit on the size or the work."""
-    # ``preview`` charges for each element, plus its bytes. At worst, every byte is an element of its own.
+    # Give ``preview`` a budget that it cannot use up. Each element costs ``_ELEMENT_BYTES`` plus its size,
+    # and at worst every byte is an element of its own. The budget suffices for one byte more than that.
     cost_per_byte_max = _ELEMENT_BYTES + 1
     budget = (len(data) + 1) * cost_per_byte_max
     return preview(data, budget).json

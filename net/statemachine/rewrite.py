@@ -345,7 +345,7 @@ class RewriteBatch(Transaction):
         """
 
         def fail_to_convert(data: bytes) -> bytes | None:
-            if self._is_current(data):
+            if self._is_current(data):  # the batch passes over such rows on the way to its value
                 return None
             raise TypeError(reason)
 
@@ -426,10 +426,11 @@ class RewriteBatch(Transaction):
         return codec
 
     def _is_current(self, data: bytes) -> bool:
-        """Return whether a row of the target is up to date, and so needs no conversion."""
-        if is_field(self.target):
+        """Return whether a row of ``target`` (a field, the events or the timers) needs no conversion."""
+        if is_field(self.target):  # its row starts with a number that tells which conversions it has had
             return self._field_codec().is_current(data)
-        # An event or a timer has no stamp. The version of the class that wrote it determines its steps.
+        # An event or a timer instead has the version of the class that wrote it. ``steps`` has the
+        # conversions of the deployments that stored values may still need.
         steps = self.scope.definition.active.stored[self.target].steps
         if self.target == EVENTS:
             event = _decode_event(data)

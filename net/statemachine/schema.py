@@ -236,18 +236,21 @@ class Plan:
     def _plan_move(self, name: str, stored: Stored, new: Shape) -> Stored:
         """Plan the change of a field from a dict to a table, or the reverse. Return how it will be stored.
 
-        The activation moves the items. This records in ``moved`` the steps that it must apply to each old
-        row. Raises ``Mismatch`` if the new class cannot read the items.
+        The items are moved later, when the new class is activated. This only records in ``moved`` the
+        conversion steps that each old row needs then. Raises ``Mismatch`` if the class cannot read the items.
         """
         old_as_dict = _with_tables_as_dicts(stored.shape)
         new_as_dict = _with_tables_as_dicts(new)
         merger = Merger(is_same_version=self._is_same_version)
-        # The move rewrites the items as their declared type, which would lose hidden attributes.
+        # The move rewrites the items as their declared type, which would lose any stored attribute that the
+        # class lacks. ``can_hide=False`` rejects such a class.
         merged = merger.merge(name, old_as_dict, new_as_dict, can_hide=False)
 
         # A row of a table holds the value of one item. The row of a dict holds the whole dict.
         old_row_shape = merged.parts["value"] if stored.shape.kind == TABLE else merged
-        self.moved[name] = (*stored.steps, Step(stamp=stored.stamp + 1, shape=old_row_shape))
+        # A row needs each step whose stamp is above its own. No row has more than ``stored.stamp``.
+        step_for_all_rows = Step(stamp=stored.stamp + 1, shape=old_row_shape)
+        self.moved[name] = (*stored.steps, step_for_all_rows)
         return Stored(stored.row, new)  # the move converts all items, so no steps remain
 
 
@@ -298,6 +301,8 @@ class Merger:
         Raises:
             Mismatch: Such values cannot be read.
         """
+        # A stored value may be of any alternative of a union, so ``new`` must be able to read each of them.
+        # With a conversion, that is left to the user's function; see below.
         if old.kind == UNION and not new.conversions:
             return self._merge_each_alternative(path, old, new, can_hide)
         if old.kind == TABLE and new.kind != TABLE:
@@ -310,7 +315,8 @@ class Merger:
             return new
 
         is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
-        refers_to_same_record = old.levels == new.levels  # both are 0 unless the type is recursive
+        # In a recursive type, a shape refers to the enclosing record that is ``levels`` up. Others have 0.
+        refers_to_same_record = old.levels == new.levels
         if not is_kind_readable or not refers_to_same_record:
             raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
         return self._merge_parts(path, old, new, can_hide)
@@ -450,8 +456,9 @@ def _check_conversion_order(path: str, old: Shape, new: Shape) -> None:
     """Raise ``Mismatch`` if a deployment that skips a version would miss the values of a conversion.
 
     For example, version 2 converts a nested record, and version 3 renames the attribute that holds it.
-    Conversions run in the order of their versions, but find their values by the newest names. So the one of
-    version 2 would look for the record under a name that it gets only later.
+    Conversions run in the order of their versions, but find their values by the newest names. If a cluster
+    goes from version 1 straight to 3, the conversion to version 2 thus looks for the record under the new
+    name, before the conversion to version 3 has renamed it.
 
     Args:
         old, new: The stored and the declared shape of the outer record, which has a conversion.
@@ -460,7 +467,8 @@ def _check_conversion_order(path: str, old: Shape, new: Shape) -> None:
     for name, attribute in new.parts.items():
         if name in old.parts:
             continue  # the stored values already have it under this name
-        inner_versions = attribute.conversion_versions()
+        # The name is new, so it may exist only once the outer record's last conversion has run.
+        inner_versions = attribute.conversion_versions()  # in ascending order
         if inner_versions and inner_versions[0] < last_outer_version:
             version = inner_versions[0]
             raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {version} first")

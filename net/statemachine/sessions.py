@@ -86,8 +86,9 @@ class _Session:
         self.key = b"%x" % session_id  # of its row
         self.user = user
         self.last_used = last_used  # the replicated time of its last command, or of its opening
-        self.floor = 0  # commands with lower numbers are rejected
-        #: A heap of its rows of results, each as its last sequence number, its key and all its numbers.
+        self.floor = 0  # the lowest sequence number that may still run; results below it may be deleted
+        #: The rows that store the results of its commands, for retries. Each item of this heap is a tuple of
+        #: the row's highest sequence number, the row's key, and all sequence numbers in the row.
         self.result_rows: list[tuple[int, bytes, list[int]]] = []
         self.row_by_sequence: dict[int, bytes] = {}  # the key of the row with each sequence number
 

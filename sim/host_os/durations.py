@@ -24,10 +24,12 @@ class Durations:
     """Adds up the durations of one run."""
 
     def __init__(self, seed: int) -> None:
-        #: By how many ns the programs' clocks are ahead of the hardware clocks of their hosts.
+        #: The total time that file calls and process starts have taken. It is added to the host's clock
+        #: whenever a program reads the time.
         self.elapsed_ns = 0
         #: By host, the wall time in ns at which its latest process started.
         self.started_at: dict[str, int] = {}
+        # The seed chooses one duration for all file calls of the run, and one for all process starts.
         rng = stream(seed, "durations")
         self._file_call_ns = rng.randrange(*_FILE_CALL_NS_RANGE)
         self._process_start_ns = rng.randrange(*_PROCESS_START_NS_RANGE)

@@ -109,6 +109,7 @@ class HostThread:
         on_exit: Callable[[outcome.Outcome[Any]], object],
         main: threading.Thread | None,
     ) -> None:
+        """Start ``thread`` as a thread of ``process``, with a Trio task that decides when it may run."""
         self.kernel = kernel
         self.process = process
         self.state = state
@@ -145,8 +146,9 @@ class HostThread:
         self.has_preemption_enabled = False
         self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
         self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
+        # ``hurry`` resumes a preempted thread early, so that it releases a lock that a Trio task needs.
         self._hurry_scope: trio.CancelScope | None = None  # set while ``hurry`` may end the wait
-        #: The thread is running a turn that ``hurry`` has given it.
+        #: The thread is running inside a call of ``hurry``.
         self._is_hurried = False
         #: ``hurry`` has resumed the thread, so the request that its task is still awaiting is obsolete.
         self._was_resumed_early = False
@@ -243,7 +245,7 @@ class HostThread:
             self._store_request_result(outcome.Value(await self._request()))
         except BaseException as error:
             self._store_request_result(outcome.Error(error))
-            # If this task itself is cancelled, the clause above has caught ``Cancelled``. Raise it again.
+            # The error may be the ``Cancelled`` of this task itself, which must not be swallowed.
             await trio.lowlevel.checkpoint_if_cancelled()
 
     def _kill_and_unwind(self) -> None:
@@ -497,7 +499,7 @@ class HostThread:
         """
         self._raise_if_dead()
         now = self.kernel.sim.engine.now
-        has_blocked_since_last_call = now != self._last_call_ns
+        has_blocked_since_last_call = now != self._last_call_ns  # time advances only while threads wait
         if has_blocked_since_last_call:
             self._last_call_ns = now
             self._polling_since_ns = now

@@ -704,7 +704,11 @@ def _path_or_descriptor_among(options: dict[str, Any]) -> tuple[Any, ...]:
 
 
 def _replacement_of(original: Any, stand_in: Any) -> Any:
-    """Return the class or function to install in place of ``original``, for a value of ``STAND_INS``."""
+    """Return the class or function to install in place of ``original``, given its simulated ``stand_in``.
+
+    Callers outside the simulation must still get the original behavior. A class ensures that itself, in its
+    ``__new__``. A function gets a wrapper that chooses between ``stand_in`` and ``original``.
+    """
     if isinstance(stand_in, _ClassStandIn):
         return stand_in.value
     is_method = isinstance(original, FunctionType | MethodDescriptorType)
@@ -1009,7 +1013,9 @@ def installed(kernel: Kernel) -> Iterator[None]:
     loop = _create_loop_thread(kernel)
     # The simulation enters this context on Trio, before its first program starts.
     kernel.sim.operating_system = _simulated_os(kernel, loop.barrier)
-    gc.collect(generation=1)  # so that the two young generations hold only the objects of this run
+    # Move all existing objects to the oldest generation. The young generations then hold only the run's own
+    # objects, so the end of the run can free them without a slow, full collection.
+    gc.collect(generation=1)
 
     with ExitStack() as stack:
         stack.callback(_run_cleanups, kernel)

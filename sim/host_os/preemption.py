@@ -501,7 +501,8 @@ class Preemptor:
         site.visits += 1
         site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
         is_chosen_by_seed = site.visits == site.next_preempted_visit
-        if is_chosen_by_seed or self._scheduled:  # a schedule can name any visit
+        # The test's fault schedule can also prescribe preemptions. If it has any, look up every visit.
+        if is_chosen_by_seed or self._scheduled:
             fault = self._preemption_at(thread, site, action)
             # If a switch is not safe here, the preemption is dropped, not postponed.
             if (

@@ -61,7 +61,8 @@ def start_child(
     is_test_function = parent is parent.host.process
     if manager is None or is_test_function:
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
-    # The test runner may raise here, to repeat this run in a forked process, as runs with commands require.
+    # A run that starts processes must take place in a fork of the test's real process. If this one does not,
+    # the test runner raises here, and repeats the run in a fork.
     kernel.on_command()
 
     # A parent that is a function, and not a command, has no standard streams to pass on.
@@ -157,7 +158,8 @@ class _Child:
     def on_end(self, process: Process) -> None:
         """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
-        # A process also counts as killed if its normal exit has stopped daemon threads midway.
+        # ``was_killed`` tells the simulator that the process had no chance to clean up. That also holds for a
+        # normal exit that has stopped daemon threads midway.
         has_running_threads = bool(kernel.state(process).threads)
         process.was_killed = has_running_threads or not self._has_finished_normally
         # The next process to start must read a later ``time.time()`` than this one did, as in reality.

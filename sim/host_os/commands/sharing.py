@@ -163,8 +163,9 @@ class SharedNamespaces:
     ) -> dict[Attribute, Any]:
         """Return the old value of each attribute that the running command has set to a private object.
 
-        An object is private if its code is in one of the command's own modules. Other processes must keep
-        seeing the old values. Any other assignment is safe for them, so it only updates the snapshot.
+        An object is private if its class or function is defined in a module of which the command has its own
+        copy. Other processes must not see such an object. They may see any other, so this stores it in
+        ``snapshot.saved``, which has the attributes as all processes see them.
 
         Args:
             ignored: The attributes to skip, because the command already has values of its own for them.

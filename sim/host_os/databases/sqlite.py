@@ -374,7 +374,7 @@ def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
                 continue
             if callable(member):
                 setattr(mixin, name, _as_system_call(member))
-            else:
+            else:  # an attribute such as ``autocommit``, whose assignment can do I/O
                 setattr(mixin, name, _with_setter_as_system_call(member))
         return mixin
 
@@ -525,11 +525,15 @@ def _are_arguments_malformed(args: tuple[Any, ...], options: dict[str, Any]) -> 
 
 
 def _disable_syncs_and_attach(connection: Any) -> None:
-    """Keep a connection that uses a real file from writing other files, and from taking real time."""
+    """Turn off syncs, which take real time, and ``ATTACH``, which would write other real files.
+
+    This is for a connection whose database is a real temporary file, and not on the simulated disk.
+    """
     # The file is temporary, so it need not be synced. The pragma fails if a transaction is already open,
     # which is harmless.
     with suppress(sqlite3.OperationalError):
         _RealCursor(connection).execute("PRAGMA synchronous = OFF")
+    # The authorizer denies ``ATTACH``, and ignores a pragma that would turn the syncs on again.
     _RealConnection.set_authorizer(connection, sqlite_trusted.authorize)
 
 
@@ -629,7 +633,8 @@ class _ConnectionMethods:
         session = _session_of(self)
         progress = options.get("progress")
         is_progress_invalid = progress is not None and not callable(progress)
-        # For an invalid argument, the real method raises the usual ``TypeError``.
+        # A connection has no session if it is not simulated. For an invalid ``progress``, the real method
+        # raises the usual ``TypeError``.
         if session is None or is_progress_invalid:
             _RealConnection.backup(self, target, **options)
             return
@@ -643,11 +648,11 @@ class _ConnectionMethods:
         # While a database is locked, the real method sleeps in real time between its steps. Turn that off,
         # and sleep in the callback that follows each step instead.
         options.update(sleep=0, progress=partial(_after_backup_step, progress, retry_seconds))
+        # SQLite uses both connections, so nest two ``call``s, each of which holds the lock of its session. If
+        # ``target`` is no connection at all, it has no session, and the real method raises ``TypeError``.
         copy_under_own_lock = partial(session.call, _RealConnection.backup, self, target, **options)
-        if target_session is None:  # ``target`` is no connection, so the real method raises ``TypeError``
-            session.call(copy_under_own_lock)
-        else:
-            target_session.call(copy_under_own_lock)  # SQLite uses both connections, so hold both locks
+        outer_session = session if target_session is None else target_session
+        outer_session.call(copy_under_own_lock)
 
     def close(self) -> None:
         """Close the connection, and cancel the cleanup that would close it when its process ends."""

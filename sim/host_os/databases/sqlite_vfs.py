@@ -231,8 +231,8 @@ class _File:
 
         Return None for success, or else an SQLite result code.
         """
-        # If this is a journal, SQLite reads its start only in order to roll a transaction back. Deleting the
-        # journal afterward then commits nothing.
+        # SQLite commits a transaction by deleting its rollback journal, but it also deletes the journal after
+        # a rollback. Only a rollback reads the journal's start, so the deletion that follows is no commit.
         if offset == 0:
             self._removal_commits = False
         try:

@@ -150,7 +150,8 @@ class FileSystem:
         # ``home`` and ``devices`` still refer to directories of the old tree, so look them up in the new one.
         self.home = self._find_or_mount_directory(HOME.removeprefix("/"))
         self.devices = self._find_or_mount_directory("dev")
-        # Replace the copies of /dev/null and /dev/shm with this file system's own nodes for them.
+        # The saved tree has copies of /dev/null and /dev/shm. This object keeps references to its own nodes
+        # for those, so put them in place of the copies.
         self._mount_devices()
 
     def _find_or_mount_directory(self, name: str) -> Directory:
@@ -391,7 +392,7 @@ class FileSystem:
             kept=node.write_count_at_resize,  # nothing up to the latest truncation or extension is lost
         )
         # If the page cache has lost the data, the file may have become shorter.
-        if node.links:  # ``used`` counts deleted files separately
+        if node.links:  # ``_used_bytes`` does not include files that are deleted but still open
             self._used_bytes += contents.size - old_size
 
     def power_cut(self, mode: str) -> list[str]:

@@ -245,7 +245,8 @@ class _Mirror:
 def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
     """Return the calling process's mirror of an inode for a new map, and create it if necessary.
 
-    ``is_shared`` tells whether stores into the new map reach the file.
+    A mirror is a real file with the inode's contents, because only a real file can be mapped. ``is_shared``
+    tells whether stores into the new map reach the simulated file.
     """
     process = current_process()
     mirrors: tuple[Any, ...] = inode.mirrors

@@ -184,7 +184,8 @@ class _Poll:
         self._wanted[number_of(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
-        # An invalid mask takes precedence over an unregistered descriptor. ``register`` raises that error.
+        """Replace the events to wait for on a descriptor. Raise ENOENT if it is not registered."""
+        # If the mask is invalid too, the caller must get the error for the mask, which ``register`` raises.
         is_mask_valid = 0 <= index(eventmask) <= _EVENT_MASK_MAX
         if is_mask_valid and number_of(fd) not in self._wanted:
             raise os_error(errno.ENOENT)

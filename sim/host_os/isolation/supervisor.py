@@ -296,12 +296,14 @@ class _Supervisor:
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
 
+        is_blocked_write = error == errno.EPERM and call.name == "write"
         is_thread_of_current_run = thread_filter.run == self._shared.current_run
         if error == _PROCEED:
             response = _pack_response(call_id, flags=_FLAG_CONTINUE)  # Linux performs the call
-        elif error == errno.EPERM and call.name == "write" and is_thread_of_current_run:
-            # After an error, a buffered file such as that of a log handler would keep the data, and write it
-            # after the run. So the call appears to succeed. Its report still fails the test.
+        elif is_blocked_write and is_thread_of_current_run:
+            # Discard the data, but pretend that it was written. After an error, a buffered file such as that
+            # of a log handler would keep the data, and write it once the run has ended and nothing is
+            # blocked. The test still fails, because ``_decide`` has reported the call.
             size = args[2]
             response = _pack_response(call_id, result=size)
         else:

@@ -264,7 +264,7 @@ def _is_in_read_only_loop(thread: HostThread | None) -> bool:
 
 def _stack_of_thread(ident: int | None) -> list[tuple[FrameType, Any]]:
     """Return a thread's frames with their line numbers, innermost first, or [] if it is not running."""
-    innermost = sys._current_frames().get(ident or 0)
+    innermost = sys._current_frames().get(ident or 0)  # ``ident`` is None before the thread has started
     if innermost is None:
         return []
     return list(traceback.walk_stack(innermost))

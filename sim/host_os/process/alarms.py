@@ -40,9 +40,9 @@ class _Alarm:
         self._process = process  # receives SIGALRM
         self._clock = machine_of(process).clock  # of its host
         self._timer = self._clock.start_timer(delay_ns, self)  # calls ``fire`` for the next signal
-        # The timer stops when its process ends. The class only serves as a unique key.
+        # Stop the timer when its process ends. ``on_end`` is a dict of callbacks, and any unique key will do.
         process.on_end[_Alarm] = self.stop
-        self._alarm_by_process = _running_alarms()  # has this object while it runs
+        self._alarm_by_process = _running_alarms()  # the run's table, in which the process finds its timer
         self._alarm_by_process[process] = self
 
     def stop(self) -> None:

@@ -691,10 +691,11 @@ def create_finalizer(finalizer: Any, item: object, function: Any, /, *args: Any,
 def register_for_module(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
     """Register the ``atexit`` handler of a module that a run imports.
 
-    The handler runs when the real process exits. It then has no access to any system, because the paths that
-    it knows are those of a simulated disk.
+    The module outlives the run, so the handler runs only when the real process exits. The paths that it knows
+    are those of a simulated disk, so it must not reach the real one. The wrapper ``_OwnedCallback`` makes all
+    its system calls fail once the run has ended.
     """
-    _real_atexit_register(_OwnedCallback(function, None), *args, **options)
+    _real_atexit_register(_OwnedCallback(function, owner=None), *args, **options)
 
 
 def is_silenced(problem: object) -> bool:

@@ -173,8 +173,8 @@ class LockTable:
         thread = kernel.running_thread
         if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
-        # A killed thread still uses locks while it unwinds, and must not be interrupted. A fault can kill the
-        # thread right here, so the check is repeated below.
+        # A killed thread still uses locks while it unwinds, and must not be interrupted. A fault that starts
+        # here can kill the thread, so ``is_safe_to_suspend`` is called again below.
         if kernel.due_faults and thread.is_safe_to_suspend():
             start_due_faults()
         # A loop that polls a lock or queue never blocks, so virtual time would not advance.
@@ -864,9 +864,10 @@ def _release_save(self: Any) -> Any:
     state = _REAL_METHODS[_RLock]["_release_save"](self)
     caller = sys._getframe(1)
     if _classify_call(caller) is not _UNSIMULATED_CALL and _table is not None:
+        # Tell the run's table of locks that this one is free, and wake the threads that wait for it.
         _table.held.pop(self, None)
         _table.wake_all(self)
-    return state
+    return state  # the recursion count and the owner, which ``Condition.wait`` restores afterward
 
 
 def _acquire_restore(self: Any, state: Any) -> None:

@@ -264,7 +264,8 @@ class RealServer:
 
     def _run_until_exit(self) -> None:
         """Run a server that is shutting down until its first process has exited."""
-        # The server may sleep meanwhile, and its time passes only if we advance it.
+        # The server may sleep while it shuts down, and its clock does not advance by itself. So move the
+        # clock to the end of each sleep, and give up if there are too many of them.
         for _ in range(_TIMERS_MAX):
             if self._has_announced_exit():
                 return

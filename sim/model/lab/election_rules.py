@@ -201,8 +201,8 @@ class ElectionRules:
 
     def _check_denial(self, node: Incarnation, before: RaftState, request: RequestVote) -> None:
         """Check that a server that was free to vote has denied its vote only to a less up-to-date log."""
-        # A server that trusts a leader may ignore all candidates. It has certainly stopped trusting one if it
-        # has adopted this term from a RequestVote.
+        # A server that has recently heard from a leader may ignore all candidates, so its denial is legal.
+        # But if a RequestVote has made it adopt this term, it is evidently not ignoring candidates.
         takes_part_in_election = self._terms_from_vote_request.get(node) == request.term
         if takes_part_in_election and _is_up_to_date(request, before):
             text = f"n{node.me} does not vote for {request}, although its own log is not more up-to-date"
@@ -242,6 +242,8 @@ class ElectionRules:
             # The timeout has started no new term. A candidate may have returned to PreVote and discarded its
             # votes, so ``_check_majority_wins`` must no longer expect it to win.
             self._campaign_terms.pop(node, None)
+        # A server that has granted a vote or heard from its leader must not campaign right away. If it did
+        # not reset its timer then, it is in ``_must_ignore_timeout``, and must let this one timeout pass.
         has_acted = bool(node.outbox)
         if has_acted and node in self._must_ignore_timeout:
             text = f"n{node.me} acts on a timer that it did not reset for its vote or its leader's request"

@@ -56,7 +56,11 @@ class _FollowerKnowledge:
                 self.match_index = max(self.match_index, end.log_index)
 
     def add_rejected(self, request: AppendEntries) -> None:
-        """Record a request that has failed the consistency check. The follower may keep it for later."""
+        """Record what a follower may still learn from a request that has failed the consistency check.
+
+        Its ``leader_commit`` is valid in any case. The follower may also keep the request, and append the
+        entries once the gap before them is filled. The ID of the last entry lets the lab recognize that.
+        """
         self.leader_commit = max(self.leader_commit, request.leader_commit)
         last_index = request.prev_log_index + len(request.entries)
         last_term = request.entries[-1].term if request.entries else request.prev_log_term
@@ -119,6 +123,7 @@ class FollowerRules:
             raise RuleViolation("snapshot reply", text)
         _check_log_after_snapshot(node, before.log, index, term)
 
+        # The follower may acknowledge and commit only as far as this leader's requests have justified.
         known = self._knowledge[node.me, request.term]
         known.add_snapshot(index)
         _check_commit_and_acknowledgments(node, before, replies, known)

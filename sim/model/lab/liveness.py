@@ -313,7 +313,10 @@ class _LivenessPhase:
         )
 
     def wait_for_replication(self) -> None:
-        """Run the cluster until all running servers have committed the leader's log, if they can."""
+        """Run the cluster until all running servers have committed the leader's log.
+
+        A leader that has no entry of its own term cannot commit anything, so the wait also ends in that case.
+        """
         self.run_until_goal(
             rule="replication",
             failure="do not all commit the leader's last entry",
@@ -402,8 +405,9 @@ class _LivenessPhase:
         # A client with a pending call retries that call, so the operation given here is not used.
         for client in sorted(self._world.clients.pending):
             self._complete_call(client=client, operation="get", key=KEYS[0])
+        # This call may need retries, because a leader may drop requests until it has committed in its term.
         self._complete_call(client=1, operation="append", key=KEYS[0])
-        # The network loses no messages in this phase, so one attempt must suffice. With retries, the lab
+        # From now on one attempt must suffice, because this phase loses no messages. With retries, the lab
         # would not notice a server that responds to a request only when the next one arrives.
         self._complete_call(client=2, operation="append", key=KEYS[1], always_retries=False)
         self._complete_call(client=CLIENTS, operation="get", key=KEYS[0], always_retries=False)

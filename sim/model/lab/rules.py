@@ -187,11 +187,12 @@ class Rules:
 
     def check_handled_timeout(self, node: Incarnation, before: RaftState) -> None:
         """Check the reaction to an election timeout or a heartbeat timeout, at the end of its step."""
-        if not self._strict:
+        if not self._strict:  # only a strict run reports a broken rule before it causes damage
             return
-        if before.role != _LEADER:
+        was_election_timeout = before.role != _LEADER
+        if was_election_timeout:
             self._elections.check_handled_timeout(node, before)
-        if node.state.role == _LEADER:
+        if node.state.role == _LEADER:  # it already was, or the timeout has made it the leader
             _check_heartbeats_sent(node)
             if self._strict_replication:
                 self._check_commits_first_entry_of_term(node)
@@ -236,12 +237,12 @@ class Rules:
         """Check a step that changed the server's state, and record the entries that it has committed.
 
         Args:
-            before: Its ``state`` before the step.
-            persistent_before: Its ``in_memory`` before the step.
+            before: The server's Raft state before the step.
+            persistent_before: Its term, vote, snapshot and log before the step, whether or not it saved them.
             entries: The entries that the step has appended or replaced.
         """
         after = node.state
-        committed_before = len(self._invariants.committed)  # on any server
+        committed_before = len(self._invariants.committed)  # the highest index that any server has committed
         if node.in_memory.snapshot != persistent_before.snapshot:
             self._check_new_snapshot(node, persistent_before)
         # Logs are immutable, so a changed log is another object.
@@ -353,8 +354,9 @@ class Rules:
     def _check_commit_without_leader(self, node: Incarnation, holders: list[int]) -> None:
         """Check a follower or candidate that commits an entry before any leader has.
 
-        That is tolerated only if the entry is safe anyway: ``holders``, the servers that store it, are a
-        majority, and in a strict run, it is from the current term.
+        That is tolerated only if ``holders``, the servers that store the entry, are a majority. An entry of
+        an earlier term can be overwritten even then (figure 8). A strict run reports such a commit at once,
+        and any other run only when it causes damage.
         """
         state = node.state
         is_from_earlier_term = state.log.term_at(state.commit_index) != state.current_term
@@ -367,7 +369,9 @@ class Rules:
         """Check that the holders of the entry that a leader has just committed are a majority.
 
         Args:
-            old_members: The leader's configuration before the step. A majority of that suffices too.
+            holders: The servers that store the entry.
+            old_members: The leader's configuration before the step. A majority of that suffices too, because
+                the leader may have committed the entry first, and then changed the configuration.
             acknowledged_only: ``holders`` includes only the servers that the leader knows of. This changes
                 the text of the violation.
         """

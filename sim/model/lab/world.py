@@ -352,9 +352,11 @@ class LabWorld(World):
             return
         if self._lab_recorder is not None:
             self._lab_recorder.queue_response(request, None if call.loses_responses else result)
+        # Every run checks that the result is not that of another entry, which has replaced the request's.
         self.rules.clients.check_not_matched_by_index(sender, request, result)
         if self.settings.strict:
-            # The other checks need the state after the handler, so they wait until the end of the step.
+            # A strict run makes further checks. They need the server's state after its handler has returned,
+            # so they wait until the end of the step.
             self._unchecked_responses.append((request, result))
         if not call.loses_responses:
             self.clients.finish(call, result)

@@ -77,6 +77,7 @@ async def check_subscriptions(feature: FeatureClient) -> None:
 async def _take_shared_model(feature: FeatureClient) -> _FeedModel:
     """Remove the previous check's model from the shared state, and return it.
 
+    The caller puts it back only after all its steps have known outcomes, so a stored model is always exact.
     If there is none, or this client has restarted since then, load a new model from the cluster.
     """
     previous: _FeedModel | None = feature.recorder.shared.pop(_SHARED_MODEL_KEY, None)
@@ -123,8 +124,13 @@ class _FeedModel:
         await self._read_state()
 
     async def _replace_earlier_locks(self) -> None:
-        """Delete the locks of earlier models, so that their late requests fail, and create this model's."""
+        """Create this model's lock, after deleting those of the models that it replaces.
+
+        A model's requests are valid only while its lock exists. So a delayed request of an earlier model can
+        no longer change the state that this model is about to load.
+        """
         feature = self.feature
+        # The keys of the earlier locks all sort below that of this one.
         delete_earlier_locks = partial(feature.client.delete, _LOCK_PREFIX, range_end=self.lock.key)
         await feature.expect_ok("delete", delete_earlier_locks)
         put = await feature.expect_ok("put", partial(feature.client.put, self.lock.key, b""))

@@ -116,8 +116,9 @@ class FragileA(_Fragile):
     @command
     def prepare(self, check: int, place: str, mistake: str) -> int:
         """Replace the state, and return the number of the last event."""
-        # ``place`` names the code that must make the mistake: "command", "timer", "upgrade", or the
-        # conversion of an "item" or an "event". For "command", the caller passes it to ``run`` later.
+        # This sets up the check with the number ``check``, in which some code must make a ``mistake``, such
+        # as exceeding its time limit. ``place`` names that code: "command", "timer", "upgrade", or the
+        # conversion of an "item" or an "event". A command gets its mistake later, as an argument of ``run``.
         if check <= self.check:  # a retry, or a late call of an earlier check
             return self.last_event()
         self.check = check
@@ -213,7 +214,9 @@ class FragileB(_Fragile, version=2):
     },
 )
 async def run_failures(feature: FeatureClient) -> None:
-    """Check that one kind of faulty user code leaves no write, or continue an earlier attempt to do so.
+    """Make a state machine's code fail in one random way, and check that it leaves no write behind.
+
+    If a fault has interrupted that check in the previous iteration, this continues it instead.
 
     Some iterations also check that a caller that never reads its responses does not block other callers.
     """

@@ -441,9 +441,9 @@ def _items_tolerating_changes(table: Any, *, reverse: bool) -> Any:
 
 def _random_bound(keys: tuple[Any, ...], rng: Random) -> Any:
     """Return a random bound of a range: None for no bound, a key, or a prefix of a key that is a tuple."""
-    key = rng.choice((None, rng.choice(keys), rng.choice(keys)))
+    key = rng.choice((None, rng.choice(keys), rng.choice(keys)))  # None in 1 of 3 cases
     if isinstance(key, tuple):
-        prefix_length = rng.randint(1, 3)
+        prefix_length = rng.randint(1, 3)  # the longest keys have 3 elements
         return key[:prefix_length]
     return key
 

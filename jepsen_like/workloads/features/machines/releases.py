@@ -218,7 +218,8 @@ class StockA(Stock):
     @command
     def fill(self, step: int, prices: list[int], delays: list[float]) -> int:
         """Replace the state, with an event for each item and some timers. Return the last event's number."""
-        if step > self.step:  # otherwise this call is a duplicate
+        # The client numbers its changes with ``step``, so that a retry or a late call has no effect.
+        if step > self.step:
             self.step = step
             self._store_known_values()
             self._store_and_emit_goods(prices)

@@ -246,7 +246,11 @@ class _Session:
         await self.feature.concurrently(*senders)
 
     async def repeat_all(self, first_pending: int) -> None:
-        """Send all calls twice more, and check that the cluster has run none of them a second time."""
+        """Send all calls twice more, and check that the cluster has run none of them a second time.
+
+        Args:
+            first_pending: The lowest sequence number whose outcome the client claims to need.
+        """
         all_calls = list(range(_CALLS_PER_SESSION))
         await self._send_batch(first_pending, all_calls)
         # A session remembers only its latest ``COMMANDS_PER_SESSION_MAX`` calls. If this run has lowered that
@@ -255,13 +259,18 @@ class _Session:
         tokens = list(self.serial_by_token)
         returned_serials = list(self.serial_by_token.values())
         stored_serials = await call(self.feature, Gate.serials, tokens)
+        # Every run of a call gets a new serial number, so a second run would have changed the stored one.
         self.feature.check_equal("the last runs of a session's calls", stored_serials, returned_serials)
 
     async def _send_batch(self, first_pending: int, sequences: list[int]) -> None:
-        """Send the calls with these sequence numbers in one request, and check the outcome of each."""
+        """Send the calls with these sequence numbers in one request, and check the outcome of each.
+
+        Args:
+            first_pending: The lowest sequence number whose outcome the client claims to need.
+        """
         feature = self.feature
-        # If the session has expired, its idle time counts from its last use before this request. Save that
-        # time now, because a concurrent batch may advance it.
+        # If the response reports that the session has expired, the check below needs the session's last use
+        # before this request. Save that time now, because a concurrent batch may advance it.
         used_before = self.last_used_at
         groups = self._split_into_groups(sequences)
         response = await retry_if_unknown(

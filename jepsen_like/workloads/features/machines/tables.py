@@ -128,9 +128,9 @@ class _LedgerModel:
         self._record_applied(feature, position, seed)
 
     async def _check_rollback(self, feature: FeatureClient, seed: int) -> None:
-        """Check that a program that rolls back reads the same as on the model.
+        """Run the random reads and writes of ``seed`` in a command that then rolls back, and check the reads.
 
-        The model does not apply its writes, so later comparisons fail if the cluster has kept any of them.
+        The model discards the writes, so later comparisons fail if the cluster has kept any of them.
         """
         await self._run_and_compare(feature, seed, ending="roll back")
 

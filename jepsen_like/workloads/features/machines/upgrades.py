@@ -135,7 +135,8 @@ def _check_versions_do_not_overlap(
     text = f"version 1 counted {count_v1} calls, but its count was {count_v1_at_upgrade} at the upgrade"
     feature.check(not has_upgraded or count_v1 == count_v1_at_upgrade, text)
 
-    # If version 1 was never active, version 2 starts without an upgrade. So only calls of both need one.
+    # If version 1 was never active, version 2 counts calls without any upgrade. But if both versions have
+    # counted calls, there must have been an upgrade between them.
     have_both_counted = count_v1 > 0 and count_v2 > 0
     text = f"version 2 counted {count_v2} calls before it was active"
     feature.check(has_upgraded or not have_both_counted, text)

@@ -193,7 +193,7 @@ def play(world: LabWorld, scenario: Scenario) -> None:
 
 def _end_fault_phase(world: LabWorld, survivors: list[int]) -> None:
     """Run until just after the script's last action, and record which servers keep running afterward."""
-    # A script acts at odd microseconds, and all other events happen at even ones.
+    # A script schedules each action for the next odd microsecond, so by the next even one, all have happened.
     next_even_time = (world.now // 2 + 1) * 2
     world.run_until(next_even_time)
     # The liveness phase reads the FINALE action from the end of the recorded actions.

@@ -116,7 +116,10 @@ def discarded_change(script: Script) -> None:
 
 
 def change_in_snapshot(script: Script) -> None:
-    """A server learns of a change only from a snapshot, and then campaigns."""
+    """A server learns of a membership change only from a snapshot, and then campaigns.
+
+    A solution that ignores the snapshot's configuration would count the votes of the wrong members.
+    """
     old, new, *rest = _initial_members(script)
     script.elect_and_commit(old, followers=[new, *rest])
     script.isolate_all()
@@ -436,7 +439,7 @@ def _elect_with_early_replies(script: Script, candidate: int, early_voter: int) 
 
 
 def _request_any_change(script: Script, leader: int) -> None:
-    """Make a leader append a new configuration, which shows the members that it has started from.
+    """Make a leader append a new configuration, to reveal which servers it believes to be members.
 
     The lab drops a removal that would make the cluster too small, so this tries three different servers. The
     leader ignores the requests after the first that it accepts, because only one change may be in progress.

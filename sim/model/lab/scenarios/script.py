@@ -167,11 +167,13 @@ class Script:
             return any(state.current_term == term and state.voted_for == candidate for state in states)
 
         for attempt in range(_CAMPAIGN_ATTEMPTS):
+            # If the first attempts have failed, the voters may still trust a leader and ignore candidates.
             if attempt == _ATTEMPTS_BEFORE_VOTER_TIMEOUTS:
                 self._make_voters_forget_leader(voters)
             self.connect_only([candidate, *voters])
             self.expire_timer(candidate)
-            # With PreVote, the vote is cast after three messages: PreVote, its reply, and RequestVote.
+            # With PreVote, the vote is cast after three messages: PreVote, its reply, and RequestVote. The
+            # fourth message delay is a margin.
             if self.wait(delays=4, until=has_a_vote):
                 self.isolate_all()
                 return

@@ -25,7 +25,8 @@ def snapshot_within_log(script: Script) -> None:
     # The old leader appends entries in isolation: more than the new leader's snapshot will cover.
     script.elect_and_isolate(old, voters=[new, *rest])
     script.append_commands(old, count=script.log_limit + _MARGIN_BEYOND_SNAPSHOT)
-    # The new leader appends enough entries for a snapshot, and two more.
+    # The new leader appends enough entries for a snapshot. It then appends two more, so that a follower with
+    # the same log has entries beyond the snapshot's end.
     script.elect_and_isolate(new, voters=rest)
     script.append_commands(new, count=script.log_limit + 1)
     committed_count = script.last_index(new)
