@@ -98,11 +98,11 @@ class PointSeeds:
     """
 
     def __init__(self, baseline_seed: int) -> None:
-        self._baseline_seed = baseline_seed
-        self._new_seeds = count()  # the baseline's seed is among them, which does no harm
+        self._baseline_seed = baseline_seed  # of the run without faults, in which the points were found
+        self._new_seeds = count()  # 0, 1, 2 and so on; one may equal the baseline's seed, which does no harm
         #: The pairs of a kind of fault and a ``CrashPoint.location_key`` that have had a run.
         self._tried_locations: set[Hashable] = set()
-        #: The seed of the first run at each point.
+        #: The seed of the first run at each point. A run that crashes again in the recovery reuses it.
         self._first_seed_at: dict[CrashPoint, int] = {}
 
     def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:

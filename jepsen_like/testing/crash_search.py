@@ -275,19 +275,20 @@ class _CrashSweep:
         self._seeds = seeds
         self._summary = summary
         self._spent_at_start = budget.spent
-        #: Any other code location that a run reaches after a crash belongs to the program's recovery.
+        #: The code locations of the run without faults. After a crash, any other location counts as recovery.
         self._baseline_locations = {point.location_key for point in points}
         #: The name of the second crashes in the summary.
         self._recovery_label = f"{stage.crash_kind} during recovery"
-        #: The pairs of a crash point and a point of the recovery from it that runs have revealed so far.
+        #: The plans for two crashes that runs have revealed so far: a point, and a point in its recovery.
         self._double_crashes: dict[Hashable, CrashSequence] = {}
 
         line_points, other_points = split_one_per_line(points)
         #: This shard's points in the order to try: first one point for each source line, then the others.
         self._shard_points = shard.share_of(line_points + other_points)
         line_count = len(shard.share_of(line_points))
-        #: How many of this shard's source lines are tried even beyond the allowance, and how many are not.
+        #: This many source lines get a crash even if the sweep has spent its part of the budget.
         self._required_line_count = min(line_count, _REQUIRED_LINES_MAX) if must_cover_all_lines else 0
+        #: The remaining lines get one only while that part lasts.
         self._optional_line_count = line_count - self._required_line_count
 
     def find_failure(self) -> SimulationResult | None:

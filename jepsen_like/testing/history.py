@@ -408,8 +408,8 @@ def _kv_operation(call: _Call) -> Operation:
 
 
 def _register_operation(call: _Call, register_values: _RegisterValues) -> Operation:
-    """Convert a call to an operation of a register or a counter. That is one object, so it has no key."""
-    # A written value becomes the state of the model, which must be hashable.
+    """Convert a call to an operation of a register or a counter. Neither has keys, so ``key`` is empty."""
+    # A written value becomes the state of the model, which must be hashable. ``as_state`` makes it so.
     arguments = tuple(register_values.as_state(argument) for argument in call.args)
     if call.name == "read":
         # The model compares this result with the arguments of writes, so it needs the same form.
@@ -598,7 +598,11 @@ class _ClassModel:
         return frozenset([_HashableInstance(self._initial)])
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
-        """Return the instances that the operation can lead to, or IMPOSSIBLE if there are none."""
+        """Return the state after an operation, or IMPOSSIBLE if the model cannot explain its result.
+
+        A method of the user's class may allow several outcomes with ``History.choose``. So a state is the set
+        of all instances of that class that are possible after the operations so far.
+        """
         assert isinstance(state, frozenset)
         possible: set[State] = set()
         outcome_count = 0
@@ -607,6 +611,7 @@ class _ClassModel:
             for after in explore(partial(self._apply_to_copy, before, operation)):
                 outcome_count += 1
                 if outcome_count > 1:  # this call or an earlier one has used ``History.choose``
+                    # This raises for a ``StateMachine``, or if there are too many outcomes.
                     self._require_choices_allowed(operation, outcome_count)
                 if after is not IMPOSSIBLE:
                     possible.add(after)

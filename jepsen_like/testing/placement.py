@@ -413,8 +413,11 @@ class FaultPlacer:
         return weighted
 
     def _scenario_weight(self, name: str) -> int:
-        """Favor power cuts in a system with files, and late messages in one with broadcasts."""
-        if name == "lost writes":
+        """Return how likely the fault scenario ``name`` is to be picked, relative to the other scenarios.
+
+        Favor power cuts in a system with files, and late messages in one with broadcasts.
+        """
+        if name == "lost writes":  # its faults are power cuts, which are tried only if the test uses files
             return 2
         if name == "late messages" and "broadcast" in self._operations_by_role:
             return 2

@@ -301,7 +301,7 @@ class Search:
             fault_rng = stream(seed, "schedule")
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
             plan = self._random_plan(stage, placer, seed, fault_rng, pct=uses_pct)
-            result = self._count(plan)
+            result = self._count(plan)  # runs the plan, and counts the run in the summary
             if result.error is not None:
                 return result
         return None

@@ -161,12 +161,12 @@ class _Shrinker:
     def prefer_milder_data_loss(self) -> None:
         """Try a kill instead of each power cut, and the rules of ext4 and XFS instead of those of POSIX.
 
-        A failure that remains can happen on more systems.
+        These variants lose less data. If the test still fails with them, its bug needs less to show up.
         """
         if self.smallest.uses_files:
             self.adopt_variants_repeatedly(_variants_with_milder_data_loss)
         else:
-            # The file system is irrelevant. "common" is the default, which the plan's text omits.
+            # The run uses no files. Switch to the default file system only to shorten the plan's text.
             self._adopt_if_failing(replace(self.smallest.plan, file_system="common"))
 
     def prefer_ordinary_scheduler(self) -> None:

@@ -501,7 +501,8 @@ class DecoratedTest:
         self, runner: Runner, baseline: SimulationResult, summary: Summary
     ) -> SimulationResult | None:
         """Make a few runs with faults for one example of ``@given``. Return a failing run, or None."""
-        # Hypothesis already gives each shard other examples, so the runs of one example are not divided.
+        # A shard normally makes only its share of the runs. Here each shard gets different examples from
+        # Hypothesis, so it must make all runs for its example.
         all_runs = Shard(number=1, total=1)
         search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
         # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.

@@ -68,7 +68,8 @@ class Activation(Transaction):
         """Make this transaction read and write the fields as the new active ``schema`` stores them."""
         writes_max = self.scope.writes_max
         if plan.moved:
-            # A field changes between a dict and a table, and its items take more space as rows.
+            # A field changes between a dict and a ``Table``, so this transaction rewrites all of its items.
+            # Allow it to write more, because the items take more space as separate rows than in one dict.
             writes_max *= _MOVE_WRITE_LIMIT_FACTOR
         definition = self.scope.definition.bind(schema)
         self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
@@ -288,7 +289,8 @@ def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> d
     for target, shapes in ((EVENTS, retained_events), (TIMERS, new.commands)):
         steps = _steps_after_activation(old, target, shapes, new.version)
         if steps:
-            # The leader uses only the steps, so the shape is a placeholder.
+            # ``steps`` has the conversions, with their own shapes. So ``shape`` is only a placeholder here.
+            # Each event and timer records the version that wrote it, so the version serves as the stamp.
             entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, steps=steps)
     return entries
 

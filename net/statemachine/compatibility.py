@@ -313,7 +313,8 @@ def _merge_event(name: str, schema: Schema, active: Schema) -> Shape:
     Return the shape that the new class declares, plus the stored attributes that it lacks.
     """
     merger = Merger(is_same_version=schema.version == active.version)
-    # The conversions of earlier deployments cannot handle a change that this one makes.
+    # ``merge`` accepts a changed type if there is a conversion for it. Only a conversion to a version above
+    # the active one may count, because the others were written for earlier changes.
     declared = schema.events[name].with_conversions_after(active.version)
     try:
         return merger.merge(name, active.stored_events[name], declared)

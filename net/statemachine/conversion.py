@@ -191,7 +191,8 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
         if name in old and not _is_default(old[name], attribute=shape.parts[name]):
             return f"does not return the attribute {name}, whose value would be lost"
 
-    # An earlier conversion may rightly return a name that a later one changes.
+    # A new name that the class does not declare is probably a misspelling of an omitted one. This holds only
+    # for the last conversion: an earlier one returns the names of its own version, which may differ.
     is_last_conversion = version == max(shape.conversions)
     misspelled = [name for name in _unknown_attributes(shape, new) if name not in old]
     if is_last_conversion and misspelled:
@@ -250,8 +251,9 @@ def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
 def _reject_unconverted_rename(shape: Shape, record: dict[str, Any]) -> None:
     """Raise ``TypeError`` if a record seems to have a renamed attribute, but its class has no conversion.
 
-    The check of a deployment normally rejects such a class. But it does not look inside a record that has a
-    conversion, so for a record nested in that one, the mistake shows only here.
+    The sign of a rename is that the record has an unknown attribute and also lacks a declared one. Usually
+    the deployment of such a class is rejected. But if ``Order`` has a conversion, the deployment trusts it
+    and does not check the records inside ``Order``. A rename in one of those is first noticed here.
     """
     unknown = _unknown_attributes(shape, record)
     missing = shape.parts.keys() - record.keys()
@@ -360,9 +362,11 @@ class StampedCodec(Codec):
 
     def _decode(self, data: bytes) -> Any:
         """Return a stored value as the declared type. Convert it first if an earlier class wrote it."""
-        if self._has_hidden_attributes:
+        if self._has_hidden_attributes:  # stored values have attributes that the active class lacks
             return self._decode_with_hidden_attributes(data)
-        if data.startswith(self._stamp_prefix):  # the value has the current stamp, so it needs no step
+        # A stored value starts with a stamp, which tells which conversions it has had.
+        needs_no_conversion = data.startswith(self._stamp_prefix)
+        if needs_no_conversion:
             return self._base.decode(data[len(self._stamp_prefix) :])
         return self._to_declared_type(self._to_current_plain_data(data))
 
@@ -476,17 +480,21 @@ class StampedCodec(Codec):
             )
 
     def _earlier_form(self, shape: Shape, data: Any, value: Any, replaced: Any) -> Any:
-        """Return the stored plain data whose hidden attributes a value inherits; None if there is none.
+        """Return the stored data from which a value inherits hidden attributes; None if there is none.
 
-        For a record that the call has read, that is the data from which it was decoded. For any other value,
-        it is the data that the value replaces, if that has the same type.
+        A *hidden* attribute is stored, but the active class lacks it, as after a rollback. A write must keep
+        it. A record that the call has read keeps its own hidden attributes, even if the call has moved it.
+        Any other value inherits those of the value that it overwrites.
 
         Args:
-            data, value: The same value twice: as plain data, and as its declared type.
+            data: The value to write, as plain dicts and lists.
+            value: The same value as its declared type.
+            replaced: The stored plain data that it overwrites; None if there is none.
         """
-        if shape.is_record and id(value) in self._stored_forms:
+        was_read_by_call = shape.is_record and id(value) in self._stored_forms
+        if was_read_by_call:
             return self._stored_forms[id(value)].plain
-        if type(replaced) is type(data):
+        if type(replaced) is type(data):  # a dict cannot inherit from a list, for example
             return replaced
         return None
 

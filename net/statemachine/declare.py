@@ -63,8 +63,8 @@ class Method(Generic[P, R]):
         def call_standalone(machine: Any, /, *args: Any, **named: Any) -> Any:
             return machine._standalone().call(machine, self, args, named)
 
-        #: Replaces ``function`` in a unit test. Like a cluster, it encodes the arguments, and rolls the state
-        #: back after an exception.
+        #: Runs when a unit test calls the method directly on an instance, without a cluster. Like a cluster,
+        #: it encodes the arguments, calls ``function``, and rolls the state back after an exception.
         self._call_standalone = call_standalone
 
     def __set_name__(self, owner: type[Any], name: str) -> None:

@@ -84,7 +84,8 @@ class Progress:
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        self.outcomes: list[list[bytes | Failure]] = []  # a list for each started ``request.groups``
+        # For each of ``request.groups`` that has started, the JSON result or the failure of each call so far.
+        self.outcomes: list[list[bytes | Failure]] = []
         self.result_bytes = 0  # the total size of ``outcomes``
         self.is_complete = False  # every call has an outcome
         # Set by the leader if it holds too many unsent results. The remaining calls then fail without
@@ -92,7 +93,8 @@ class Progress:
         self.is_response_full = False
         # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
         self.has_lost_lock = False
-        # If the request is a retry whose call may not run yet, what it waits for (see ``attempts``).
+        # A retried call may have crashed an earlier leader, so it can have to wait, for example until the log
+        # has recorded the new attempt (see ``attempts``). This is the reason; None if the call does not wait.
         self.wait_reason: Decision | None = None
 
 
@@ -226,12 +228,14 @@ class Evaluator:
         if now >= self._next_key_expiry:
             self._expire_idempotency_keys(now)
 
-        for definition in batch.activations:
+        for definition in batch.activations:  # newly deployed classes
             yield from self._activate(batch, definition)
         is_work_due = self.next_due is not None and self.next_due <= now
+        # A timer or rewrite that may have crashed an earlier leader waits until the log has recorded the
+        # attempt to run it. It has no due time meanwhile, so each evaluation tries it again.
         if is_work_due or self.awaiting_attempt:
             yield from self._run_timers_and_rewrites(batch)
-        if self.lifecycle.has_work:
+        if self.lifecycle.has_work:  # an operation such as a deletion, which takes several entries
             self.lifecycle.advance_operation()
 
         # The first request is served even if the timers have closed the batch, so they cannot starve it.
@@ -244,8 +248,9 @@ class Evaluator:
             self._update_next_due()
 
     def _run_timers_and_rewrites(self, batch: Batch) -> UserCodeJob:
-        """For each state machine, fire the timers that are due, and then continue its rewrite."""
-        # All state machines are tried again. One that must still wait for an attempt adds itself back.
+        """For each state machine, fire the due timers, and then convert some values of an earlier class."""
+        # Work that may have crashed an earlier leader waits until the log has recorded the attempt to run it.
+        # The calls below fill this set again with the state machines whose work must still wait.
         self.awaiting_attempt = set()
         self._is_next_due_outdated = True
         for machine in sorted(self._served):
@@ -459,7 +464,8 @@ class Evaluator:
         now = self.time.elapsed
         is_first_time_on_this_leader = machine not in self._suspect_ranges
         if is_first_time_on_this_leader:
-            # One of the due timers may have crashed the previous leader.
+            # The previous leader may have crashed in one of the due timers. They become *suspects*: the log
+            # records each attempt to run one, so that a timer which keeps crashing leaders can be suspended.
             self._mark_due_timers_as_suspects(machine)
         if self._timers_paused_until.get(machine, 0.0) > now:
             return
@@ -475,7 +481,8 @@ class Evaluator:
             if not is_handled:
                 return
             if suspect is not None:
-                # The previous leader can have run only so many timers. Those after them are not suspects.
+                # The previous leader can have run only a limited number of timers without committing them.
+                # Once this leader has got past that many, the later timers are no longer suspects.
                 self._suspect_ranges[machine].remaining -= 1
             if batch.is_closed:
                 return
@@ -486,9 +493,11 @@ class Evaluator:
         """Run the command of a due timer, or record why it has failed.
 
         Return whether the timer was handled. If not, it is still due, and the later timers must wait too.
+        This yields the command to the runner of the job, which sends back its outcome.
 
         Args:
-            suspect: Identifies the timer if it may have crashed an earlier leader; otherwise None.
+            suspect: Identifies the timer if it may have crashed an earlier leader; otherwise None. Each
+                attempt to run such a timer is first recorded in the log, so that crashes can be counted.
         """
         machine = scope.definition.name
         function = scope.definition.methods.get(timer.method)
@@ -506,13 +515,13 @@ class Evaluator:
             return self._finish_timer(batch, call, outcome, started_at)
 
         # The command has not run, because it may have crashed an earlier leader.
-        if outcome is Decision.GIVE_UP:
+        if outcome is Decision.GIVE_UP:  # too many attempts have failed
             assert suspect is not None
             self.attempts.forget(suspect)  # so that the timer gets new attempts if an operator retries it
             given_up = unexpected_failure(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
-        if outcome is Decision.AWAIT_MEMBER:  # that leader has yet to report whether it did
+        if outcome is Decision.AWAIT_MEMBER:  # that leader has not yet reported whether it crashed in it
             self._timers_paused_until[machine] = self.time.elapsed + _CRASH_REPORT_POLL_SECONDS
         else:  # the log must first record this leader's attempt
             self.awaiting_attempt.add(machine)
@@ -568,11 +577,11 @@ class Evaluator:
         """Identify a due timer as a possible cause of an earlier leader's crash; None if it cannot be one.
 
         It can be one if it was already due when the leader changed, or if the log has recorded an attempt to
-        run it but no outcome.
+        run it but no outcome. The result holds the key of the row that counts those attempts.
         """
         was_due_for_earlier_leader = self._suspect_ranges[machine].includes(timer)
         if not was_due_for_earlier_leader and not self._rows[machine + ATTEMPTS]:
-            return None  # no attempt at all is recorded, so skip the cost of hashing the timer
+            return None  # a shortcut: no such row exists, and ``identify_suspect`` computes a costly hash
         suspect = identify_suspect(machine, "timer", timer.name, timer.method, timer.arguments)
         if was_due_for_earlier_leader or self.attempts.is_recorded(suspect):
             return suspect
@@ -584,7 +593,8 @@ class Evaluator:
         """Log the failure of a timer. Unless it raised ``Rejected``, store it for a retry or as suspended.
 
         Args:
-            is_given_up: The timer may have stopped members, so it is suspended without further retries.
+            is_given_up: Too many leaders seem to have crashed in the timer's command, so suspend the timer
+                now. A suspended timer stays stored, but fires only if an operator retries it.
         """
         if failure.is_deliberate_rejection:
             # The command has raised ``Rejected``. The caller has removed the timer, and it stays removed.
@@ -718,8 +728,8 @@ class Evaluator:
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> UserCodeJob:
         """Run the ``calls`` that have no outcome yet, and append their outcomes to ``progress``.
 
-        This stops early if the entry is full or a call must wait. Every call passes through this loop, so the
-        usual case, which is its last branch, is inline.
+        The ``calls`` go to one method, and may need several log entries. This stops early if the current
+        entry is full or a call must wait. For speed, the usual case (the loop's last branch) has no helper.
         """
         request = progress.request
         outcomes = progress.outcomes[-1]  # those of ``calls``
@@ -735,12 +745,15 @@ class Evaluator:
         for position in range(first_position, len(calls.arguments)):
             result: bytes | Failure | None  # bytes are the JSON of a return value
             if progress.is_response_full or progress.result_bytes > RESULT_BYTES_MAX:
-                # The session does not store the failure of a skipped call, so the client can send it again.
+                # Mark the call as skipped, so that the session does not store this failure as its outcome.
+                # The call can then still run when the client sends it again.
                 result = _RESPONSE_FULL
                 skipped[position] = result
             elif position in skipped:
                 result = _outcome_of_skipped_call(batch, sessions, calls, position, skipped[position])
-            elif request.options is not None or request.is_retry:  # such a request has only one call
+            elif request.options is not None or request.is_retry:
+                # Such a request has only one call. Options, such as a required lock, need extra checks, and
+                # so does a retry, because its call may have crashed an earlier leader.
                 result = yield from self._run_call_with_checks(batch, progress, scope, function)
                 if result is None:
                     return  # the call must wait, and ``progress.wait_reason`` is set
@@ -848,19 +861,19 @@ class Evaluator:
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
         """Open, acknowledge or remove a named subscription, and return its position as JSON.
 
-        The request may require a lock (``options.held``). It fails if the caller has already lost that lock,
-        and its entry has no effect if the lock is lost before the entry is applied.
+        The request may require a lock (``options.held``). It fails if the caller has already lost that lock.
         """
         assert options.subscription is not None
         if progress.has_lost_lock:
             return NOT_HELD
         if options.held is not None:
+            # The caller may still lose the lock before the entry is applied. The entry then has no effect.
             self._add_fence(batch, options.held)
         machine = progress.request.groups[0].machine
-        result = change_subscription(self._rows, machine, options.subscription, options.held)
-        if isinstance(result, Failure):
-            return result
-        return b"%d" % result
+        position_or_failure = change_subscription(self._rows, machine, options.subscription, options.held)
+        if isinstance(position_or_failure, Failure):
+            return position_or_failure
+        return b"%d" % position_or_failure
 
     def _add_fence(self, batch: Batch, lock: Fence) -> None:
         """Make the next entry have no effect if a caller's lock is lost before the entry is applied."""

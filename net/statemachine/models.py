@@ -390,6 +390,7 @@ class _WireTypes:
         # Register the Struct before deriving the types of its fields, which may refer to this very class.
         self._generated_structs[cls, tag_field] = struct
         self.originals[struct] = _OriginalClass(cls, tag)
+        # The fields of a Pydantic model may have types, such as ``EmailStr``, that need special handling.
         model = cls if is_model(cls) else None
         struct.__annotations__ = {
             attribute.name: self.wire_type(attribute.kind, model) for attribute in attributes

@@ -174,16 +174,20 @@ class Rewriter:
         self._schemas = schemas
         self._batch_size = _FIRST_BATCH_VALUES  # how many values the next batch may convert
         self.paused_until = 0.0  # no batch is due before this time
-        self._suspect_batches_left = _COUNTED_BATCHES  # how many more batches have their attempts counted
-        self._last_suspect: CrashSuspect | None = None  # of the previous batch
-        #: When each target is due. A new leader may have a corrected conversion, so it retries immediately.
+        # The previous leader may have crashed in one of the next batches. These are *suspects*: the log
+        # records each attempt to run one, so that a batch which keeps crashing leaders can be given up.
+        self._suspect_batches_left = _COUNTED_BATCHES
+        self._last_suspect: CrashSuspect | None = None  # identifies the previous batch, if that was a suspect
+        #: When the next batch is due for each *target*: a field, the events or the timers. All are due now,
+        #: even those that have failed before, because a new leader may have a corrected conversion.
         self._due_by_target: dict[str, float] = {}
         # Among targets that are due at the same time, the first in ``_due_by_target`` runs first. Subscribers
         # wait for the events to be converted, and sorting puts "/events" before all other targets.
         for target, stored in sorted(definition.active.stored.items()):
             # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
-            if stored.steps and not is_hidden:
+            may_have_old_values = bool(stored.steps)
+            if may_have_old_values and not is_hidden:
                 self._due_by_target[target] = 0.0
 
     def next_due(self) -> float | None:
@@ -266,10 +270,12 @@ class Rewriter:
     def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
         """Store the position after a batch that took ``seconds``, and schedule the next batch.
 
+        A *pass* is a series of batches that visits each row of the batch's target, such as a field, once.
         Return an error to log if the batch ends a pass that could not convert all values; otherwise "".
         """
         started_at = batch.scope.time.elapsed
-        self._suspect_batches_left -= 1  # only the first batches of a leader are suspects
+        # Only a leader's first few batches are suspected of having crashed the previous leader.
+        self._suspect_batches_left -= 1
         self._adapt_batch_size(seconds)
         # Pause for as long as the batch has run, so that the calls of clients get at least half of the time.
         seconds_between_starts = max(2 * seconds, _BATCH_SECONDS)

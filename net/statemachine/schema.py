@@ -126,12 +126,13 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
 
 
 def _is_valid_stored_entry(name: str, stored: Stored) -> bool:
-    """Return whether an activation could have written this entry of ``Schema.stored``."""
+    """Return whether this entry of ``Schema.stored`` is well formed, as a deployment would write it."""
     if not name:
         return False
     if not is_field(name) and name not in (EVENTS, TIMERS):  # only these two other entries exist
         return False
-    # Each step raises the stamp, so an entry with steps cannot have the stamp 0.
+    # A step is the conversion of one deployment, and the stamp is a version number that starts at 0. Each
+    # step raises the stamp, so an entry with steps cannot have the stamp 0.
     lowest_stamp = 1 if stored.steps else 0
     if not lowest_stamp <= stored.stamp <= _STAMP_MAX:
         return False
@@ -373,7 +374,8 @@ class Merger:
         # deployment adds are then not new names for it.
         possible_new_names = [] if attribute.is_hidden else added
         self.check_can_hide(path, possible_new_names)
-        # The result may become the shape of a new step, which must not run earlier conversions a second time.
+        # The new deployment may run all conversions that the result contains on the stored values. Those in
+        # ``attribute`` belong to earlier deployments and must not run a second time, so remove them.
         return replace(attribute.without_conversions(), is_hidden=True)
 
     def _merge_into_union(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:

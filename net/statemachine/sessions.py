@@ -125,8 +125,8 @@ class Sessions:
                 session_id = _session_id(key)
                 sessions[session_id] = _Session(session_id, self._user(user_name), last_used=opened_at)
 
-        # The row of a session never changes. Its last use and its floor are in its rows of results, so replay
-        # those in the order in which they were recorded.
+        # The row of a session never changes. Instead, each row of results has the session's time of last use,
+        # and its floor: the lowest sequence number that it accepts. Replay those rows, the oldest first.
         for key in sorted(results, key=lambda key: results[key].used):
             row = results[key]
             session = sessions[_session_id(key)]

@@ -58,11 +58,12 @@ class Standalone:
         return self._direct_transaction
 
     def load(self, name: str) -> Any:
-        """Return a new copy of a field."""
-        codec = self._definition.tables.get(name)
-        if codec is None:
+        """Return a new copy of a field's stored value, for a test that reads the field outside any call."""
+        table_codec = self._definition.tables.get(name)
+        if table_codec is None:  # not a ``Table``; a temporary transaction decodes the value
             return Transaction(self._scope()).load(name)
-        return codec.open(self._rows[codec.group].copy(), owner=self)
+        # As the table's owner, this object later stores the changes that the test makes to it.
+        return table_codec.open(self._rows[table_codec.group].copy(), owner=self)
 
     def _reopen_tables(self, machine: Any) -> None:
         """Make each table of the instance show the current rows, without the changes that it has buffered."""

@@ -323,7 +323,8 @@ class Transaction(msgspec.Struct):
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
         if declared_class is not event_class:
             raise TypeError(_undeclared_event_message(definition, event_class))
-        # msgspec would omit an attribute that a dataclass from older data has only as a default on its class.
+        # A dataclass that was stored before its class gained an attribute only inherits that default from the
+        # class. msgspec would omit it from the JSON, so copy it into the instance.
         fill_defaults(event)
         data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:

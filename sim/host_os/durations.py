@@ -43,16 +43,15 @@ class Durations:
             self.elapsed_ns += self._file_call_ns
 
     def add_process_start(self, machine: SimMachine) -> None:
-        """Record that a process starts on ``machine``, and let the time of that start pass if necessary.
+        """Record the time at which a process starts on ``machine``.
 
-        A real start takes a while, so a process never reads the same time as one that has ended before it. If
-        some process has ended since the previous start, this therefore advances the clocks that programs
-        read. If none has, the new process counts as starting concurrently with the previous one, and no
-        further time passes.
+        A real start takes a while, so a new process never reads the same time as one that has already ended.
+        To imitate that, the first start after the end of any process advances the clocks. Further starts
+        count as concurrent with that one, and take no more time.
         """
         if self._has_process_ended:
             self._has_process_ended = False
-            self.elapsed_ns += self._process_start_ns
+            self.elapsed_ns += self._process_start_ns  # an offset of all clocks that programs read
         self.started_at[machine.name] = machine.clock.wall_ns() + self.elapsed_ns
 
     def record_process_end(self) -> None:

@@ -465,8 +465,9 @@ class HostThread:
     def wait_unless_hurried(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
         """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early.
 
-        Use this only for a wait that may end early without harm: a preemption, the sleep of a polling thread,
-        or a wait whose condition the caller checks again.
+        Another task calls ``hurry`` if it needs a lock that this thread holds. So use this only for a wait
+        that may end early without harm: a preemption, the sleep of a polling thread, or a wait whose
+        condition the caller checks again.
         """
         scope = trio.CancelScope()
         self._hurry_scope = scope

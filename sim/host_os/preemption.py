@@ -353,7 +353,8 @@ class Preemptor:
     ) -> None:
         """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
 
-        The call counts as a visit of the line of the code under test that has led to it.
+        A preemption is planned for the n-th *visit* of a source line by a thread. This call counts as a visit
+        of the innermost line of the code under test on the stack.
 
         Args:
             thread: The calling thread, which must be preemptible.
@@ -365,8 +366,9 @@ class Preemptor:
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
             self._offer_preemption(thread, frame, call, by_user_line)
             return
+        # A library or the simulator makes the call, so search the stack for the code that has caused it.
         indirect_call = _trace_indirect_call(frame)
-        if indirect_call is not None:
+        if indirect_call is not None:  # None if the cause is the test runner or an import
             self._offer_preemption(thread, indirect_call.frame, indirect_call.function, by_user_line)
 
     def start_preempting_in_code(self, thread: Preemptible) -> None:
@@ -678,8 +680,10 @@ class Preemptor:
         self.fired.append(fault)
         self.on_preempt(fault, thread.name, locate(frame))
         delay_ns = fault.amount * _NS_PER_MICROSECOND
-        extra_rounds = fault.duration  # in a ``Preemption``, this field is not a time
-        if fault.is_stall:
+        # After the delay, the thread lets all other runnable tasks run this many more times. A ``Preemption``
+        # stores that count in the field ``duration``, which it inherits from ``Fault``.
+        extra_rounds = fault.duration
+        if fault.is_stall:  # a long pause, whose end the test may have to wait for
             self._record_stall(thread.process, fault.kind, end_ns=self._engine.now + delay_ns)
         thread.preempted_at = fault.site  # the watchdog reads this if the run hangs meanwhile
         thread.wait_unless_hurried(self._sleep_then_yield, delay_ns, extra_rounds)

@@ -198,7 +198,9 @@ class Importer:
         # A subclass of the loader may transform the source, so its code is not cached.
         if not self._switcher.is_in_command or type(loader) is not SourceFileLoader:
             return _real_get_code(loader, name)
-        self._switcher.active.may_have_new_patches = True  # the module may patch the standard library
+        # The module may patch the standard library, which all processes share. This flag makes the next
+        # switch of processes look for such patches, and hide them from the other processes.
+        self._switcher.active.may_have_new_patches = True
         # The cache reads the real disk, where a relative path would start in the wrong directory.
         if not loader.path.startswith("/"):
             loader = SourceFileLoader(name, _absolute_path(loader.path))

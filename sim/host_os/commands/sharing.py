@@ -96,7 +96,7 @@ class SharedNamespaces:
 
     def __init__(self, shared: SharedNames) -> None:
         self._shared = shared
-        #: The namespaces as all processes see them.
+        #: The saved attributes of the shared modules and classes. A comparison reveals a command's patches.
         self._snapshots: list[_Snapshot] = []
         #: The names of the modules that have a snapshot.
         self._watched: set[str] = set()

@@ -503,7 +503,8 @@ def _uri_and_mutex(database: Any, is_uri: bool, process: Process) -> tuple[str, 
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
         path = cache.prefix + path
         query = f"{query}&mode=memory"  # or SQLite would take a prefixed ":memory:" for a file name
-        mutex = cache.mutex  # these connections share a real mutex, too
+        # Inside SQLite, these connections share a real mutex. A thread must wait for a simulated one instead.
+        mutex = cache.mutex
     else:
         mutex = _Mutex()
 

@@ -74,8 +74,8 @@ def inject_disk_faults(file_system: FileSystem, *, allocates: bool = False) -> N
     Args:
         allocates: The operation needs new blocks, so it can fail with ENOSPC. All other failures are EIO.
     """
-    current_process().disk_operation()
-    error = file_system.disk.random_error()
+    current_process().disk_operation()  # raises ``ProcessDied`` after a crash
+    error = file_system.disk.random_error()  # ENOSPC or EIO, regardless of the operation
     if error is None:
         return
     if allocates and error.errno == errno.ENOSPC:

@@ -464,7 +464,8 @@ class FileSystem:
             self.machine.count("disk.torn")
 
     def _snapshot(self) -> dict[str, _NodeState]:
-        """Return the state of every node, by path. A power cut replaces ``data``, so that needs no copy."""
+        """Return the state of every node by path, in order to describe what a power cut loses."""
+        # ``data`` needs no copy: a power cut gives a node a new buffer, and leaves the old one unchanged.
         return {
             path: _NodeState(node, node.attributes, node.contents.data, node.contents.size)
             for path, _, _, node in self.root.walk()

@@ -239,8 +239,7 @@ class OpenFile(NodeDescription):
         """Let faults act on a write that is about to happen, and return the part of ``data`` to write.
 
         Raises:
-            OSError: A fault fails this write; or a fault has made the previous write short; or this write
-                immediately repeats one that a fault has failed.
+            OSError: A fault fails this write, or a fault of the previous write still has an effect.
             ProcessDied: A fault has killed the caller.
         """
         now = self.file_system.disk.engine.now
@@ -255,11 +254,12 @@ class OpenFile(NodeDescription):
                 raise disk_error(errno.ENOSPC)
             inject_disk_faults(self.file_system, allocates=True)
         except OSError as error:
-            # Remember the failure, in order to recognize a repetition of this write.
             self._last_write_was_short = False
             self._failed_write = _FailedWrite(bytes(data), code=error.errno or errno.EIO, time_ns=now)
             raise
 
+        # After a failed flush, Python's ``close`` immediately writes the same data again. A real disk would
+        # still be failing, so that write gets the same error.
         if previous_failure is not None:
             self._fail_if_repetition(previous_failure, data, now)
 

@@ -477,7 +477,7 @@ def _range_of_subscript(index_or_slice: Any, length: int) -> tuple[int, int]:
     positions = range(length)[index_or_slice]
     if isinstance(positions, int):
         return positions, positions + 1
-    if not positions:  # any range includes an empty slice
+    if not positions:  # an empty slice has no positions to include, so an arbitrary short range will do
         return -1, 1
     ends = (positions[0], positions[-1])  # a slice can run backward
     return min(ends), max(ends) + 1

@@ -119,11 +119,13 @@ class LoopThread:
             raise
         finally:
             self._join_or_freeze(thread)
-            self.barrier.finish()  # reports the last system calls that it has blocked
+            # The barrier blocks the run's real system calls. Let it report the last ones now.
+            self.barrier.finish()
 
         result = self._result
         self._result = None
-        if result is None:  # the thread hangs, and the watchdog has called ``abandon``
+        if result is None:
+            # The thread hangs, and the watchdog has ended the wait. It replaces this error with its report.
             raise _Interrupted
         value: T = result.unwrap()
         return value

@@ -173,9 +173,9 @@ class Socket(socket.socket):
         return self._timeout > 0
 
     def _is_fully_blocking(self) -> bool:
-        """Return whether a call waits without a timeout.
+        """Return whether the socket has no timeout, and its descriptor does not have O_NONBLOCK either.
 
-        Only such a call continues after a partial transfer.
+        Only then does ``send``, or ``recv`` with MSG_WAITALL, wait until all of its bytes are transferred.
         """
         return self._timeout is None and self._may_wait()
 

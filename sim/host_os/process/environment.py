@@ -40,10 +40,10 @@ _SEED_BYTES: Final = 32
 
 
 def _clock_for_reading() -> HostClock | None:
-    """Count a reading of the clock, and return that of the caller's host. Return None outside any process.
+    """Return the clock of the caller's host, which the caller is about to read; None outside any process.
 
-    Computing takes no virtual time, so a loop that waits by reading the clock would never end. To let it end,
-    a thread sleeps here after many readings, and a main thread runs its signal handlers here.
+    Computing takes no virtual time, so a loop that polls the clock would never end. A thread therefore sleeps
+    here after many readings. Such a loop may also wait for a signal, so a main thread runs its handlers here.
     """
     thread = None if Kernel.current is None else Kernel.current.running_thread
     if thread is None:  # the caller is a Trio task, or is outside the simulation

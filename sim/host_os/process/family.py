@@ -59,6 +59,7 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
         kernel.pass_descriptor_to_child(descriptor, child)
     parent_state.children.append(child)
 
+    # When either process ends, it must close the descriptors that they share, and update its relatives.
     _install_end_hooks(parent)
     _install_end_hooks(child)
 

@@ -401,9 +401,12 @@ class Owners(trio.abc.Instrument):
     def __init__(self) -> None:
         #: The objects with finalizers, by the process that has created them. None stands for all modules.
         self._owned: dict[Process | None, _OwnedObjects] = {}
-        self._markers: list[_OwnerMarker] = []  # keeps those in the youngest generation alive
+        #: The garbage collector lists new objects in order of creation. A marker is created at each switch of
+        #: processes, so an object belongs to the process of the marker before it. This list keeps the markers
+        #: alive until the next scan of the new objects.
+        self._markers: list[_OwnerMarker] = []
         self._current_owner: Process | None = None  # of the objects that are created now
-        self._is_own_collection = False  # ``_record_new_objects`` has started the collection in progress
+        self._is_own_collection = False  # this class, and not a program, has started the current collection
 
     @contextmanager
     def tracking(self) -> Iterator[None]:

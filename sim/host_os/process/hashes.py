@@ -80,9 +80,10 @@ def _assign_hash(item: object) -> None:
 
 
 def numbered_hash(item: object) -> int:
-    """Stand in for ``object.__hash__``. An object from before the run keeps its hash by address."""
+    """Stand in for ``object.__hash__``, with a hash that is the same in a replay, unlike an address."""
+    # An object got its entry, which is computed from the seed and the order of creation, when it was created.
     entry = _hashes.get(id(item))
-    if entry is None:
+    if entry is None:  # the object is older than the run, and a set may already contain it under this hash
         return object.__hash__(item)
     return entry.value
 

@@ -265,7 +265,10 @@ def _handle_own_signals() -> None:
 
 
 def pause() -> None:
-    """Stand in for ``signal.pause``. Linux delivers a signal to the main thread, so no other one wakes."""
+    """Stand in for ``signal.pause``: block until the caller has run a signal handler.
+
+    Linux delivers a signal to the main thread, so any other thread blocks forever.
+    """
     system_call()
     state = current_kernel().state()
     is_main = _in_main_thread()
@@ -274,7 +277,7 @@ def pause() -> None:
     def has_handled_signal() -> bool:
         return is_main and state.handled_signals != handled_before
 
-    # No queue is needed: ``block`` wakes a main thread for each signal, and runs the handler.
+    # In a main thread, ``block`` itself wakes for each signal, runs the handler, and checks the condition.
     block("signal.pause", has_handled_signal, seconds=None)
 
 

@@ -154,9 +154,10 @@ class LockTable:
         #: By the ``id`` of a lock or queue, the threads that sleep on it. The inner dictionary maps the
         #: ``WaitQueue`` that wakes one such thread to that thread's process.
         self._waiters: dict[int, dict[WaitQueue, Process]] = {}
-        #: For each thread in ``wait``, a function that returns whether the thread has been woken.
+        #: For each thread that waits for a lock or queue, a function that returns whether it has been woken.
         self._was_woken_by_thread: dict[HostThread, Callable[[], bool]] = {}
-        #: The lock whose preempted holder runs inside ``_hurry``, or None.
+        #: A Trio task cannot block on a lock that a preempted thread holds, so ``_hurry`` lets that thread
+        #: run until it releases the lock. This is the lock during that time, and None otherwise.
         self._lock_being_hurried: Any = None
         kernel.on_thread_killed = self._release_locks_of_dead_processes
 
@@ -880,7 +881,7 @@ def _acquire_restore(self: Any, state: Any) -> None:
     if _classify_call(caller) is not _UNSIMULATED_CALL:
         # Only the real method can restore ``state``, but it would block in real time. So first acquire the
         # lock in virtual time and release it again. No other thread can run before the real method takes it.
-        # The deadlock check may assume that the caller will release the lock later, as ``with`` does.
+        # ``is_with_statement`` lets the deadlock check assume that this thread itself will release the lock.
         _simulate_acquire(self, caller, _CONDITION_REACQUIRE, seconds=None, is_with_statement=True)
         if not self._is_owned():  # the process has died during the wait
             return

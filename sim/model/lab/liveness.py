@@ -264,7 +264,10 @@ class _LivenessPhase:
             raise RuleViolation("removed leader", text)
 
     def stop_minority(self) -> None:
-        """Stop all but a majority of the members. No change may be in progress."""
+        """Keep a random bare majority of the members running, and stop all other servers.
+
+        No membership change may be in progress, because this considers only the committed configuration.
+        """
         members = self._committed_members()
         rng = random.Random(self._world.settings.seed)
         majority = rng.sample(members, len(members) // 2 + 1)

@@ -85,7 +85,8 @@ class Rules:
     ) -> None:
         self.committed_configurations = [CommittedConfiguration(0, members)]
         self.clients = ClientRules(invariants, requires_read_index=requires_read_index)
-        self._invariants = invariants  # checks figure 3, and knows the leaders and the committed log
+        # Checks the Raft paper's safety properties (figure 3), and knows the leaders and the committed log.
+        self._invariants = invariants
         self._state_on_disk = state_on_disk
         self._elections = ElectionRules(strict=strict, has_crashes=has_crashes)
         self._followers = FollowerRules()
@@ -95,8 +96,9 @@ class Rules:
         self._has_crashes = has_crashes
         # By follower and term, the highest index that the follower has acknowledged to the leader.
         self._acknowledged: dict[tuple[int, int], int] = {}
-        # The same for the current step. These join ``_acknowledged`` only after its log changes have been
-        # checked, because a follower may replace an entry and acknowledge the new one in the same step.
+        # The same for the current step. A follower must not remove an acknowledged entry, but it may replace
+        # an entry and then acknowledge the new one in one step. So these indexes join ``_acknowledged`` only
+        # after the step's changes to the log have been checked.
         self._acknowledged_in_step: dict[tuple[int, int], int] = {}
         self._valid_snapshots: set[Snapshot] = set()  # already compared with the committed log
         # By term, the number of heartbeats at which the leader could have committed the first entry of that
@@ -140,8 +142,9 @@ class Rules:
         The acknowledgment is recorded, because the follower must not remove these entries in this term.
         """
         index = reply.match_index
-        if index <= self._acknowledged.get((sender.me, reply.term), -1):
-            return  # checked for an earlier reply
+        highest_checked = self._acknowledged.get((sender.me, reply.term), -1)
+        if index <= highest_checked:
+            return
         # The lab updates ``sender.state`` and ``sender.in_memory`` only after the handler, which is still
         # running. So read the log from the student's own object.
         server = sender.student_server
@@ -149,9 +152,10 @@ class Rules:
         if index > last_index:
             text = f"n{sender.me} acknowledges index {index}, but its log ends at {last_index}"
             raise RuleViolation("match index", text)
-        entry_term = Server.term_at(server, index)  # the student may have overridden the method
+        entry_term = Server.term_at(server, index)  # the lab's method, even if the student has overridden it
         if self._has_crashes:
             _check_saved_before_acknowledging(sender, reply, entry_term)
+        # This moves to ``_acknowledged`` after the handler, which may have removed entries before it replied.
         self._acknowledged_in_step[sender.me, reply.term] = index
 
     def check_handled_message(self, node: Incarnation, before: RaftState, has_reset_timer: bool) -> None:

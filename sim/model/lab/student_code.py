@@ -218,7 +218,8 @@ class SharedState:
         self._original_contents = {
             variable: self._copy_contents(value) for variable, value in self._original_values.items()
         }
-        self._fingerprints = self._current_fingerprints()  # of the unchanged variables
+        # For each variable, a text such as its ``repr``. If the text differs later, a server has changed it.
+        self._fingerprints = self._current_fingerprints()
 
     def _find_classes(self, server_class: ServerClass) -> list[type]:
         """Return the server's classes and all other classes that the student's modules define, each once."""

@@ -98,9 +98,11 @@ class LabWorld(World):
         self._server_class = server_class  # the student's solution
         self._lab_recorder = recorder  # None unless the run is recorded
         self._has_crashes = ActionKind.CRASH in acts  # servers must save their state
-        self._delivered_count = 0  # of messages
+        # These two counts of messages detect servers that reply to each other forever.
+        self._delivered_count = 0
         self._delivered_at_last_change = 0  # the count when a server's state last changed
-        self._unchecked_responses: list[tuple[Request, str]] = []  # of the current step, in a strict run
+        # The responses to clients in the current step, which a strict run checks when the step has ended.
+        self._unchecked_responses: list[tuple[Request, str]] = []
         self.rules = Rules(
             self.invariants,
             first_members,

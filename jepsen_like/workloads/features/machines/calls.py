@@ -74,6 +74,7 @@ async def run_calls(feature: FeatureClient) -> None:
         return
     if feature.iterations == 0:
         # A run has too few iterations to draw every check. This one is cheap, so every run begins with it.
+        # It races a call with the deletion of its lock. A late deletion gives the call a chance to win.
         await check_fencing(feature, late_deletion_probability=1.0)
     check = weighted_choice(feature.rng, _CHECK_WEIGHTS)
     await check(feature)

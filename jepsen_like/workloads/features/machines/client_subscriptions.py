@@ -259,7 +259,11 @@ class _CompetingConsumers:
                 await self._acknowledge(events, position)
 
     def _wants_to_abandon(self, is_last_story: bool) -> bool:
-        """Decide at random whether a consumer leaves without acknowledging the story that it has received."""
+        """Decide at random whether a consumer leaves without acknowledging the story that it has received.
+
+        That tests whether the next consumer receives the story (an event) again. The last story is the last
+        chance for this test, so it has a higher probability.
+        """
         if self.abandonments_left == 0:
             return False
         probability = 0.4 if is_last_story else 0.15

@@ -105,14 +105,15 @@ class _FeedModel:
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
-        # This model's requests are valid only while this lock exists. Its key sorts after those of all
-        # earlier models, so that ``load`` can delete their locks as one range.
+        # This model's requests take effect only while this lock exists. ``load`` deletes the locks of earlier
+        # models, so that their delayed requests fail. Those keys sort before this one, and so form one range.
         self.lock = rpc.Held(key=_LOCK_PREFIX + b"%016x" % unique_number(feature))
         self.first_event = 1  # the number of the oldest retained event
         self.last_event = 0  # the number of the newest event
         self.positions: dict[str, int] = {}  # by subscription, the last acknowledged event
-        self.opened_with_own_lock: set[str] = set()  # names of subscriptions
-        # The names of the subscriptions whose removal has an unknown outcome. The next model inherits them.
+        # The subscriptions that this model has opened with ``lock``. It may acknowledge only in these.
+        self.opened_with_own_lock: set[str] = set()
+        # The subscriptions whose removal has an unknown outcome. The next model repeats those removals.
         self.unconfirmed_removals: list[str] = feature.recorder.shared.setdefault(
             "g/machine-calls/removing", []
         )

@@ -213,7 +213,7 @@ class _MeterModel:
         if races_with_query:
             await self.feature.concurrently(add, self._read_after_short_delay)
         else:
-            await self.feature.concurrently(add)
+            await self.feature.concurrently(add)  # alone, but in its own task as in the race
 
     async def _take_random_follow_up_action(self, token: int) -> None:
         """After a call, cancel its timer, set that timer again, read the counter, or do nothing.

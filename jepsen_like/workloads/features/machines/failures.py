@@ -97,6 +97,8 @@ class _Fragile(StateMachine):
         """Count a run, unless it belongs to an earlier check."""
         if job.check != self.check:
             return
+        # The job may simulate a timeout or an exit. The member must then discard the writes of this command,
+        # so write a count that no query may ever return.
         if _try_to_harm_member(job):
             self.runs = _MUST_BE_DISCARDED
         else:

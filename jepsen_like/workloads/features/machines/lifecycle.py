@@ -111,10 +111,10 @@ class _StockModel:
         self.command_number = 0  # of the latest command; lets the state machine ignore a duplicate
         self.last_event = 0  # the number of the last event that ``StockA.fill`` has emitted
         self.fired_timer_keys: set[int] = set()  # as of the latest query
-        self.exported = rpc.ExportResponse()  # the state before the latest move
+        self.exported = rpc.ExportResponse()  # the state just before it last moved to another release
         # ``all_steps`` sets the other attributes. The index of each list is the key of an item.
         self.rng: Random
-        self.release: Any  # the class that has the state now
+        self.release: Any  # the version of the state machine, such as ``StockA``, that has the state now
         self.initial_prices: list[int]  # events and timers keep these, even if their item is edited
         self.items: list[ItemModel]
         self.timer_delays: list[float]  # in seconds
@@ -148,7 +148,7 @@ class _StockModel:
         rng = self.rng
         self.release = StockA
         item_count = rng.randint(_TIMER_COUNT, _ITEMS_MAX)  # each timer needs an item
-        # The price of an item is its key, except that up to two items are broken.
+        # The price of an item is its key. But up to two items get a price that makes their conversion fail.
         self.initial_prices = list(range(item_count))
         broken_count = rng.choice((0, 0, 1, 2))
         for key in rng.sample(range(item_count), broken_count):

@@ -75,7 +75,7 @@ def _variant_of_stock_schema(
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
-    last_step_number = len(steps)  # steps are numbered from 1, so 0 stands for none
+    last_step_number = len(steps)  # the stamp of a fully converted row; steps are numbered from 1
     # An import accepts a schema only if it also describes how the rows of each field are stored.
     stored = {
         name: Stored(row=name, shape=shape, stamp=last_step_number, steps=steps)

@@ -180,8 +180,8 @@ async def check_session(feature: FeatureClient) -> None:
     next iteration then sends all eight again, often to another leader.
     """
     session = await _open_session(feature)
-    # ``first_pending`` is the lowest number whose outcome the client still awaits. A round sends the calls
-    # below ``first_pending + _PENDING_CALLS_MAX``, all of which must exist.
+    # In each round, the client awaits the outcomes of ``_PENDING_CALLS_MAX`` consecutive calls, from the
+    # number ``first_pending`` on. That window must not extend beyond the session's last call.
     highest_first_pending = _CALLS_PER_SESSION - _PENDING_CALLS_MAX
     two_values = feature.rng.choices(range(highest_first_pending + 1), k=2)
     earlier, later = sorted(two_values)  # a client never lowers ``first_pending``
@@ -426,14 +426,17 @@ class _CallsWithIdempotencyKeys:
         await _check_stored_keys(self.feature)
 
     async def _send_and_check(self, arguments: _EnterArguments) -> None:
-        """Send one call. It must return its own result, from its first run, unless a limit excuses it."""
+        """Send a call with an idempotency key, and check that it runs only once and returns its own result.
+
+        The cluster limits the keys and results that it keeps, which may justify a lost result or a rerun.
+        """
         result = await _enter_with_key(self.feature, arguments)
-        if result is None:
+        if result is None:  # the call has run, but the cluster has not kept its result
             self._check_dropped_result_is_justified(arguments.size)
             return
         what = "the result for an idempotency key"
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
-        if result.previous_run is not None:
+        if result.previous_run is not None:  # the state machine has seen this token before
             await self._check_second_run_is_justified(result.previous_run, result.run)
 
     def _check_dropped_result_is_justified(self, result_size: int) -> None:

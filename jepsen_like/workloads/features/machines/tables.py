@@ -161,13 +161,17 @@ class _LedgerModel:
         feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
     async def compare_queried_state(self, feature: FeatureClient) -> None:
-        """Call a query that reads all tables and then runs a new program, and compare both with the model."""
+        """Call a query that reads all tables and then runs a new program, and compare both with the model.
+
+        A *program* is a series of random table operations that a seed determines.
+        """
         seed = unique_number(feature)
-        since = len(self.applied_seeds)  # the report lists the commands that follow these known ones
+        # The model knows this many commands. The report lists the later ones, so that the model can catch up.
+        since = len(self.applied_seeds)
         report = await call(feature, Ledger.read, seed, since)
-        position = self._replay_earlier_commands(feature, since, report)
+        applied_count = self._replay_earlier_commands(feature, since, report)
         # Repeat the steps of ``Ledger.read`` on a copy, because the writes of a query are discarded.
-        state = self._copy_of_state_at(position)
+        state = self._copy_of_state_at(applied_count)
         expected = observe_tables(state)
         expected += run_program(state, seed)
         _compare_observations(feature, report, expected)

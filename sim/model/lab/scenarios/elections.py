@@ -116,8 +116,9 @@ def votes_between_logs(script: Script) -> None:
     script.elect_and_isolate(newest, voters=empty)
     script.append_commands(newest)
     _depose_leaders(script, (longest, newest), deposer=shortest, voters=empty)
-    # Each of the three servers with entries campaigns twice.
-    # A voter must compare the last terms of the logs first, and their lengths only if those are equal.
+    # Each of the three servers with entries campaigns twice, but is isolated before the votes arrive, so the
+    # logs stay as they are. The lab checks each vote: a voter must compare the last terms of the logs first,
+    # and their lengths only if those are equal.
     candidates = script.rng.sample((longest, shortest, newest), 3)
     for candidate in candidates * 2:
         script.request_votes_and_isolate(candidate, voters=script.other_servers(candidate), extra_delays=0)

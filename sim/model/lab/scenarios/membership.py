@@ -300,7 +300,7 @@ def leader_removes_itself(script: Script) -> None:
 
 
 def duplicate_change(script: Script) -> None:
-    """After two changes, a follower receives the request with the first one again. It then campaigns."""
+    """After two membership changes, a follower receives the AppendEntries with the first one again."""
     leader, follower, _, first_added, second_added = script.servers
     script.elect_and_commit(leader, followers=script.other_members(leader))
     _commit_change(script, leader, first_added)
@@ -309,6 +309,7 @@ def duplicate_change(script: Script) -> None:
     # The old request must not take the follower back to the configuration of the first change.
     _isolate_and_drain(script)
     script.replay_old_messages(to=follower, kinds=[AppendEntries], limit=UNLIMITED, before=between_changes)
+    # As a candidate and a leader, the follower reveals whether it still counts ``second_added`` as a member.
     _campaign_and_lead(script, server=follower, changed=second_added)
 
 

@@ -110,7 +110,11 @@ def uneven_followers(script: Script) -> None:
 
 
 def partial_requests(script: Script) -> None:
-    """A follower with stale entries gets short requests that start anywhere in the leader's log."""
+    """A follower with stale entries gets short AppendEntries that start anywhere in the leader's log.
+
+    The follower is the old leader. It must not commit its stale entries, and may remove entries only if a
+    request conflicts with them.
+    """
     rng = script.rng
     old, new, *rest = script.servers
     script.elect_and_commit(old, followers=[new, *rest])

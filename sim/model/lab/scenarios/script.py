@@ -180,9 +180,10 @@ class Script:
         raise Abandoned
 
     def _make_voters_forget_leader(self, voters: Sequence[int]) -> None:
-        """Let the voters time out in isolation, so that they cannot win an election themselves.
+        """Let the election timers of the voters expire, so that they will respond to a candidate.
 
-        Until its election timeout, a voter may trust its leader and ignore candidates (thesis 4.2.3).
+        Until its election timeout, a voter may trust its leader and ignore candidates (thesis 4.2.3). The
+        voters are isolated first, so that none of them wins an election itself.
         """
         self.isolate_all()
         for voter in voters:
@@ -332,9 +333,10 @@ class Script:
         self.deliver_entries(leader, follower, after_index=0)
 
     def replicate_range(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
-        """Let followers store and acknowledge only ``count`` entries after ``after_index``. Isolate them all.
+        """Replicate only the ``count`` entries after ``after_index``, and let the leader commit them.
 
-        The lab builds the requests itself, because the solution might send its whole log.
+        The lab builds the requests itself, because the student's leader might send its whole log. All servers
+        are isolated afterward.
         """
         self.connect_only([leader, *followers])
         for follower in followers:

@@ -189,9 +189,9 @@ def _offer_false_confirmations(script: Script, *, old: int, loyal: int, rest: li
 def _reelect_with_stale_store(script: Script, *, old: int, new: int, rest: list[int]) -> None:
     """Elect an old leader again while a get from its earlier term is still pending.
 
-    This catches a solution that keeps its pending gets when it steps down. Suppose that the get waits for
-    round 3 of the heartbeats. In the new term, a majority replies to round 3 too, and the solution responds
-    from a store that lacks the write of the leader ``new``.
+    Meanwhile, the leader ``new`` has completed a write. This catches a solution that keeps its pending gets
+    when it steps down. A get waits until a majority has replied to a numbered round of heartbeats, say round
+    3. The new term has a round 3 too, after which such a solution responds from a store that lacks the write.
     """
     # The log of ``old`` catches up, so that it can win. But the stall keeps it from applying the write.
     script.stall_applying(old, duration_us=200_000)
@@ -230,6 +230,7 @@ def late_confirmation(script: Script) -> None:
 def rounds_of_earlier_term(script: Script) -> None:
     """A replaced leader receives rejections that look as if they confirmed a get.
 
+    A leader numbers its rounds of heartbeats, and serves a get once a majority has replied to a new round.
     Example: the leader sends round 5 of its heartbeats in term 1, restarts, and leads term 2. A follower then
     receives the old request again, and rejects it with term 2 and round 5. To a leader that does not look at
     ``success``, this seems to confirm any get that waits for one of the first rounds of term 2.
@@ -253,8 +254,8 @@ def rounds_of_earlier_term(script: Script) -> None:
     # A new leader completes a write.
     script.elect_and_isolate(new, voters=rest)
     script.call_and_apply(new, client=2, operation="append", followers=rest)
-    # The replaced leader receives a get, and then the rejections, which must not confirm it. The timer
-    # expires before and after those, because a solution may start rounds and serve gets only then.
+    # The replaced leader receives a get, and then the rejections, which must not confirm it. A solution may
+    # start rounds and serve gets only on its heartbeat timer, so fire that before and after the rejections.
     script.call_or_retry(leader, client=3, operation="get")
     script.send_heartbeats(leader)
     script.replay_old_messages(to=leader, limit=UNLIMITED, before=after_rejections)
