@@ -93,9 +93,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
     member: int  # the ID of the member that makes the attempt, or ``_NO_MEMBER``
     time: float  # a value of ``Time.elapsed``
     is_upgrade: bool  # see ``CrashSuspect``; such a row never expires
-    request: (
-        bytes  # the only request that is blamed_request if the member does not respond, or ``_ALL_REQUESTS``
-    )
+    request: bytes  # the only request that is blamed if the member does not respond, or ``_ALL_REQUESTS``
 
     @property
     def is_given_up(self) -> bool:
