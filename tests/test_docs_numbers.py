@@ -214,7 +214,7 @@ def storage_phrases() -> list[str]:
         f"a tail of {MEMBER.snapshot_catchup_entries:,} entries",
         f"up to {size(committer.TAIL_BYTES)}, so that",
         f"{MEMBER.compaction_batch_limit:,} at a time",
-        f"with pauses of {milliseconds(MEMBER.compaction_sleep_interval)}",
+        f"with pauses of up to {milliseconds(MEMBER.compaction_sleep_interval)}",
         f"cleans at most {record_chunks._REWRITES} chunks",
         f"deletes at most {record_chunks._REWRITES * record_chunks._DELETES_PER_REWRITE:,} that",
         f"waits up to {seconds(SHARED.watch_stall_ms / 1000)} for a client",
