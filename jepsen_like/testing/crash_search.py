@@ -182,7 +182,7 @@ class CrashSearch:
         """Fail one file call in each run, and return the first run in which the test fails.
 
         This stops when ``budget.spent`` reaches ``allowance_end``. With ``must_cover_all_lines``, it goes on
-        until it has failed one call of each source line.
+        until it has failed one call of each source line, for up to ``_REQUIRED_LINES_MAX`` runs.
 
         Args:
             kinds: The ways in which a call may fail, such as "no-space".
@@ -421,7 +421,7 @@ class _CrashSweep:
 
 def _call_fault_kinds(stage: Stage) -> list[str]:
     """Return the kinds of fault that a stage tries at each file call, such as "no-space"."""
-    # One stage crashes a program with a kill, and the others with a power cut. A failed file call has the
+    # One stage crashes a program with a kill, and others with a power cut. A failed file call has the
     # same effect in all of them, so only the former tries these faults.
     if stage.crash_kind != "kill":
         return []

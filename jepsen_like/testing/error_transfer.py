@@ -315,7 +315,7 @@ def _expression_span(trace: TracebackType) -> _ExpressionSpan | None:
     if position is None:
         return None
     line, last_line, column, last_column = position
-    # A ``_ExpressionSpan`` must start in the traceback's line. Python omits the columns of some instructions.
+    # The span must start in the traceback's line. Python omits the columns of some instructions.
     if line != trace.tb_lineno or last_line is None or column is None or last_column is None:
         return None
     return _ExpressionSpan(column, last_line, last_column)

@@ -417,7 +417,7 @@ class FaultPlacer:
 
         Favor power cuts in a system with files, and late messages in one with broadcasts.
         """
-        if name == "lost writes":  # its faults are power cuts, which are tried only if the test uses files
+        if name == "lost writes":  # mostly power cuts; it applies only to a test that writes files
             return 2
         if name == "late messages" and "broadcast" in self._operations_by_role:
             return 2

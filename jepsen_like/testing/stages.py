@@ -64,8 +64,8 @@ def stages_for(
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # No writes can be lost, so one stage suffices. Its weight is the total of the three stages that it
-        # replaces (4 + 3 + 2), so that the stage for thread races gets the same share in both cases.
+        # No writes can be lost, so one stage suffices. Its weight is the total of the up to three stages that
+        # it replaces (4 + 3 + 2), so that the stage for thread races gets a similar share in both cases.
         stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash_kind="kill")]
     if kinds and baseline.has_threads:
         stages.insert(0, _stage_for_thread_races(baseline, stages[0].file_system))

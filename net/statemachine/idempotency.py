@@ -158,7 +158,7 @@ class IdempotencyKeys:
 
     def _has_expired_key(self, user_hash: bytes, usage: _Usage, now: float) -> bool:
         """Return whether the oldest key of a user has expired."""
-        if usage.key_count == 0:
+        if usage.key_count <= 0:
             return False
         oldest = self._load_record(_record_key(user_hash, usage.first))
         return oldest.time + RETENTION_SECONDS <= now

@@ -83,7 +83,7 @@ class Lifecycle:
 
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
-        #: The unfinished import, renaming or deletion of each state machine that has one, by name.
+        #: By name, the unfinished imports, renamings and deletions, and the markers of renamed machines.
         self.operations = stored_operations(rows)
         #: The class that each member runs, by state machine and member ID. The leader sets this per request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}

@@ -63,7 +63,10 @@ _decode: Final = msgspec.msgpack.Decoder(Operation).decode
 
 
 def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
-    """Return the unfinished import, renaming or deletion of each state machine that has one, by name."""
+    """Return the unfinished import, renaming or deletion of each state machine that has one, by name.
+
+    The old name of a renamed state machine also has an entry, which stays after the renaming has finished.
+    """
     rows = groups.get(OPERATIONS)
     if not rows:
         return {}

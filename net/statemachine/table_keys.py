@@ -139,7 +139,7 @@ def _encoder_for(info: Any, enclosing: tuple[object, ...]) -> _Encoder:
         info: The type, as ``msgspec.inspect`` describes it.
         enclosing: The types that enclose it.
     """
-    is_recursive = any(info is enclosing for enclosing in enclosing)
+    is_recursive = any(info is outer for outer in enclosing)
     if is_recursive:
         raise TypeError(_UNSUPPORTED_KEY_MESSAGE)
     enclosing = (*enclosing, info)

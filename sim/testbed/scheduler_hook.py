@@ -3,7 +3,8 @@
 The ports of a ``World`` defer the wakeups of a paused program, but ordinary Trio code has other ways to wake
 tasks. This scheduler hook therefore filters every task before it runs. Tasks of a paused host are deferred
 until it resumes. Tasks of a killed program raise ``ProcessDied`` at their current await, even in a shielded
-scope, so only their ``finally`` blocks run. A user's task that polls is charged time, as a thread is.
+scope, so only their ``finally`` blocks run. A user's task that polls is *charged* time: it must sleep for a
+while, so that virtual time advances.
 """
 
 from __future__ import annotations

@@ -99,9 +99,8 @@ def _is_converting(machine: Machine, name: str, after: int) -> bool:
 
 
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
-    if error := unavailability_error(
-        machine.custom.groups, request.machine
-    ):  # an operation began during the wait
+    # An import, renaming or deletion may have begun during the wait.
+    if error := unavailability_error(machine.custom.groups, request.machine):
         raise error
     log = _log_of(machine, request.machine)
     response = rpc.EventsResponse(first=log.first, last=log.last)

@@ -100,7 +100,7 @@ def _only_if_simulated(method: Any) -> Any:
     """Decorate a method of ``FileIO``, so that it runs only for a simulated file.
 
     For a real file, the wrapper calls the method of the standard ``FileIO`` instead. It also adds the calls
-    of the ``_LOGGED_METHODS`` methods to the call log, which lists a program's calls in a failure report.
+    of ``_LOGGED_METHODS`` to the call log, which lists a program's calls in a failure report.
     """
     inherited = getattr(_RealFileIO, method.__name__)
     # If the inherited member is a property, then its getter is the function to call.

@@ -308,7 +308,7 @@ class FileSystem:
         old_size = contents.size
         # The stamp is the position of this change in the order of all changes on the disk. A journal that
         # persists changes in order, as in ext4, also records a truncation, because that frees blocks. Any
-        # other resize only gets a stamp, and needs an fsync of the file to become durable.
+        # other resize only gets a stamp, and is not durable until the file is synced.
         if new_size < old_size and self.journal.is_ordered:
             stamp = self._journal_next_truncation(node)
         else:

@@ -129,7 +129,7 @@ class TcpTransport(Transport):
         self._is_writing_shut_down = False  # after ``shutdown`` with SHUT_WR or SHUT_RDWR
         self._bytes_written = 0  # by the program, in total
         self._bytes_read = 0  # by the program, in total
-        self._bytes_seen = 0  # read, or shown by a peek or FIONREAD, in total
+        self._bytes_seen = 0  # the position in the stream up to which a peek or FIONREAD has shown the data
         self._rng = current_kernel().io_choices  # random source for short reads and writes
         self._keepalive_settings: KeepaliveSettings | None = None  # None while SO_KEEPALIVE is off
         self._keepalive: Keepalive | None = None  # exists once the socket is connected too

@@ -83,7 +83,7 @@ class _CallKind(Enum):
     UNSIMULATED = auto()
     #: From the program or a library. It waits in virtual time, and the thread may be preempted or killed.
     PROGRAM = auto()
-    #: From the simulator or ``Condition``. It waits in virtual time, but is no point of preemption.
+    #: From the simulator or inside ``Condition``. It waits in virtual time. On a lock, it never preempts.
     INTERNAL = auto()
     #: The internal call with which ``Condition.wait`` sleeps until ``notify``. That lock has no holder.
     CONDITION_SLEEP = auto()

@@ -166,6 +166,6 @@ def stale_votes(script: Script) -> None:
     script.campaign_until_first_vote(first, voters=[rest[0]])
     script.wait(delays=2)
     script.replay_old_messages(to=first, kinds=[VoteReply])
-    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. Two servers have
-    # not voted in that term, so ``second`` can win the same term with their votes: it would have two leaders.
+    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. Finally, ``second``
+    # seeks another term from the two servers that have received no request of that election.
     script.elect_and_isolate(second, voters=[voter, rest[1]])

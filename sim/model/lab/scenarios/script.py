@@ -333,7 +333,7 @@ class Script:
         self.deliver_entries(leader, follower, after_index=0)
 
     def replicate_range(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
-        """Replicate only the ``count`` entries after ``after_index``, and let the leader commit them.
+        """Replicate only the ``count`` entries after ``after_index``, and let the leader try to commit them.
 
         The lab builds the requests itself, because the student's leader might send its whole log. All servers
         are isolated afterward.

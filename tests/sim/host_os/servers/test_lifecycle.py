@@ -161,7 +161,7 @@ def test_wait_for_a_stopped_server_is_bounded(new_world, server_directory, monke
         start(server, *args)
         server._finish_starting()
         monkeypatch.setattr(lockstep, "BUSY_SECONDS", 0.2)
-        os.kill(server._process.pid, signal.SIGSTOP)
+        os.kill(server._main_process.pid, signal.SIGSTOP)
 
     monkeypatch.setattr(lockstep.RealServer, "start", start_and_stop)
     with pytest.raises(ProgramHung, match="Redis on cache has been busy"):
