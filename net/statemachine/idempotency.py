@@ -19,6 +19,7 @@ The leader keeps no index of its own, so a new leader does no work that grows wi
 from __future__ import annotations
 
 from hashlib import blake2b
+from math import inf
 from typing import Final
 
 import msgspec
@@ -30,7 +31,14 @@ from .layout import PendingRows
 from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
 
-__all__ = ["KEYS_MAX", "OUTCOME_BYTES_MAX", "RETENTION_SECONDS", "IdempotencyKeys", "KeyedCall"]
+__all__ = [
+    "KEYS_MAX",
+    "OUTCOME_BYTES_MAX",
+    "RETENTION_SECONDS",
+    "IdempotencyKeys",
+    "KeyedCall",
+    "check_imported_key_row",
+]
 
 #: A key expires this much replicated time after its first use.
 RETENTION_SECONDS: Final = 86_400
@@ -44,6 +52,9 @@ _STEP_KEYS: Final = 500
 _USERS: Final = "/key-users"
 _RECORDS: Final = "/keys"
 _INDEX: Final = "/key-index"
+_HASH_BYTES: Final = 16
+#: An imported counter must be below this, so that it still fits into 64 bits after any number of calls.
+_COUNTER_LIMIT: Final = 1 << 62
 
 
 class _Usage(msgspec.Struct, array_like=True):
@@ -100,6 +111,8 @@ class IdempotencyKeys:
         if record_key is None:
             return None
         record = self._load_record(record_key)
+        if record.index != call.index_key:  # an edited import has left out the record of this key
+            return DROPPED
         if record.method != call.method or record.arguments != call.arguments_hash:
             return _key_reuse_failure(call, record)
         return DROPPED if record.outcome is None else record.outcome
@@ -173,7 +186,13 @@ class IdempotencyKeys:
         self._rows.write(self._users_group, user_hash, data)
 
     def _load_record(self, record_key: bytes) -> _Record:
-        return msgspec.msgpack.decode(self._rows[self._records_group][record_key], type=_Record)
+        """Return the record of a key. A missing one is replaced by an expired record without an outcome."""
+        data = self._rows[self._records_group].get(record_key)
+        # An import checks each row alone, so an edited file can count keys whose records it lacks. An error
+        # here would stop each leader in turn, because keys expire outside any call.
+        if data is None:
+            return _Record(index=bytes(_HASH_BYTES), time=-inf, method="", arguments=b"", outcome=None)
+        return msgspec.msgpack.decode(data, type=_Record)
 
     def _delete_oldest_key(self, user_hash: bytes, usage: _Usage) -> int:
         """Delete the oldest key of a user, update ``usage``, and return the size of the key's outcome."""
@@ -221,8 +240,32 @@ class IdempotencyKeys:
         return len(data)
 
 
+def check_imported_key_row(group_suffix: str, key: bytes, value: bytes) -> None:
+    """Check a row of an import, if it belongs to idempotency keys. Rows of other groups pass.
+
+    Raises:
+        ValueError, msgspec.MsgspecError: The row is malformed.
+    """
+    if group_suffix == _USERS:
+        usage = msgspec.msgpack.decode(value, type=_Usage)
+        has_valid_numbers = 0 <= usage.first <= usage.first_outcome <= usage.end < _COUNTER_LIMIT
+        has_valid_totals = usage.key_count <= KEYS_MAX and 0 <= usage.outcome_bytes < _COUNTER_LIMIT
+        if not (has_valid_numbers and has_valid_totals):
+            raise ValueError("its counters are out of range")
+        if len(key) != _HASH_BYTES:
+            raise ValueError("its key is not a hash")
+    elif group_suffix == _RECORDS:
+        record = msgspec.msgpack.decode(value, type=_Record)
+        if len(record.index) != _HASH_BYTES:
+            raise ValueError("its key in the index is not a hash")
+        if isinstance(record.outcome, Failure) and not record.outcome.is_deliberate_rejection:
+            raise ValueError("its outcome is neither a result nor a rejection")
+        if isinstance(record.outcome, bytes):
+            record.outcome.decode()  # raises unless the result is UTF-8
+
+
 def _hash(data: bytes) -> bytes:
-    return blake2b(data, digest_size=16).digest()
+    return blake2b(data, digest_size=_HASH_BYTES).digest()
 
 
 def _record_key(user_hash: bytes, number: int) -> bytes:

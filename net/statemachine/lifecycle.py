@@ -28,6 +28,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .compatibility import Candidate, contents_of, why_unreadable
+from .idempotency import check_imported_key_row
 from .layout import (
     COMPLETED,
     EVENTS,
@@ -609,3 +610,5 @@ def _check_unchanged_row(row: rpc.MachineRow) -> None:
         encode(decode_key(row.key))
     elif row.group == REWRITES:  # the progress of a background conversion
         msgspec.msgpack.decode(row.value, type=Position)
+    else:
+        check_imported_key_row(row.group, row.key, row.value)

@@ -232,6 +232,11 @@ def test_state_that_would_be_lost_or_unreadable_is_refused_and_nothing_changes()
                 MachineRow(group="/timers", key=b"k", value=b"\x01"),
                 MachineRow(group=".items", key=b"k"),
                 MachineRow(key=b"k" * 500),
+                MachineRow(group="/key-users", key=bytes(16), value=b"\x01"),
+                MachineRow(group="/key-users", key=bytes(16), value=encode([2, 2, 1, 0])),
+                MachineRow(group="/key-users", key=bytes(16), value=encode([0, 0, 1 << 40, 0])),
+                MachineRow(group="/keys", key=bytes(24), value=b"\x01"),
+                MachineRow(group="/keys", key=bytes(24), value=encode([bytes(16), 0.0, "add", b"", b"\xff"])),
             ):
                 del request.rows[:]
                 request.rows.append(row)
@@ -240,6 +245,24 @@ def test_state_that_would_be_lost_or_unreadable_is_refused_and_nothing_changes()
                 assert raised.value.code == Status.INVALID_ARGUMENT
 
     with_cluster(test, options=options(Votes, Ballots, Unrelated, quota_backend_bytes=100 << 20))
+
+
+def test_import_that_lacks_the_record_of_an_idempotency_key_does_not_stop_the_leader() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db:
+            await db.call(Votes.add, 1, idempotency_key="first")
+            first, rows = await export(db, "votes")
+            await send_rows(db, importing(first, "intact", 4), rows)
+            incomplete = [row for row in rows if row.group != "/keys"]
+            assert len(incomplete) == len(rows) - 1
+            await send_rows(db, importing(first, "ballots", row_count=len(incomplete)), incomplete)
+            await trio.sleep(2)  # the next command also expires keys
+            assert await db.call(Ballots.add, 1, idempotency_key="second") == 2
+            with pytest.raises(tercet.SessionExpired, match="no longer stored"):
+                await db.call(Ballots.add, 1, idempotency_key="first")
+            assert await db.call(Ballots.counts) == [2, 2, 0]
+
+    with_cluster(test, options=options(Votes, Ballots))
 
 
 def test_delete_works_in_a_full_database_and_a_deployed_class_starts_again() -> None:
