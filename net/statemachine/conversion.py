@@ -187,13 +187,14 @@ def _describe_data_loss(shape: Shape, old: dict[str, Any], new: Any, version: in
     omitted = [name for name in shape.parts if name not in new]
     if not omitted:
         return ""
+    is_last_conversion = version == max(shape.conversions)
     for name in omitted:
         if name in old and not _is_default(old[name], attribute=shape.parts[name]):
-            return f"does not return the attribute {name}, whose value would be lost"
+            advice = "" if is_last_conversion else ". Return it even if a later conversion replaces it"
+            return f"does not return the attribute {name}, whose value would be lost{advice}"
 
     # A new name that the class does not declare is probably a misspelling of an omitted one. This holds only
     # for the last conversion: an earlier one returns the names of its own version, which may differ.
-    is_last_conversion = version == max(shape.conversions)
     misspelled = [name for name in _unknown_attributes(shape, new) if name not in old]
     if is_last_conversion and misspelled:
         return f"returns the unknown attribute {misspelled[0]}, but not {omitted[0]}"

@@ -88,6 +88,19 @@ def test_conversion_may_leave_a_removed_attribute_and_omit_a_new_one() -> None:
     assert read(harness)["1"] == {"cents": 100, "note": "new"}
 
 
+def test_chain_that_renames_an_attribute_and_back_fails_with_advice_that_works() -> None:
+    """The state has skipped version 2, as after the import of an old export."""
+    harness = filled(1)
+    forward = conversion(Euros, 2, lambda old: {"cents": 100 * old["price"]})
+    back = conversion(Euros, 3, lambda old: {"price": old["cents"] // 100})
+    run(harness, lambda self: self.data.update({0: Euros(5)}))
+    start(harness, storing(Euros, 3, forward=forward, back=back))
+    assert "Return it even if a later conversion replaces it" in rewrites(harness)[0].error
+    forward = conversion(Euros, 2, lambda old: {**old, "cents": 100 * old["price"]})
+    start(harness, storing(Euros, 3, forward=forward, back=back))
+    assert read(harness) == {"0": {"price": 5}}
+
+
 def test_outer_conversion_does_not_hide_a_renamed_inner_attribute() -> None:
     inner = make_dataclass("Amount", [("euros", int, 0)])
     old, new = (make_dataclass("Cart", [("total", one)]) for one in (Euros, inner))
