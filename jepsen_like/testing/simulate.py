@@ -15,6 +15,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -439,7 +440,9 @@ class DecoratedTest:
         else:
             # This is a range of seeds to try if Python has drawn a random one, which cannot be recovered.
             hash_seeds = _hash_seeds_for_replay()
-        return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
+        return (
+            f"pytest {shlex.quote(self._test_id())} --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
+        )
 
     def _save_artifacts(
         self, result: SimulationResult, error: BaseException, trace: list[bytes]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 import time
 from pathlib import Path
 
@@ -155,6 +156,19 @@ def test_timeline_shows_log_messages_and_blocked_tasks() -> None:
     assert timeline[1].split() == ["0.000", "c1", "warning:", "<object", "object>", "is", "open"]
     assert re.fullmatch(r" +2\.000  c1  waits in serve at test_simulate\.py:\d+", timeline[2])
     assert timeline[3] == "To reproduce:"
+
+
+def test_replay_command_quotes_the_test_for_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_CURRENT_TEST", "test_a.py::test_b[it's $5] (call)")
+
+    @tercet.simulate(clients=1, faults="none")
+    async def test(world: tercet.SimulatedWorld) -> None:
+        raise ValueError("wrong")
+
+    with pytest.raises(ValueError, match="wrong") as caught:
+        test()
+    (command,) = re.findall(r"pytest .*", caught.value.__notes__[-1])
+    assert shlex.split(command)[1] == "test_a.py::test_b[it's $5]"
 
 
 def test_timeline_names_an_error_inside_an_exception_group() -> None:
