@@ -56,6 +56,9 @@ _INVALID_ROWS: Final = (
     [_Row(key=bytes(600))],  # too long for a key
     [_Row(group=".items", key=b"x")],  # not the encoded key of a table
     [_Row(group="/subscriptions", key=b"x")],  # lacks its position
+    # The leader reads these two groups by itself, when idempotency keys expire.
+    [_Row(group="/key-users", key=bytes(16), value=msgpack.encode([2, 2, 1, 0]))],  # ends before it starts
+    [_Row(group="/keys", key=bytes(24))],  # lacks its record
     # The key of an event must be its number, and that of a timer its name. A due time must be finite.
     [_Row(group=EVENTS, key=b"x", value=msgpack.encode(Event(number=1, type="", data="")))],
     [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("y", due=1.0, method="", arguments="")))],
