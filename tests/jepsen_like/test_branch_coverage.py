@@ -27,7 +27,7 @@ def test_campaign_reports_missed_branches(tmp_path: Path) -> None:
     committer = parts["net/storage/committer.py (storage)"]
     assert "Committer.install: never entered" in committer
     assert re.search(r"Committer\.\w+: \d+->", committer)
-    assert re.search(r"StateMachine\.__init_subclass__: \d+->", report), "tracing precedes the imports"
+    assert re.search(r"_check_name_and_version: \d+->", report), "tracing precedes the imports"
     assert "net/real/" not in report, "no simulated member uses it"
     outcomes = [json.loads(line) for line in (tmp_path / "campaign.jsonl").read_text().splitlines()]
     assert len(outcomes[1]["arcs"]) < len(outcomes[0]["arcs"]), "each arc is reported once"
