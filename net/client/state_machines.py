@@ -208,7 +208,7 @@ class Subscription(Generic[E]):
             raise ValueError(f"since must be the number of an event, or 0 for all events, got {since}")
         self._client = client
         self._machine = machine if isinstance(machine, str) else machine.machine_name
-        self._decoders = {one.__name__: create_decoder(msgspec.json.Decoder, one) for one in types}
+        self._decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
 
