@@ -279,7 +279,6 @@ def architecture_phrases() -> list[str]:
         f"Each poller gets at most {milliseconds(poller.YIELD_SECONDS)}",
         f"A budget allows {milliseconds(work_budget.SLICE_SECONDS)}",
         f"At most {read_index.ROUNDS_IN_FLIGHT} rounds are in flight",
-        f"round is retried after {seconds(read_index.RETRY_SECONDS)}",
         f"built in steps of {size(incremental.PAGE_BYTES)}",
         f"committed to the backend every {milliseconds(committer.COMMIT_SECONDS)}",
         f"are collected for {seconds(committer.QUIET_COMMIT_SECONDS)}",

@@ -170,7 +170,8 @@ class Node:
             replayed=state.log.last_index,
             observer=ApplyObserver(world, machine),
         )
-        self._reads = ReadIndexQueue(first_request_id)
+        election_seconds = state.config.election_ticks * self._tick_seconds
+        self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
         self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
         #: Ends the requests that a former leader has left without a response.
         self.leader_change = LeaderChange(self._pending, self._proposals)

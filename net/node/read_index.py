@@ -1,8 +1,11 @@
 """Batched linearizable reads with ReadIndex (Raft thesis, section 6.4).
 
-All reads that are queued when a round starts share its context. Once the core confirms the round, they wait
-for the state machine to apply the read index. At most 2 rounds are in flight, so batches grow with the load.
-An unconfirmed round is abandoned after ``RETRY_SECONDS`` and its reads join a new one.
+Each round has a context, which is higher than those of all earlier rounds. Once the core confirms a round,
+the reads that arrived before it began wait for the state machine to apply its read index. At most 2 rounds
+are in flight, so batches grow with the load.
+
+A round without a response in time is retried with a new one, because its messages may be lost. They may also
+just be slow, so its response still counts. Otherwise no read would ever complete on a slow link.
 
 Invariants: a context is never reused (see the mutation read-context-reused), and a read is served only by a
 round that started after the read arrived.
@@ -12,35 +15,37 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from math import inf
+from typing import Final, TypeAlias
 
 from tercet.core.raft.types import ReadState
 from tercet.core.rpc_errors import RpcError
 
-__all__ = ["RETRY_SECONDS", "ReadIndexQueue"]
+__all__ = ["ReadIndexQueue"]
 
-RETRY_SECONDS: Final = 0.5
 ROUNDS_IN_FLIGHT: Final = 2
 
 Done = Callable[[RpcError | None], None]
-
-
-class _Round:
-    __slots__ = ("readers", "started_at")
-
-    def __init__(self, readers: list[tuple[Done, float]], started_at: float) -> None:
-        self.readers = readers
-        self.started_at = started_at
+#: The callback of a read, and its deadline in monotonic seconds.
+_Reader: TypeAlias = tuple[Done, float]
 
 
 class ReadIndexQueue:
-    """One member's pending reads. ``first_context`` starts a range that no earlier incarnation used."""
+    """One member's pending reads.
 
-    def __init__(self, first_context: int) -> None:
-        self._context = first_context
-        self._waiting: list[tuple[Done, float]] = []
-        self._rounds: dict[int, _Round] = {}
-        self._confirmed: list[tuple[int, list[tuple[Done, float]]]] = []
+    Args:
+        first_context: Starts a range of contexts that no earlier incarnation used.
+        retry_seconds: How long a round may lack a response before another one starts in its place.
+    """
+
+    def __init__(self, first_context: int, retry_seconds: float) -> None:
+        self._retry_seconds = retry_seconds
+        self._context = first_context  # of the latest round
+        self._rounds: dict[int, float] = {}  # the start times of the rounds in flight, by ascending context
+        # A read passes through these three in order.
+        self._waiting: list[_Reader] = []  # no round has begun since they arrived
+        self._requested: dict[int, list[_Reader]] = {}  # by the context of their first round, ascending
+        self._confirmed: list[tuple[int, list[_Reader]]] = []  # with the read index that they wait for
         self._confirmed_context = 0  # of the latest confirmed round
         self._unconfirmed: deque[tuple[int, Done]] = deque()  # see ``enqueue_confirmation``
         self._held = False  # after a dropped round: wait for the next tick or leader change
@@ -49,14 +54,19 @@ class ReadIndexQueue:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether reads are queued and a round may start."""
-        return bool(self._waiting) and len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
+        """Whether a read needs a round, and one may start."""
+        if self._waiting:
+            return len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
+        # A requested read needs a retry only when no round is left in flight. If one is left, that round
+        # either confirms the read or ends soon.
+        return bool(self._requested) and not self._rounds and not self._held
 
     @property
     def readers(self) -> int:
         """The number of pending reads."""
-        rounds = [len(found.readers) for found in self._rounds.values()]
-        return len(self._waiting) + sum(rounds) + sum([len(readers) for _, readers in self._confirmed])
+        requested = sum(map(len, self._requested.values()))
+        confirmed = sum([len(readers) for _, readers in self._confirmed])
+        return len(self._waiting) + requested + confirmed
 
     def enqueue(self, done: Done, deadline: float) -> None:
         """Queue a read: call ``done(None)`` when it is safe, or ``done(error)``. ``deadline`` is
@@ -76,19 +86,27 @@ class ReadIndexQueue:
         self.enqueue(once, deadline)
 
     def start_round(self, now: float) -> int:
-        """Start a round for all queued reads and return its context."""
-        self._context = context = self._context + 1
-        self._rounds[context] = _Round(self._waiting, now)
-        self._waiting = []
-        return context
+        """Start a round for all unconfirmed reads and return its context. ``now`` is monotonic."""
+        self._context += 1
+        self._rounds[self._context] = now
+        if self._waiting:
+            self._requested[self._context] = self._waiting
+            self._waiting = []
+        return self._context
 
     def confirm(self, states: tuple[ReadState, ...]) -> None:
-        """Mark rounds as confirmed, ignoring abandoned contexts."""
+        """Confirm the reads that arrived before these rounds began, however late the responses are."""
         for state in states:
-            found = self._rounds.pop(state.context, None)
-            if found is not None:
-                self._confirmed.append((state.read_index, found.readers))
-                self._confirmed_context = max(self._confirmed_context, state.context)
+            # The contexts of earlier incarnations are lower than any of this one, so they match no read.
+            if not self._confirmed_context < state.context <= self._context:
+                continue
+            self._confirmed_context = state.context
+            for context in list(self._rounds):
+                if context <= state.context:
+                    del self._rounds[context]
+            for context in list(self._requested):
+                if context <= state.context:
+                    self._confirmed.append((state.read_index, self._requested.pop(context)))
 
     def release(self, applied_index: int) -> bool:
         """Complete the confirmed reads whose index is applied. Return whether there were any."""
@@ -106,38 +124,41 @@ class ReadIndexQueue:
         return True
 
     def drop(self, contexts: tuple[int, ...]) -> None:
-        """Requeue the reads of rounds that the core dropped, for a retry at the next tick."""
-        self._abandon([c for c in contexts if c in self._rounds])
+        """Retry, at the next tick, the rounds that the core or the transport has dropped."""
+        for context in contexts:
+            self._rounds.pop(context, None)
         self._held = True
 
     def leader_changed(self) -> None:
-        """Abandon all rounds and retry immediately with the new leader."""
-        self._abandon(list(self._rounds))
+        """Retry all rounds immediately with the new leader."""
+        self._rounds.clear()
         self._held = False
-
-    def _abandon(self, contexts: list[int]) -> None:
-        for context in reversed(contexts):
-            self._waiting = self._rounds.pop(context).readers + self._waiting
 
     def sweep(self, now: float, error: RpcError) -> None:
-        """Abandon stale rounds and fail timed-out reads. Called every tick."""
+        """Let overdue rounds be retried, and fail timed-out reads with ``error``. Called every tick."""
         self._held = False
-        old = [c for c, r in self._rounds.items() if r.started_at + RETRY_SECONDS <= now]
-        self._abandon(old)
-        self.slow += len(old)
-        expired = [done for done, deadline in self._waiting if deadline <= now]
-        self._waiting = [row for row in self._waiting if row[1] > now]
-        for index, (read_index, readers) in enumerate(self._confirmed):
-            expired += [done for done, deadline in readers if deadline <= now]
-            self._confirmed[index] = (read_index, [row for row in readers if row[1] > now])
+        for context, started_at in list(self._rounds.items()):
+            if started_at + self._retry_seconds <= now:
+                del self._rounds[context]
+                self.slow += 1
+        expired = self._take_expired(now)
         self.failed += len(expired)
         for done in expired:
             done(error)
 
     def fail_all(self, error: RpcError) -> None:
         """Fail all pending reads with ``error``, at shutdown."""
-        self._abandon(list(self._rounds))
-        pending = self._waiting + [row for _, readers in self._confirmed for row in readers]
-        self._waiting, self._confirmed = [], []
-        for done, _ in pending:
+        self._rounds.clear()
+        for done in self._take_expired(inf):
             done(error)
+
+    def _take_expired(self, now: float) -> list[Done]:
+        """Remove the reads whose deadline is ``now`` or earlier, and return their callbacks."""
+        expired: list[Done] = []
+        confirmed = [readers for _, readers in self._confirmed]
+        for readers in (*confirmed, *self._requested.values(), self._waiting):
+            expired += [done for done, deadline in readers if deadline <= now]
+            readers[:] = [(done, deadline) for done, deadline in readers if deadline > now]
+        # Without a quorum, each retry would otherwise leave an empty list behind.
+        self._requested = {context: readers for context, readers in self._requested.items() if readers}
+        return expired

@@ -314,12 +314,14 @@ class _Member:
             break  # only the oldest
         reads = node._reads
         if reads._rounds:
-            yield _Wait("a ReadIndex round is neither confirmed nor retried", min(reads._rounds))
-        elif reads._waiting and node.leader_id:
+            seconds = reads._retry_seconds + _DEADLINE_SECONDS
+            yield _Wait("a ReadIndex round is neither confirmed nor retried", min(reads._rounds), seconds)
+        elif (reads._waiting or reads._requested) and node.leader_id:
             # A dropped round is retried at the next tick. A later leader change would hide a longer wait.
             yield _Wait("reads wait without a ReadIndex round", reads._context, seconds=0.5)
-        if reads._waiting and reads._waiting[0][1] < node._now:
-            yield _Wait("a read is past its deadline", reads._waiting[0][1])
+        oldest_readers = next(iter(reads._requested.values()), reads._waiting)
+        if oldest_readers and oldest_readers[0][1] < node._now:
+            yield _Wait("a read is past its deadline", oldest_readers[0][1])
         if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections
             yield _Wait("responses are not flushed", (self._server.flusher.dirty[0], self._server.sent_bytes))
 

@@ -52,7 +52,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "PeerCalls": "_forwarded",
     "PendingProposals": "_proposals total_bytes",
     "ProposalQueue": "entries changes held",
-    "ReadIndexQueue": "_waiting _rounds _confirmed _unconfirmed _held",
+    "ReadIndexQueue": "_waiting _requested _rounds _confirmed _unconfirmed _held",
     # Storage and snapshots.
     "Committer": "_busy _staging _discarded _compaction_waiters _chunks._dirty _chunks.repacking",
     "DiskMonitor": "stalled_seconds",

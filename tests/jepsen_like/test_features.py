@@ -97,8 +97,7 @@ def _join_any_round(patch: pytest.MonkeyPatch) -> None:
     """Serve a read from a ReadIndex round that started before the request."""
 
     def ask(reads: ReadIndexQueue, done: Done, deadline: float) -> None:
-        rounds = [found.readers for found in reads._rounds.values()]
-        [reads._waiting, *rounds][-1].append((done, deadline))
+        [reads._waiting, *reads._requested.values()][-1].append((done, deadline))
 
     patch.setattr(ReadIndexQueue, "enqueue", ask)
 
