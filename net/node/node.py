@@ -143,6 +143,8 @@ class Node:
         self.unavailable_machines: dict[str, str] = {}
         #: Returns the state machines whose state the classes of this member cannot read, with the causes.
         self.unreadable_machines: Callable[[], dict[str, str]] = dict
+        #: Returns whether this member holds back writes because its backend is behind (``WriteQueue``).
+        self.holds_back_writes: Callable[[], bool] = bool
         #: Called in the node's task after the role, leader or term changes.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Called with the previous revision after a snapshot replaces the state machine.

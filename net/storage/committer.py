@@ -69,6 +69,8 @@ RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
+#: A commit that is not finished after this time is overdue. This depends only on the disk, not on peers.
+OVERDUE_SECONDS: Final = 0.5
 _POLL_SECONDS: Final = 0.01
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
 #: A commit repacks at least this much, even if the file has no free pages.
@@ -120,6 +122,7 @@ class Committer:
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
         self.is_urgent = False
+        self._commit_began: float | None = None  # when ``run`` called ``commit``; None once that has returned
         self._awaited_index = 0  # the highest argument of ``wait_saved``
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
@@ -149,6 +152,11 @@ class Committer:
         if machine.applied_index == self.meta.index:
             return 0
         return self._storage.written_bytes - self._saved_wal_bytes + machine.counters.unsaved_kept_bytes
+
+    def is_overdue(self) -> bool:
+        """Return whether a commit has been running, or waiting for a copy, for ``OVERDUE_SECONDS``."""
+        began = self._commit_began
+        return began is not None and self._world.clock.monotonic() - began >= OVERDUE_SECONDS
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view. The caller closes the view.
@@ -203,7 +211,9 @@ class Committer:
                     done(None)
             await clock.sleep(pause)
             if clock.monotonic() >= due:
+                self._commit_began = clock.monotonic()
                 await self.commit()
+                self._commit_began = None
                 due = clock.monotonic() + self._interval()
 
     def _wake(self) -> None:

@@ -385,6 +385,26 @@ def test_commands_wait_while_the_backend_of_the_leader_is_behind(members: int) -
         in_cluster(main, members=members, machines=(definition_of(Pages),))
 
 
+def test_member_holds_back_writes_only_with_a_backlog_and_an_overdue_commit() -> None:
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
+        parts = cluster.parts["n1"]
+        async with cluster.client("c1") as client:
+            await client.put(b"k", bytes(BACKLOG))
+            assert not parts.node.holds_back_writes()  # the commit is not overdue
+            await sim.sleep(2)
+            async with parts.committer._busy:  # as during a defragmentation
+                await client.put(b"k", b"small")
+                await sim.sleep(2)
+                assert not parts.node.holds_back_writes()  # further writes would not wait
+                await client.put(b"k", bytes(BACKLOG))
+                assert parts.node.holds_back_writes()
+            await sim.sleep(0.5)
+            assert not parts.node.holds_back_writes()
+
+    with patch.object(write_queue, "BACKLOG_BYTES", BACKLOG):
+        in_cluster(main, members=1)
+
+
 def test_waiting_writes_delay_no_tiny_write_and_time_out_without_an_effect() -> None:
     async def test(member: Member) -> None:
         connection = await member.client.connection()
