@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, 
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 
@@ -35,6 +35,7 @@ __all__ = [
     "Disk",
     "DiskFile",
     "DiskLock",
+    "DiskSpace",
     "InlineCompute",
     "InlineUserCode",
     "Interrupted",
@@ -418,6 +419,13 @@ class Backend(Protocol):
         """Close; idempotent. Must not overlap a commit."""
 
 
+class DiskSpace(NamedTuple):
+    """The size of a file system, and the part of it that an unprivileged process can still use."""
+
+    total_bytes: int
+    free_bytes: int
+
+
 class Disk(Protocol):
     """The member's file system. Paths must be absolute.
 
@@ -430,6 +438,16 @@ class Disk(Protocol):
 
         Cancellation takes effect only on entry. Other tasks can see the job's effects before this returns.
         The job must not use Trio, the probe, or state that other tasks change. Raises what the job raises.
+        """
+
+    async def space(self, directory: str) -> DiskSpace | None:
+        """Measure the file system of a directory in a disk thread. Cancellation takes effect only on entry.
+
+        Returns None if the file system reports no size, as some FUSE file systems do. A write can fail
+        although space is reported, for example under a user's disk quota.
+
+        Raises:
+            OSError: The directory does not exist, or the disk failed.
         """
 
     def exists(self, path: str) -> bool: ...

@@ -27,6 +27,7 @@ class ProcessDisk:
     ) -> None:
         self._cluster, self._name, self._on_full = cluster, name, on_full
         self._capacity: int | None = None
+        self.hides_capacity = True  # setting it has no effect: a limit on file size is never reported
         self.failed = False  # a disk fault since the last start may have stopped the member
 
     def wipe(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +17,7 @@ import outcome
 import trio
 
 from ..common import portable
+from ..world import DiskSpace
 from .bind_errors import lock_error
 from .thread_pool import DiskThreads
 
@@ -179,6 +181,12 @@ class RealDisk:
 
     async def offload(self, job: Callable[[], T]) -> T:
         return await self._threads.run(job)
+
+    async def space(self, directory: str) -> DiskSpace | None:
+        usage = await self._threads.run(partial(shutil.disk_usage, self._resolve(directory)))
+        if not usage.total:
+            return None
+        return DiskSpace(usage.total, usage.free)
 
     def exists(self, path: str) -> bool:
         return os.path.exists(self._resolve(path))

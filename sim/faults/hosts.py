@@ -45,6 +45,7 @@ class HostDisk(Protocol):
     """A host's disk."""
 
     capacity: int | None  # bytes; None: no limit
+    hides_capacity: bool  # the file system reports free space beyond the capacity
 
     def used(self) -> int:
         """Return the number of bytes that count toward the capacity."""

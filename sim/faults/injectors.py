@@ -595,10 +595,14 @@ def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     unit="kB", amounts=(0, 2),
 )  # fmt: skip
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
-    """Leave almost no free space. The member stops, and restarts at the end."""
+    """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
     armed, disk = context.arm(targets[0], "disk-full", 0), context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
-    return armed and _both(context.overrides.put(disk, "capacity", capacity, None), armed)
+    if armed is None:
+        return None
+    reveal = context.overrides.put(disk, "hides_capacity", True, False)
+    enlarge = context.overrides.put(disk, "capacity", capacity, None)
+    return _both(_both(enlarge, reveal), armed)
 
 
 @fault_kind(

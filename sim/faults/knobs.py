@@ -195,6 +195,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.storage.defrag_schedule._DELAY_MS": (20, 200),
     "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": (1, 1_000),
     "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": (0, 5),
+    "sim.world.backend.FRAGMENTED_PERCENT": (30, 100),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or

@@ -8,6 +8,8 @@ loses none. A lying disk loses acknowledged commits at the next power cut.
 As with LMDB, a new view sees a commit from the time at which it becomes durable, while the committing task is
 still waiting. The backend's own reads and sizes change only when that task resumes. Borrowed values and
 unfinished scans become invalid then. Open views are limited in number, and make the file grow.
+
+A commit needs disk space only to extend the file. It reuses free pages, unless they are fragmented.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from zlib import crc32
 
 from tercet.net.world import Change
 
-from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State
+from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State, bytes_in_use
 from .disk import SimDisk
 from .host import Process, Waiter
 
@@ -31,6 +33,10 @@ __all__ = ["SimBackend"]
 #: A knob: the most ms for which a commit's thread stops while it reads the changes, and for which its task
 #: then waits to resume. The event loop runs meanwhile. With 0, only the fsync takes time.
 THREAD_DELAY_MS: Final = 0
+#: A knob: the percentage of a commit's bytes that extend the file although it has free pages. LMDB needs
+#: consecutive pages for a value, so a file with values of mixed sizes grows to 2 or 3 times the size in use.
+FRAGMENTED_PERCENT: Final = 0
+_FRAGMENTED_FACTOR_MAX: Final = 3
 #: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
 VIEWS_MAX: Final = 120
 _FILE_BYTES_MAX: Final = 1 << 40  # a simulated process has no limit on address space
@@ -105,8 +111,10 @@ class SimBackend:
                 changes = chain(early, remaining)
                 await self._delay_thread()
             state, growth, checksum = self._with_changes(changes)
+            size = self._size_after(state, growth)
             with self._committing():
-                await self._write(state, growth, checksum)
+                await self._write(state, size - self._inode.size, checksum)
+        self._inode.extend(size)
         self._retain_pages(growth)
         self._refresh()
 
@@ -115,14 +123,16 @@ class SimBackend:
         disk = self._disk
         with self._writing():
             state, growth, checksum = self._with_changes(changes)
+            size = self._size_after(state, growth)
             with self._committing():
                 self._require_reader()
                 disk.check_error()
-                disk.check_space(growth)
+                disk.check_space(size - self._inode.size)
         if disk.host.is_due("sync"):
             disk.host.crash_at("sync")
             self._process.check()
         self._inode.settle(state, durable=False)
+        self._inode.extend(size)
         self._retain_pages(growth)
         self._refresh()
         disk.block(partial(self._settle, state, checksum))
@@ -153,10 +163,19 @@ class SimBackend:
         if len(self._views) >= VIEWS_MAX:
             raise OSError(errno.EIO, f"the backend has no free reader: {len(self._views)} views are open")
 
+    def _size_after(self, state: State, written_bytes: int) -> int:
+        """Return the size of the file after a commit of ``written_bytes`` that results in ``state``."""
+        in_use = bytes_in_use(state)
+        fragmented = self._inode.size + written_bytes * FRAGMENTED_PERCENT // 100
+        size = max(self._inode.size, in_use, min(fragmented, _FRAGMENTED_FACTOR_MAX * in_use))
+        for view in self._views:
+            size = max(size, in_use + view.retained_bytes + _whole_pages(written_bytes))
+        return size
+
     def _retain_pages(self, written_bytes: int) -> None:
         """Extend the file by the pages of a commit, if an open view prevents the reuse of free pages."""
         for view in self._views:
-            view.retained_bytes += (written_bytes // PAGE_BYTES + 1) * PAGE_BYTES
+            view.retained_bytes += _whole_pages(written_bytes)
             self._inode.extend(self._inode.in_use() + view.retained_bytes)
 
     def _refresh(self) -> None:
@@ -269,6 +288,10 @@ class SimBackend:
                 growth += len(key) + len(value)
                 checksum = crc32(value, checksum)
         return state, growth, checksum
+
+
+def _whole_pages(size: int) -> int:
+    return (size // PAGE_BYTES + 1) * PAGE_BYTES
 
 
 class _Commit:

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from .inode import Inode
 
-__all__ = ["PAGE_BYTES", "BackendInode", "Bucket", "State"]
+__all__ = ["PAGE_BYTES", "BackendInode", "Bucket", "State", "bytes_in_use"]
 
 PAGE_BYTES = 4096
 _ROW_BYTES = 16  # approximate overhead per row
@@ -48,6 +48,12 @@ class Bucket:
 State: TypeAlias = dict[str, Bucket]
 
 
+def bytes_in_use(state: State) -> int:
+    """Return the size of all rows in bytes, rounded to whole pages."""
+    used = sum([bucket.used for bucket in state.values()])
+    return (used // PAGE_BYTES + 3) * PAGE_BYTES
+
+
 class BackendInode(Inode):
     """A backend file: the rows that its process sees, and the rows that would survive a power cut."""
 
@@ -73,8 +79,7 @@ class BackendInode(Inode):
 
     def in_use(self) -> int:
         """Return the size of all rows in bytes, rounded to whole pages."""
-        used = sum([bucket.used for bucket in self.state.values()])
-        return (used // PAGE_BYTES + 3) * PAGE_BYTES
+        return bytes_in_use(self.state)
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
         self.state = self.durable_state

@@ -27,6 +27,7 @@ from zlib import crc32
 import trio
 
 from tercet.core.errors import Corruption
+from tercet.net.world import DiskSpace
 
 from ..engine.engine import Engine
 from ..engine.seeds import stream
@@ -41,6 +42,7 @@ _NOTE_WRITE = 0x10
 _NOTE_SYNC = 0x11
 _NOTE_COMMIT = 0x12
 _PAGE_BYTES = 4096
+_UNLIMITED_BYTES = 1 << 40  # the size that ``space`` reports without a capacity
 #: The possible effects of a power cut on each file's unsynced writes.
 CUT_MODES = ("lose", "keep", "prefix", "scatter")
 
@@ -87,7 +89,7 @@ class SimDisk:
 
     ``error_rate`` is the probability of EIO per write, read and sync. ``Host.arm`` selects one operation,
     which fails with EIO or ENOSPC.
-    ``capacity`` is in bytes; None means unlimited.
+    ``capacity`` is the size of the disk in bytes; None means unlimited.
     """
 
     def __init__(self, engine: Engine, host: Host, model: Model) -> None:
@@ -99,6 +101,8 @@ class SimDisk:
         self.slow_factor = 1
         self.error_rate = 0.0
         self.capacity: int | None = None
+        #: ``space`` ignores ``capacity``, as it would a user's disk quota, so a member gets no warning.
+        self.hides_capacity = False
         #: The kinds of fault that each wait for the next file call of a program to which they apply.
         self.call_faults: list[str] = []
         self.lying = False
@@ -134,6 +138,11 @@ class SimDisk:
         """Return the total size of all files in bytes."""
         own = sum(inode.size for inode in self.files.values())
         return own if self.mounted is None else own + self.mounted.used()
+
+    def space(self) -> DiskSpace:
+        """Return the size and the free space that the file system reports."""
+        total = _UNLIMITED_BYTES if self.capacity is None or self.hides_capacity else self.capacity
+        return DiskSpace(total, max(0, total - self.used()))
 
     def durable_file(self, path: str) -> Inode | None:
         """Return the inode that is durably linked at ``path``, or None. It may have unsynced writes."""

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from tercet.core.errors import Corruption
 from tercet.net.common.directories import sync_ancestors
+from tercet.net.world import DiskSpace
 
 from .backend import SimBackend
 from .backend_inode import BackendInode
@@ -154,6 +155,15 @@ class DiskPort:
         finally:
             process.in_disk_thread = False
             await self._disk.wait_for_thread(process)  # other tasks see the effects before the caller resumes
+
+    async def space(self, directory: str) -> DiskSpace | None:
+        # Members poll this. As a counted operation, it would use up the faults that are meant for writes.
+        await self._disk.start_job()
+        await self._disk.wait_for_thread(self._process)
+        self._require_directory(_absolute(directory))
+        space = self._disk.space()
+        await self._disk.wait_for_thread(self._process)  # the result can be stale when the caller resumes
+        return space
 
     def exists(self, path: str) -> bool:
         path = _absolute(path)

@@ -77,6 +77,30 @@ def test_defragmentation_needs_space_for_a_copy() -> None:
     sim.run(main)
 
 
+@pytest.mark.parametrize("fragmented_percent", [0, 100])
+def test_commit_on_a_full_disk_reuses_free_pages_unless_they_are_fragmented(
+    fragmented_percent: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.sim.world.backend.FRAGMENTED_PERCENT", fragmented_percent)
+    sim = SimWorld(1)
+
+    async def main() -> None:
+        port = sim.adopt("a").disk
+        backend = port.open_backend("/backend")
+        await backend.commit([("rows", b"a", bytes(100_000)), ("rows", b"b", bytes(100_000))])
+        await backend.commit([("rows", b"a", None)])
+        disk = sim.host("a").disk
+        disk.capacity = disk.used() + 1_000
+        assert await port.space("/") == (disk.capacity, 1_000)
+        if fragmented_percent:
+            with pytest.raises(OSError, match="No space"):
+                await backend.commit([("rows", b"c", bytes(50_000))])
+        else:
+            await backend.commit([("rows", b"c", bytes(50_000))])
+
+    sim.run(main)
+
+
 def test_other_tasks_may_run_before_the_write_of_persist() -> None:
     async def size_during_persist(world: World) -> int:
         file = world.disk.open("/file", create=True)
