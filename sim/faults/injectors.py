@@ -606,6 +606,16 @@ def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 
 
 @fault_kind(
+    "small-disk", "full", "one", Trait.FOR_WORKLOADS | Trait.LOCAL | Trait.ON_REQUEST | Trait.SHORT_LOG,
+    unit="kB", amounts=(80, 160), durations=(3000, 10000),
+)  # fmt: skip
+def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Leave this much free space, and report it. The member must raise NOSPACE and keep running."""
+    disk = context.sim.host(targets[0]).disk
+    return context.overrides.put(disk, "capacity", disk.used() + fault.amount * 1000, None)
+
+
+@fault_kind(
     "disk-errors", "errors", "one", Trait.ARMED | Trait.LOCAL | Trait.ON_REQUEST, unit="k", amounts=(1, 20),
     at_points=6,
 )  # fmt: skip
