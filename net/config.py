@@ -120,7 +120,7 @@ class MemberConfig:
     bootstrap_defrag_threshold_megabytes: int = 0  # reclaimable MB that trigger it; 0: never
     downgrade_check_time: float = 5.0  # seconds between member version checks; > 0
     max_learners: int = 1  # enforced when this member adds a learner
-    auto_promote: bool = False  # as a learner, request the promotion after catching up
+    auto_promote: bool = False  # as a learner, request the promotion after a period of good health
     read_only_lease: bool = False  # lease-based linearizable reads; see docs/raft.md, section 7
     warning_apply_duration: float = 0.1  # seconds; warn if applying a batch takes longer
     warning_unary_request_duration: float = 0.3  # seconds; warn if a unary gRPC call takes longer

@@ -50,7 +50,7 @@ from .server.mux import ClientServer
 from .server.node_metrics import node_samples
 from .server.services import Services
 from .server.v2.router import V2Router
-from .startup.auto_promote import become_voter
+from .startup.auto_promote import AutoPromoter
 from .startup.bootstrap import BootstrapResult, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
@@ -232,6 +232,7 @@ class _Member:
             world, node, peer_calls, config.reported_version, config.downgrade_check_time
         )
         self._apply_version = ApplyVersionMonitor(world, node, peer_calls, config.max_apply_version)
+        self._promoter = AutoPromoter(world, node, peer_calls, config.election_timeout_ms / 1000)
         self._corruption = CorruptionCheck(
             world,
             node,
@@ -433,7 +434,7 @@ class _Member:
         await publish(self._world, self._config, self.node)
         await publish_cluster_version(self._world, self._config, self.node)
         if self._config.auto_promote:
-            await become_voter(self._world, self.node, self._parts.peer_calls)
+            await self._promoter.become_voter()
         for listener in listeners.client:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()

@@ -73,6 +73,7 @@ from tercet.net.server.services import (
 )
 from tercet.net.server.traffic import keys, monitor, sampler, summary
 from tercet.net.server.v2 import watch as v2_watch
+from tercet.net.startup import auto_promote
 from tercet.net.statemachine import (
     attempts,
     clock,
@@ -239,6 +240,8 @@ def operations_phrases() -> list[str]:
     return [
         f"connected for {seconds(cluster.HEALTHY_SECONDS)}",
         f"once it has {cluster.READY_FRACTION:.0%} of the leader's log",
+        f"healthy for {auto_promote.HEALTHY_ELECTION_TIMEOUTS} election timeouts "
+        f"({seconds(auto_promote.HEALTHY_ELECTION_TIMEOUTS * election)} by default)",
         f"the election timeout, {election:g} to {seconds(2 * election)} by default",
         f"If a WAL write takes {seconds(persist.STALL_SECONDS)}",
         f"has stalled for {seconds(process.MISSED_PINGS * process.PING_SECONDS)}",

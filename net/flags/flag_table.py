@@ -363,7 +363,8 @@ _OTHER = (
         "false",
         "Features",
         _USED,
-        "If this member is a learner, make it a voter once it has caught up.",
+        "If this member is a learner, make it a voter once it has been caught up, and connected to every "
+        "live voter, for 10 election timeouts.",
     ),
     Flag(
         "read-only-lease",

@@ -1,14 +1,35 @@
-"""``--auto-promote``: a learner requests its own promotion once it has caught up.
+"""``--auto-promote``: a learner requests its own promotion once it has been healthy for a period.
 
-The request is the peer call with which any member forwards ``MemberPromote``, so the leader applies the same
-checks, and the learner needs no user's credentials. An administrator has authorized the member by adding it.
+The learner polls the voters for their commit indexes and their connections. It is healthy if:
+
+- it is connected in both directions to every live voter, and to a quorum. A voter is live if the learner, or
+  a voter that responds to the learner, is connected to it;
+- it has applied all entries that were committed one election timeout ago.
+
+The period restarts whenever the learner is not healthy, a connection is replaced, a voter goes down or comes
+up, or the set of voters changes. A change of leader does not matter, because the learner keeps the record.
+
+A voter that is down does not prevent the promotion: it adds one live voter, and at most one to the quorum, so
+the cluster tolerates at least as many further failures as before.
+
+The leader applies the checks of ``MemberPromote`` too. The learner needs no user's credentials, because an
+administrator has authorized the member by adding it.
+
+Source: the stabilization time of Consul's autopilot, and section 4.2.1 of Ongaro's thesis for the lag.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from collections import deque
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from tercet.core.rpc_errors import RpcError
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.raft.proposals import change_pending
+from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..node.future import wait_for
@@ -16,23 +37,231 @@ from ..node.node import Node
 from ..node.peer_calls import PeerCalls
 from ..world import World
 
-__all__ = ["become_voter"]
+__all__ = ["HEALTHY_ELECTION_TIMEOUTS", "AutoPromoter"]
 
-RETRY_SECONDS: Final = 0.5
+#: The period for which a learner must have been healthy, in election timeouts.
+HEALTHY_ELECTION_TIMEOUTS: Final = 10
+#: Frequent polls notice an outage that is too short to close a connection.
+_POLLS_PER_ELECTION_TIMEOUT: Final = 4
+
+_STATUS_METHOD: Final = "member/voter-status"
+_PROMOTE_METHOD: Final = "member/auto-promote"
+_MEMBERSHIP_CHANGING: Final = RpcRejected(Status.FAILED_PRECONDITION, "the membership is changing")
 
 
-async def become_voter(world: World, node: Node, peer_calls: PeerCalls) -> None:
-    """Request the promotion of this member until it is no longer a learner. A voter returns immediately."""
-    request = rpc.MemberPromoteRequest(ID=node.member_id).SerializeToString()
-    logged_error = ""
-    while node.is_learner:
+class _VoterStatus(msgspec.Struct, frozen=True, array_like=True):
+    """A voter's response to a poll. The request is a list of member IDs."""
+
+    commit_index: int
+    #: For each of those members that the voter is connected to: since when, on the voter's monotonic clock.
+    connected_since: dict[int, float]
+
+
+class _Promotion(msgspec.Struct, frozen=True, array_like=True):
+    """A learner's request to the leader."""
+
+    learner: int
+    voters: tuple[int, ...]  # the sorted IDs of the voters that the learner has polled
+
+
+class _Connections(NamedTuple):
+    """When the learner and a voter connected to each other, each on its own monotonic clock."""
+
+    to_voter: float
+    from_voter: float
+
+
+class _Unhealthy(Exception):
+    """The learner must not be promoted now.
+
+    Args:
+        reason: What the learner waits for. It does not change while the cause lasts.
+        fields: Further fields for the log.
+    """
+
+    def __init__(self, reason: str, **fields: int) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.fields = fields
+
+
+class AutoPromoter:
+    """The automatic promotion of one member. Every member needs one, because it responds to learners.
+
+    Args:
+        election_timeout: In seconds. It is also the timeout of a poll.
+    """
+
+    def __init__(self, world: World, node: Node, peer_calls: PeerCalls, election_timeout: float) -> None:
+        self._clock = world.clock
+        self._probe = world.probe
+        self._node = node
+        self._peer_calls = peer_calls
+        self._election_timeout = election_timeout
+        self._period = HEALTHY_ELECTION_TIMEOUTS * election_timeout
+        #: The time and the highest commit index of the polls of about one election timeout, oldest first.
+        self._commits: deque[tuple[float, int]] = deque()
+        #: By voter, as they have been since ``_healthy_since``, with None for a voter that is down.
+        #: Empty while this learner is not healthy.
+        self._connections: dict[int, _Connections | None] = {}
+        self._healthy_since = 0.0  # monotonic seconds
+        self._logged_reason = ""
+        self._is_promoting = False  # as the leader, this member is serving a learner's request
+        peer_calls.register(_STATUS_METHOD, self._serve_status)
+        peer_calls.register(_PROMOTE_METHOD, self._promote_as_leader)
+
+    # On the learner.
+
+    async def become_voter(self) -> None:
+        """Return once this member is a voter, and log what it waits for. A voter returns immediately."""
+        while self._node.is_learner:
+            voters = self._voters()
+            statuses = await self._poll(voters)
+            try:
+                self._record_commit_index(statuses)
+                connections = self._check_connections(voters, statuses)
+                self._check_lag()
+            except _Unhealthy as problem:
+                self._connections = {}
+                self._log_waiting(problem.reason, **problem.fields)
+            else:
+                if connections != self._connections:
+                    self._start_period(connections)
+                elif self._clock.monotonic() - self._healthy_since >= self._period:
+                    await self._request_promotion(voters)
+            if self._node.is_learner:
+                await self._clock.sleep(self._election_timeout / _POLLS_PER_ELECTION_TIMEOUT)
+
+    def _voters(self) -> tuple[int, ...]:
+        return tuple(sorted(voter.id for voter in self._node.machine.members.voters()))
+
+    async def _poll(self, voters: tuple[int, ...]) -> dict[int, _VoterStatus]:
+        """Return the status of each voter that responds within an election timeout."""
+        request = msgspec.msgpack.encode((self._node.member_id, *voters))
+        statuses: dict[int, _VoterStatus] = {}
+
+        async def call(voter: int) -> None:
+            with suppress(RpcError, msgspec.DecodeError):
+                response = await self._peer_calls.call_member(
+                    voter, _STATUS_METHOD, request, self._election_timeout
+                )
+                statuses[voter] = msgspec.msgpack.decode(response, type=_VoterStatus)
+
+        async with trio.open_nursery() as nursery:
+            for voter in voters:
+                nursery.start_soon(call, voter)
+        return statuses
+
+    def _check_connections(
+        self, voters: tuple[int, ...], statuses: dict[int, _VoterStatus]
+    ) -> dict[int, _Connections | None]:
+        """Return the connections by voter, with None for a voter that is down, or raise ``_Unhealthy``."""
+        connections: dict[int, _Connections | None] = {}
+        unconnected = []
+        for voter in voters:
+            to_voter = self._node.connected_since(voter)
+            from_voter = None
+            if voter in statuses:
+                from_voter = statuses[voter].connected_since.get(self._node.member_id)
+            is_reached_by_voters = any(voter in status.connected_since for status in statuses.values())
+            if to_voter is not None and from_voter is not None:
+                connections[voter] = _Connections(to_voter, from_voter)
+            elif to_voter is not None or is_reached_by_voters:
+                unconnected.append(voter)
+            else:
+                connections[voter] = None
+        if len(statuses) <= len(voters) // 2:
+            # The voters that seem to be down may be a quorum on the other side of a partition.
+            unconnected = [voter for voter in voters if connections.get(voter) is None]
+        if unconnected:
+            raise _Unhealthy(
+                f"no connection in both directions, or no response within {self._election_timeout:g}s, with "
+                f"these voters: {self._names(unconnected)}; check the network and their peer URLs"
+            )
+        return connections
+
+    def _record_commit_index(self, statuses: dict[int, _VoterStatus]) -> None:
+        now = self._clock.monotonic()
+        commit_index = max((status.commit_index for status in statuses.values()), default=0)
+        self._commits.append((now, commit_index))
+        while len(self._commits) > 1 and now - self._commits[1][0] >= self._election_timeout:
+            self._commits.popleft()
+
+    def _check_lag(self) -> None:
+        """Raise ``_Unhealthy`` unless the entries that were committed an election timeout ago are applied."""
+        polled_at, commit_index = self._commits[0]
+        is_due = self._clock.monotonic() - polled_at >= self._election_timeout
+        if is_due and self._node.applied_index < commit_index:
+            raise _Unhealthy(
+                f"this member is more than {self._election_timeout:g}s behind the voters; if that lasts, "
+                "check its disk and its network",
+                applied_index=self._node.applied_index,
+                commit_index=commit_index,
+            )
+
+    def _start_period(self, connections: dict[int, _Connections | None]) -> None:
+        previous = self._connections
+        if previous:
+            changed = {voter for voter, _ in previous.items() ^ connections.items()}
+            self._log_waiting(
+                f"these voters or their connections have changed: {self._names(sorted(changed))}"
+            )
+        self._connections = connections
+        self._healthy_since = self._clock.monotonic()
+        self._logged_reason = ""
+        self._probe.log(
+            "info",
+            "local member is healthy; promoting it if it stays healthy",
+            period=f"{self._period:g}s",
+            voters_down=self._names([voter for voter in connections if connections[voter] is None]),
+        )
+
+    async def _request_promotion(self, voters: tuple[int, ...]) -> None:
+        request = msgspec.msgpack.encode(_Promotion(self._node.member_id, voters))
         try:
-            # The leader requires only 90% of its log, and the rest of a long log can take minutes to copy.
-            await wait_for(node.read_index)
-            if node.is_learner:  # an earlier request may have succeeded
-                await peer_calls.call_leader("member/promote", request)
+            await self._peer_calls.call_leader(_PROMOTE_METHOD, request)
+            await wait_for(self._node.read_index)  # until this member has applied its promotion
         except RpcError as error:
-            if error.message != logged_error:
-                logged_error = error.message
-                world.probe.log("warn", "failed to promote local member; retrying", error=error.message)
-            await world.clock.sleep(RETRY_SECONDS)
+            self._log_waiting(f"the request to the leader failed, and is retried: {error.message}")
+
+    def _names(self, member_ids: list[int]) -> str:
+        """Return the names and IDs of members for the log, such as "n1 (8e9e05c52164694d)"."""
+        names = {member.id: member.name for member in self._node.members()}
+        return ", ".join(f"{names.get(member_id) or 'unnamed'} ({member_id:x})" for member_id in member_ids)
+
+    def _log_waiting(self, reason: str, **fields: int) -> None:
+        if reason != self._logged_reason:
+            self._logged_reason = reason
+            self._probe.log("warn", "not promoting local member yet", reason=reason, **fields)
+
+    # On the voters.
+
+    async def _serve_status(self, payload: bytes) -> bytes:
+        # The request names the members, because a voter that lags may not know the learner yet.
+        connected_since = {}
+        for member_id in msgspec.msgpack.decode(payload, type=list[int]):
+            since = self._node.connected_since(member_id)
+            if since is not None:
+                connected_since[member_id] = since
+        return msgspec.msgpack.encode(_VoterStatus(self._node.commit_index, connected_since))
+
+    async def _promote_as_leader(self, payload: bytes) -> bytes:
+        """Promote a learner, unless the voters have changed since its poll or are about to change."""
+        promotion = msgspec.msgpack.decode(payload, type=_Promotion)
+        state = self._node.state
+        if state.leadership is None:
+            raise rpc_errors.NOT_LEADER.with_traceback(None)
+        # Two learners that cannot reach each other complete their periods together. The second promotion
+        # must not queue behind the first, which makes a voter that the second learner has never polled.
+        if (
+            self._is_promoting
+            or change_pending(state, state.leadership)
+            or promotion.voters != self._voters()
+        ):
+            raise _MEMBERSHIP_CHANGING.with_traceback(None)
+        request = rpc.MemberPromoteRequest(ID=promotion.learner).SerializeToString()
+        self._is_promoting = True
+        try:
+            return await self._peer_calls.serve("member/promote", request)
+        finally:
+            self._is_promoting = False

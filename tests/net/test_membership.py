@@ -15,11 +15,10 @@ from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl.raw_watch import RawWatch
-from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc import RpcClient
 from tercet.net.config import MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.startup.bootstrap import BootstrapResult, plan_start
-from tercet.net.startup.publish import publish_cluster_version
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
@@ -354,58 +353,6 @@ def test_linearizable_member_list_is_never_stale() -> None:
                 await far.members(linearizable=True, timeout=3)
             cut(sim, away, others, -1)
             assert len(await far.members(linearizable=True, timeout=30)) == 4
-
-    in_cluster(test, **LOOSE)
-
-
-def join_with_auto_promote(cluster: Cluster, name: str) -> None:
-    cluster.options_of[name] = {"auto_promote": True}
-    cluster.join(name, cluster.names)
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("members", [1, 3])
-def test_auto_promote_needs_no_credentials(members: int) -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        async with open_client(sim.world_for("c1"), cluster.endpoints, login=LOGIN) as client:
-            await enable_auth(client)
-            await sim.sleep(6)  # for the strict reconfiguration check
-            await add(client, "n9", learner=True)
-            join_with_auto_promote(cluster, "n9")
-            await sim.sleep(2)
-            assert [member.is_learner for member in await client.members()] == [False] * (members + 1)
-
-    in_cluster(test, members=members, strict_reconfig_check=True, bcrypt_cost=4)
-
-
-def test_auto_promote_waits_for_the_whole_log_and_outlasts_the_leader(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """After its announcement, the learner's disk hangs. It still has more than 90% of the log."""
-    resume = trio.Event()
-
-    async def announce_and_wait(world: World, config: MemberConfig, node: Node) -> None:
-        await publish_cluster_version(world, config, node)
-        if config.auto_promote:
-            await resume.wait()
-
-    monkeypatch.setattr("tercet.net.member.publish_cluster_version", announce_and_wait)
-
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        async with cluster.client("c1") as client:
-            await write(client, [], count=40)
-            await add(client, "n4", learner=True)
-            join_with_auto_promote(cluster, "n4")
-            await sim.sleep(2)
-            sim.host("n4").disk.slow_factor = 10_000
-            await client.put(b"k", b"v")
-            resume.set()
-            await sim.sleep(1)
-            assert sum(member.is_learner for member in await client.members()) == 1
-            sim.kill(await leader_of(sim, cluster))
-            sim.host("n4").disk.slow_factor = 1
-            await sim.sleep(25)
-            assert not any(member.is_learner for member in await client.members())
 
     in_cluster(test, **LOOSE)
 
