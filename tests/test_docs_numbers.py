@@ -53,6 +53,7 @@ from tercet.net.real import watchdog as call_watchdog
 from tercet.net.server import limits as server_limits
 from tercet.net.server import read_scheduler
 from tercet.net.server.console import local_state
+from tercet.net.server.gateway import json_stream
 from tercet.net.server.grpc import connection, large_requests
 from tercet.net.server.http import protocol, uploads
 from tercet.net.server.machines import attempt_checks
@@ -140,6 +141,7 @@ def limits_phrases() -> list[str]:
     windows = [size(window * large_requests.WINDOW_GROWTH**step) for step in range(4)]
     grace = range_stream._GRACE_SECONDS
     return [
+        f"more than {size(json_stream.PIECE_BYTES)} of JSON twice",
         f"{connection_limits.CLIENTS_MAX:,}, and {connection_limits.SCRAPERS_MAX} for metrics",
         f"{HTTP2.max_streams:,} per connection, {watch._MAX_WATCHES:,} per stream",
         f"{milliseconds(work_budget.SLICE_SECONDS)} per iteration",

@@ -1,15 +1,19 @@
 """The gateway's ``StreamCall`` implementation. Unary calls use ``loopback_call``.
 
 A streaming method runs in the connection's task: each JSON value in the body is a request, and each response
-is one line.
+is one line. As in etcd, a line is one HTTP chunk or one WebSocket frame, because clients such as OpenStack's
+etcd3gw parse each chunk as a JSON document.
+
+A chunk or a frame begins with its size. A long line is therefore converted to JSON twice: once to measure it,
+and again as the client reads it. Keeping the JSON instead could take many times the memory of the response.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import trio
 
@@ -22,7 +26,7 @@ from ...call import StreamHandler
 from .errors import ErrorFormat, GatewayFailure
 from .json_stream import json_chunks
 
-__all__ = ["More", "StreamingCall"]
+__all__ = ["LineWriter", "More", "StreamingCall"]
 
 #: Returns at least one further request, or None at the end of the stream.
 More: TypeAlias = Callable[[], Awaitable["list[bytes] | None"]]
@@ -31,11 +35,20 @@ _WATCH: Final = "/etcdserverpb.Watch/Watch"
 _MESSAGE_SECONDS: Final = 20e-6
 
 
+class LineWriter(NamedTuple):
+    """Sends each line as one HTTP chunk or one WebSocket frame."""
+
+    #: Takes a whole line.
+    write: Callable[[bytes], Awaitable[None]]
+    #: Takes the size of a line in bytes, and its pieces. Both include the final newline.
+    write_in_pieces: Callable[[int, AsyncIterator[bytes]], Awaitable[None]]
+
+
 class StreamingCall:
     """A ``StreamCall`` that reads requests from the body and writes one JSON object per line.
 
     A watch stays open after the body ends; other streams see a half-close. For a WebSocket, ``more`` supplies
-    further requests, and ``write_part`` sends the fragments of a long line except for the last one.
+    further requests.
     """
 
     client_common_name = ""  # as in etcd, the gateway authenticates by token only
@@ -48,11 +61,10 @@ class StreamingCall:
         messages: list[bytes],
         metadata: Mapping[str, str],
         remote: str,
-        write: Callable[[bytes], Awaitable[None]],
+        writer: LineWriter,
         more: More | None = None,
         *,
         account: Account | None = None,
-        write_part: Callable[[bytes], Awaitable[None]] | None = None,
     ) -> None:
         self.account = account
         self.metadata = metadata
@@ -65,8 +77,7 @@ class StreamingCall:
         self._method = method
         self._errors = errors
         self._messages = deque(messages)
-        self._write = write
-        self._write_part = write_part or write
+        self._writer = writer
         self._more = more
         self._is_mid_line = False
         self._ended = trio.CancelScope()
@@ -92,16 +103,28 @@ class StreamingCall:
 
     async def send(self, *messages: bytes) -> None:
         for message in messages:
-            chunks = json_chunks(self._budget, self._method.response, deque((message,)))
-            async with aclosing(chunks):
-                text = '{"result":' + await anext(chunks)
-                async for following in chunks:  # a long line is converted as the client reads it
-                    self._is_mid_line = True
-                    await self._write_part(text.encode())
-                    text = following
+            size = 0
+            async with aclosing(self._pieces(message)) as pieces:
+                async for last_piece in pieces:
+                    size += len(last_piece)
+            await trio.lowlevel.checkpoint_if_cancelled()  # while the stream can still end with an error line
             self.sent += 1
+            self._is_mid_line = True
+            if size == len(last_piece):
+                await self._writer.write(last_piece)
+            else:
+                async with aclosing(self._pieces(message)) as pieces:
+                    await self._writer.write_in_pieces(size, pieces)
             self._is_mid_line = False
-            await self._write(f"{text}}}\n".encode())
+
+    async def _pieces(self, message: bytes) -> AsyncGenerator[bytes, None]:
+        """Yield the line of a response in pieces, converting them on demand within the work budget."""
+        async with aclosing(json_chunks(self._budget, self._method.response, deque((message,)))) as chunks:
+            text = '{"result":' + await anext(chunks)
+            async for following in chunks:
+                yield text.encode()
+                text = following
+        yield f"{text}}}\n".encode()
 
     def finish(self, code: int = 0, message: str = "") -> None:
         if self.status is None:
@@ -109,17 +132,22 @@ class StreamingCall:
             self._ended.cancel()
 
     async def run(self, handler: StreamHandler) -> None:
-        """Run the handler to completion. An error after the first response is sent as the last line."""
+        """Run the handler to completion. An error after the first response is sent as the last line.
+
+        Raises:
+            GatewayFailure: The call failed before its first response.
+            ConnectionError: The call ended within a line, so the caller must close the connection.
+        """
         with self._ended:
             try:
                 await handler(self)
             except RpcError as error:
                 self.status = (int(error.code), error.message)
+        if self._is_mid_line:  # the client would take any further bytes for the rest of that line
+            raise ConnectionError("the stream ended within a response")
         code, message = self.status or (0, "")
         if code == 0:
             return
-        if self._is_mid_line:
-            await self._write(b"\n")
-        elif not self.sent:
+        if not self.sent:
             raise GatewayFailure(code, message, streaming=True)
-        await self._write(self._errors.stream_line(code, message))
+        await self._writer.write(self._errors.stream_line(code, message))

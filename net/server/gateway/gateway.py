@@ -25,7 +25,7 @@ from ...call import Methods, StreamHandler, UnaryHandler, UnaryTask
 from ..grpc.durations import CallDurations
 from ..loopback_call import CallbackCall, call_unary
 from ..traffic.monitor import traffic_of
-from .calls import StreamingCall
+from .calls import LineWriter, StreamingCall
 from .errors import ErrorFormat, GatewayFailure, LegacyErrorFormat
 from .json_codec import InputError, parse_jsonpb, to_json
 from .json_stream import PIECE_BYTES, json_chunks
@@ -248,10 +248,10 @@ class Gateway:
         body: bytes,
         metadata: Mapping[str, str],
         remote: str,
-        write: Callable[[bytes], Awaitable[None]],
+        writer: LineWriter,
         account: Account | None = None,
     ) -> None:
-        """Run a streaming method. Raises ``GatewayFailure`` if it fails before writing a line."""
+        """Run a streaming method. Raises like ``StreamingCall.run``."""
         method, handler = self._stream[path]
         messages = await self._parsed(world, self._messages, method, body)
         if not method.client_streaming:
@@ -260,7 +260,7 @@ class Gateway:
             raise _not_implemented(method)
         async with self._slots or nullcontext():
             await StreamingCall(
-                world.budget, method, self.errors, messages, metadata, remote, write, account=account
+                world.budget, method, self.errors, messages, metadata, remote, writer, account=account
             ).run(handler)
 
     async def stream_bidirectional(
@@ -270,9 +270,8 @@ class Gateway:
         metadata: Mapping[str, str],
         remote: str,
         receive: Callable[[], Awaitable[bytes | None]],
-        write: Callable[[bytes], Awaitable[None]],
+        writer: LineWriter,
         account: Account | None = None,
-        write_part: Callable[[bytes], Awaitable[None]] | None = None,
     ) -> None:
         """Like ``stream``, but bidirectional: ``receive`` returns each JSON request, then None."""
         method, handler = self._stream[path]
@@ -292,16 +291,14 @@ class Gateway:
             while await receive() is not None:
                 pass
 
-        new_call = partial(
-            StreamingCall, world.budget, method, self.errors, account=account, write_part=write_part
-        )
+        new_call = partial(StreamingCall, world.budget, method, self.errors, account=account)
         async with self._slots or nullcontext():
             if method.client_streaming:
-                await new_call([], metadata, remote, write, more).run(handler)
+                await new_call([], metadata, remote, writer, more).run(handler)
                 return
             first = (await more() or [])[:1]
             async with in_background(wait_disconnect):  # the service reads no further requests
-                await new_call(first, metadata, remote, write).run(handler)
+                await new_call(first, metadata, remote, writer).run(handler)
 
 
 def encode_small(method: Method, parts: Sequence[bytes]) -> bytes | None:

@@ -6,7 +6,7 @@ task. An inline request that fails before it has any effect is repeated in the t
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, closing, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
@@ -23,6 +23,7 @@ from tercet.net.world import Connection, World
 from ...call import Methods
 from ...handler_errors import Http1Handler, isolate_errors, status_of
 from ...node.startup_gate import StartupGate
+from ..gateway.calls import LineWriter
 from ..gateway.errors import ErrorFormat, ErrorResponse, GatewayFailure
 from ..gateway.gateway import PARSE_INLINE_BYTES, Gateway, encode_chunked, encode_small
 from ..grpc.durations import CallDurations
@@ -258,7 +259,7 @@ class _HttpConnection:
                     request.body,
                     metadata,
                     request.remote,
-                    self._write,
+                    LineWriter(self._write, self._write_in_pieces),
                     self._http.account,
                 )
             )
@@ -289,12 +290,20 @@ class _HttpConnection:
                 scope.cancel()  # a WebSocket has no half-close
             return message
 
-        async def write(line: bytes, *, is_last: bool = True) -> None:
+        async def send_or_cancel(sending: Awaitable[None]) -> None:
             try:
-                await socket.send(line.decode().rstrip("\n"), is_last=is_last)
-            except (OSError, trio.ClosedResourceError):  # do not raise through the service; see _write
+                await sending
+            except (OSError, trio.ClosedResourceError):  # do not raise through the service; see _send_body
                 scope.cancel()
                 await trio.lowlevel.checkpoint()
+
+        # A message is a line without its newline.
+        async def write(line: bytes) -> None:
+            await send_or_cancel(socket.send(line.removesuffix(b"\n")))
+
+        async def write_in_pieces(size: int, pieces: AsyncIterator[bytes]) -> None:
+            async with aclosing(_without_newline(pieces)) as text:
+                await send_or_cancel(socket.send_in_pieces(size - 1, text))
 
         metadata = metadata_of(headers)
         with suppress(OSError, trio.ClosedResourceError), trio.CancelScope() as scope:
@@ -305,9 +314,8 @@ class _HttpConnection:
                     metadata,
                     request.remote,
                     receive,
-                    write,
+                    LineWriter(write, write_in_pieces),
                     self._http.account,
-                    partial(write, is_last=False),
                 )
             except GatewayFailure as failure:
                 await write(self._errors.stream_line(failure.code, failure.message))
@@ -323,11 +331,17 @@ class _HttpConnection:
         await self._http.end()
 
     async def _write(self, piece: bytes) -> None:
-        """Send a piece of a body within ``_while_connected``. A gateway stream begins with its first line."""
+        await self._send_body(partial(self._http.write, piece))
+
+    async def _write_in_pieces(self, size: int, pieces: AsyncIterator[bytes]) -> None:
+        await self._send_body(partial(self._http.write_in_pieces, size, pieces))
+
+    async def _send_body(self, send_chunk: Callable[[], Awaitable[None]]) -> None:
+        """Send a chunk of a body within ``_while_connected``. A gateway stream begins with its first line."""
         try:
             if not self._http.streaming:
                 await self._http.begin(200, self._lines(_SUCCESS))
-            await self._http.write(piece)
+            await send_chunk()
         except ConnectionError:
             # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
             self._connected.cancel()
@@ -371,6 +385,12 @@ class _HttpConnection:
         """Encode the headers of a response, with the CORS headers on a client port."""
         cors = cors_headers(self._router.config.cors, self._origin) if self._router.gateway else []
         return encode_headers([*cors, *headers])
+
+
+async def _without_newline(pieces: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    """Yield the pieces of a line of JSON, which contains no other newline, without the one at its end."""
+    async for piece in pieces:
+        yield piece.removesuffix(b"\n")
 
 
 def _bind_call(

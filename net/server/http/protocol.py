@@ -7,7 +7,7 @@ request from ``next_request``, and finishes inline responses that the kernel did
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from email.utils import formatdate
 from functools import partial
@@ -313,6 +313,15 @@ class HttpProtocol:
     async def write(self, piece: bytes) -> None:
         """Send a piece of a streamed response."""
         await self._send(self._piece(piece))
+
+    async def write_in_pieces(self, size: int, pieces: AsyncIterator[bytes]) -> None:
+        """Send one chunk of ``size`` bytes, which must be positive, and produce it as the client reads it."""
+        if not self.legacy:
+            await self._send(b"%x\r\n" % size)
+        async for piece in pieces:
+            await self._send(piece)
+        if not self.legacy:
+            await self._send(b"\r\n")
 
     async def end(self, trailers: bytes = b"") -> None:
         """End a streamed response. An HTTP/1.0 client does not get the trailers."""

@@ -3,12 +3,13 @@
 As in etcd (grpc-websocket-proxy), the stream is bidirectional, so a client can add and cancel watches on it.
 A browser cannot set headers and passes its token as a subprotocol: ``new WebSocket(url, ["Bearer", token])``.
 
-Source: RFC 6455. Framing is done by ``wsproto``.
+Source: RFC 6455. Framing is done by ``wsproto``, except for the responses: it cannot send a frame in pieces.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import struct
+from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 import trio
@@ -31,6 +32,7 @@ _READ_BYTES: Final = 64 * 1024
 _WRITE_BYTES: Final = 256 * 1024
 _BEARER: Final = "Bearer"
 _TOO_BIG: Final = 1009
+_FINAL_TEXT_FRAME: Final = 0x81  # the first byte of a frame: the FIN bit and the opcode
 
 
 def is_websocket_upgrade(method: str, headers: Mapping[str, str]) -> bool:
@@ -62,6 +64,15 @@ def with_token(headers: Mapping[str, str]) -> dict[str, str]:
     if protocols[0] == _BEARER and len(protocols) == 2:
         return {**headers, "authorization": f"{_BEARER} {protocols[1]}"}
     return dict(headers)
+
+
+def _text_frame_header(size: int) -> bytes:
+    """Return the header of a server's frame that holds a whole text message (RFC 6455, section 5.2)."""
+    if size < 126:
+        return struct.pack("!BB", _FINAL_TEXT_FRAME, size)
+    if size < 1 << 16:
+        return struct.pack("!BBH", _FINAL_TEXT_FRAME, 126, size)
+    return struct.pack("!BBQ", _FINAL_TEXT_FRAME, 127, size)
 
 
 class WebSocket:
@@ -116,10 +127,18 @@ class WebSocket:
                 return None
         return None
 
-    async def send(self, text: str, *, is_last: bool = True) -> None:
-        """Send a message or a fragment of one. Raises ``OSError`` if the client has disconnected."""
+    async def send(self, text: bytes) -> None:
+        """Send UTF-8 text as one frame. Raises ``OSError`` if the client has disconnected."""
         if not self._closed:
-            await self._send(self._frames.send(TextMessage(data=text, message_finished=is_last)))
+            await self._send(_text_frame_header(len(text)) + text)
+
+    async def send_in_pieces(self, size: int, pieces: AsyncIterator[bytes]) -> None:
+        """Like ``send``, for a text of ``size`` bytes that is produced as the client reads it."""
+        if not self._closed:
+            async with self._sending:
+                await self._write(_text_frame_header(size))
+                async for piece in pieces:
+                    await self._write(piece)
 
     async def close(self, code: int = 1000, reason: str = "") -> None:
         """Send a close frame. Idempotent. The caller closes the underlying connection."""
@@ -134,11 +153,15 @@ class WebSocket:
 
     async def _send(self, frame: bytes) -> None:
         async with self._sending:
-            rest, sent = memoryview(frame), 0
-            try:
-                while rest:
-                    self._account.set_unread(len(frame), sent)
-                    sent = await send_some(self._connection, rest[:_WRITE_BYTES])
-                    rest = rest[sent:]
-            finally:
-                self._account.set_unread(0, sent)
+            await self._write(frame)
+
+    async def _write(self, data: bytes) -> None:
+        rest = memoryview(data)
+        sent = 0
+        try:
+            while rest:
+                self._account.set_unread(len(data), sent)
+                sent = await send_some(self._connection, rest[:_WRITE_BYTES])
+                rest = rest[sent:]
+        finally:
+            self._account.set_unread(0, sent)

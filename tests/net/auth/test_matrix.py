@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 
 import msgspec
 import pytest
@@ -15,6 +15,7 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto import traffic_pb2
 from tercet.core.wire.services import METHODS
+from tercet.net.server.gateway.calls import LineWriter
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
 
@@ -279,11 +280,16 @@ async def _call_gateway(
     async def write(line: bytes) -> None:
         lines.append(line)
 
+    async def write_in_pieces(size: int, pieces: AsyncIterator[bytes]) -> None:
+        lines.append(b"".join([piece async for piece in pieces]))
+
     rejected = False
     with harness.world.clock.timeout(2):
         try:
             if gateway.is_stream(path):
-                await gateway.stream(harness.world, path, body, metadata, "c:1", write)
+                await gateway.stream(
+                    harness.world, path, body, metadata, "c:1", LineWriter(write, write_in_pieces)
+                )
             else:
                 lines += [chunk async for chunk in await gateway.call(harness.world, path, body, metadata)]
         except GatewayFailure as failure:

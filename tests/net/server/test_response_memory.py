@@ -8,9 +8,6 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
-from wsproto.connection import Connection as Frames
-from wsproto.connection import ConnectionType
-from wsproto.events import TextMessage
 
 import tercet
 from tercet.core.errors import OutcomeUnknown
@@ -336,23 +333,6 @@ def test_range_streams_beyond_the_waiting_limit_are_rejected(monkeypatch: pytest
         await member.send(REQUESTS["range-stream"]())
         await member.world.clock.sleep(0.5)
         assert 5 < sum(member.cluster.servers["n1"].calls_in_flight().values()) < 15
-
-    on_member(test)
-
-
-def test_websocket_delivers_a_long_response_as_one_message() -> None:
-    async def test(member: Member) -> None:
-        connection, data = await member.send(REQUESTS["websocket"]()), b""
-        while b"\r\n\r\n" not in data:
-            data += await connection.receive(1)
-        frames, text, keys = Frames(ConnectionType.CLIENT), "", 0
-        while keys < KEYS:
-            frames.receive_data(await connection.receive(4096))
-            for event in frames.events():
-                assert isinstance(event, TextMessage)
-                text += event.data
-                if event.message_finished:
-                    keys, text = keys + len(json.loads(text)["result"].get("events", ())), ""
 
     on_member(test)
 

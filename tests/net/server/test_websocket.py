@@ -122,7 +122,7 @@ async def test_misbehaving_watch_client_ends_only_its_own_connection() -> None:
             await trio.sleep(0.001)
 
 
-async def test_pong_is_sent_between_the_frames_of_a_large_event() -> None:
+async def test_ping_during_a_large_event_gets_a_pong() -> None:
     world = real_world("n", seed=1)
     harness = ServiceHarness(world)
     async with serve_http(world, make_http1_handler(Node(), MemberConfig(), harness.services)) as connect:
