@@ -315,7 +315,7 @@ endef
 
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
-	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
+	$(TOOLS)/node-etcd/.installed $(TOOLS)/etcd3gw/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
 	$(VENV)/applications/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
@@ -330,6 +330,11 @@ $(TOOLS)/bin/etcd%:
 $(TOOLS)/python-etcd3/.installed:
 	$(PYTHON) -m venv $(TOOLS)/python-etcd3
 	$(TOOLS)/python-etcd3/bin/python -m pip install --quiet --disable-pip-version-check --no-compile etcd3==0.12.0 'protobuf<4' 'tenacity<7' grpcio
+	@touch $@
+
+$(TOOLS)/etcd3gw/.installed:
+	$(PYTHON) -m venv $(TOOLS)/etcd3gw
+	$(TOOLS)/etcd3gw/bin/python -m pip install --quiet --disable-pip-version-check --no-compile etcd3gw==2.8.0
 	@touch $@
 
 $(TOOLS)/patroni/.installed:

@@ -2,7 +2,7 @@
 
 Each client runs twice: against a cluster without authentication, and as a restricted user against one that
 requires certificates and passwords. aetcd has no TLS support, so the second cluster also accepts plain
-connections.
+connections. etcd3gw has no login, so it runs only against the first.
 """
 
 from __future__ import annotations
@@ -121,6 +121,14 @@ def test_python_aetcd_works_with_a_password(guarded: SecuredCluster) -> None:
     assert "ok wrong password" in lines
     assert lines.count("ok permission denied") == 2
     assert lines[-1] == "ok a released lock is free"
+
+
+def test_openstack_etcd3gw_works(cluster: Cluster) -> None:
+    python = TOOLS / "etcd3gw" / "bin" / "python"
+    if not python.exists():
+        missing_program("PyPI's etcd3gw is not installed; run `make tools`")
+    out = run(str(python), str(HERE / "python_etcd3gw_client.py"), HOST, str(cluster.members[0].client_port))
+    assert out.splitlines()[-1] == "ok a released lock is free"
 
 
 @pytest.mark.needs("node")
