@@ -21,6 +21,7 @@ from tercet.net.response_memory import Account
 from tercet.net.work_budget import SLICE_SECONDS
 from tercet.net.world import Connection, World
 
+from ...response_memory import PROGRESS_BYTES
 from ..sending import send_some
 from .parser import BODY_BYTES_MAX, HEAD_BYTES_MAX, Head, RequestParser
 from .uploads import SMALL_BODY_BYTES, Uploads
@@ -36,7 +37,8 @@ __all__ = [
     "encode_headers",
 ]
 
-#: Timeout for receiving a body and for each write. An idle connection is closed after 1 to 1.5 times this.
+#: Timeout for each write, and for each ``PROGRESS_BYTES`` of a body.
+#: An idle connection is closed after 1 to 1.5 times this.
 IDLE_SECONDS: Final = 120.0
 #: Go's HTTP server sends Content-Length only if the body fits in its buffer.
 BUFFER_BYTES: Final = 2048
@@ -139,13 +141,21 @@ class HttpProtocol:
         self.legacy, self._bodiless = head.legacy, head.method == "HEAD"
         if not head.legacy and self.headers.get("expect", "").lower() == "100-continue":
             await self._send(_STATUS[100] + b"\r\n")
-        body = None
-        with self._clock.timeout(IDLE_SECONDS):
-            body = await self._read_body()
+        body = await self._read_body_while_it_arrives()
         if body is None:
             return None
         self._keep_alive = head.fields.keep_alive and not head.legacy and head.method != "CONNECT"
         return head, body
+
+    async def _read_body_while_it_arrives(self) -> bytes | None:
+        """Like ``_read_body``, but also return None if the client sends too little for ``IDLE_SECONDS``."""
+        while True:
+            received = self._parser.body_bytes
+            body = None
+            with self._clock.timeout(IDLE_SECONDS) as scope:
+                body = await self._read_body()
+            if not scope.cancelled_caught or self._parser.body_bytes - received < PROGRESS_BYTES:
+                return body
 
     async def _read_body(self) -> bytes | None:
         """Return the body, or None at EOF. A large one counts until its response begins."""

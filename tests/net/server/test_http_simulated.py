@@ -7,6 +7,7 @@ from typing import Any
 import trio
 
 from tercet.net.config import MemberConfig
+from tercet.net.response_memory import PROGRESS_BYTES
 from tercet.net.server.http.connection import make_http1_handler, make_router_handler
 from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.server.http.protocol import IDLE_SECONDS
@@ -65,6 +66,24 @@ async def _linger_in_a_body(world: World) -> bytes:
 
 def test_client_with_an_incomplete_body_is_disconnected() -> None:
     assert run_in_world(_linger_in_a_body, seed=7) == b""
+
+
+def test_body_may_take_longer_than_the_timeout_while_it_keeps_arriving() -> None:
+    async def upload(world: World) -> bytes:
+        part = bytes(PROGRESS_BYTES)
+        async with trio.open_nursery() as nursery:
+            client = await _serve(world, nursery)
+            await client.send_all(
+                b"POST /nope HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (6 * len(part))
+            )
+            for _ in range(6):
+                await world.clock.sleep(IDLE_SECONDS / 2)
+                await client.send_all(part)
+            response = await client.receive(65536)
+            client.close()
+        return response
+
+    assert run_in_world(upload).startswith(b"HTTP/1.1 404")
 
 
 class _LargeHandlers(Handlers):
