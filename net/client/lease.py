@@ -100,7 +100,8 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
             requested_at = clock.monotonic()
             until = trusted_until(requested_at, await client.lease_keep_alive_once(granted.id))
     body = trio.CancelScope()
-    alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)
+    latency = clock.monotonic() - requested_at
+    alive = KeepAlive(client, granted.id, alive_until=until, latency=latency, on_lost=body.cancel)
     lease = Lease(granted.id, granted.ttl, clock, alive)
     existed: bool | None = True
     with body:

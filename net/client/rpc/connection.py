@@ -7,6 +7,9 @@ GOAWAY's last stream ID, was never processed; any other request that was sent ma
 The client retires a connection when a call fails or times out on it. Its open calls continue as long as the
 server responds to a PING. Otherwise the retryable ones, such as watches, end and move to the next endpoint.
 A retryable request does not wait for its timeout to find a silent server: see ``KeepaliveParams.probe``.
+
+The client knows nothing of the distance to its member, so it measures the round trip of each connection. A
+server gets at least two such round trips to respond to a PING.
 """
 
 from __future__ import annotations
@@ -91,6 +94,9 @@ class GrpcConnection(GrpcChannel):
         self._is_probing = False  # ``_probe`` is running
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
+        self._opened_at = self._received_at
+        #: An upper bound of the round trip in seconds, from SETTINGS and probed calls; 0 before SETTINGS.
+        self._round_trip = 0.0
         self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
@@ -187,7 +193,8 @@ class GrpcConnection(GrpcChannel):
         self._received_at = self._world.clock.monotonic()
         for event in self._framing.receive(data):
             self._handle_event(event)
-        if self._framing.has_settings:
+        if self._framing.has_settings and not self._greeted.is_set():
+            self._round_trip = self._received_at - self._opened_at
             self._greeted.set()
         self._flush()
         return self.usable or not self.idle
@@ -260,7 +267,9 @@ class GrpcConnection(GrpcChannel):
 
     def _drop(self, call: Call, error: TercetError | None) -> None:
         self._calls.pop(call.stream_id, None)
-        self._probed.pop(call, None)
+        request = self._probed.pop(call, None)
+        if request is not None and error is None:  # a member that is starting delays its SETTINGS
+            self._round_trip = min(self._round_trip, self._received_at - request.started_at)
         call.finish(error)
         if not self.usable and not self._calls:
             self._connection.close()
@@ -292,6 +301,15 @@ class GrpcConnection(GrpcChannel):
             self._framing.ping()
             self._flush()
 
+    async def _is_silent_after_ping(self, seconds: float) -> bool:
+        """Send a PING, wait for ``seconds`` or two round trips, and return whether nothing has arrived."""
+        clock = self._world.clock
+        pinged_at = clock.monotonic()
+        self._framing.ping()
+        self._flush()
+        await clock.sleep(max(seconds, 2 * self._round_trip))
+        return self._received_at < pinged_at
+
     async def _probe(self, seconds: float) -> None:
         """Fail the probed calls once the server is silent; see ``KeepaliveParams.probe``."""
         clock = self._world.clock
@@ -301,11 +319,7 @@ class GrpcConnection(GrpcChannel):
             await clock.sleep(max(0.0, silent_since + seconds - clock.monotonic()))
             if oldest.ended or self._received_at > silent_since:
                 continue
-            pinged_at = clock.monotonic()
-            self._framing.ping()
-            self._flush()
-            await clock.sleep(seconds)
-            if self._received_at < pinged_at:
+            if await self._is_silent_after_ping(seconds):
                 for call, request in list(self._probed.items()):
                     self._reset(call, timeout_error(request.path))
             else:  # a Go server closes the connection at the fourth early PING without a response in between
@@ -320,11 +334,7 @@ class GrpcConnection(GrpcChannel):
         """
         clock = self._world.clock
         while self._retryable_calls():
-            pinged_at = clock.monotonic()
-            self._framing.ping()
-            self._flush()
-            await clock.sleep(RETIRED_PING_TIMEOUT)
-            if self._received_at < pinged_at:
+            if await self._is_silent_after_ping(RETIRED_PING_TIMEOUT):
                 for call in self._retryable_calls():
                     self._reset(call, ConnectionLost("the member does not respond"))
                 return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 TRUSTED_FRACTION: Final = 0.9
 #: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
 RENEWAL_SECONDS_MAX: Final = 2.0
+_HEDGE_SECONDS_MIN: Final = 0.25  # Fixed: it only limits the rate of renewals, and ends none
 
 
 def trusted_until(requested_at: float, ttl: float) -> float:
@@ -150,6 +152,7 @@ class KeepAlive:
         client: An entered and authenticated client.
         lease_id: The lease to renew.
         alive_until: The lease's deadline on the client's monotonic clock. None: unknown, renew immediately.
+        latency: The seconds that the grant took, which the first renewal may take too.
         on_lost: Called synchronously when ``lost`` is set.
     """
 
@@ -159,6 +162,7 @@ class KeepAlive:
         lease_id: int,
         *,
         alive_until: float | None = None,
+        latency: float = 0.0,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
         self._client = client
@@ -166,6 +170,7 @@ class KeepAlive:
         self._nursery: trio.Nursery | None = None
         self._on_lost = on_lost
         self._ttl = 0.0  # 0: renew immediately
+        self._latencies = deque([latency], maxlen=2)  # of the last successful requests, in seconds
         self.lease_id = lease_id
         self.alive_until = client.world.clock.monotonic() + client.request_timeout
         if alive_until is not None:
@@ -198,7 +203,9 @@ class KeepAlive:
     async def _pause(self) -> None:
         clock = self._client.world.clock
         left = max(0.0, self.alive_until - clock.monotonic())
-        await clock.sleep(min(self._ttl / 3, RENEWAL_SECONDS_MAX, left))
+        # The interval counts from the last request, as the TTL does.
+        pause = min(self._ttl / 3, RENEWAL_SECONDS_MAX) - self._latencies[-1]
+        await clock.sleep(max(0.0, min(pause, left)))
 
     def _mark_lost(self) -> None:
         if self.lost.is_set():
@@ -208,19 +215,40 @@ class KeepAlive:
             self._on_lost()
 
     async def _renew(self) -> bool:
-        """Retry the renewal until the server responds. Return False if the lease has expired or is gone."""
+        """Renew the lease with hedged requests. Return False if the lease has expired or is gone.
+
+        If a renewal is late, another one goes to the next endpoint, and the first response counts. The late
+        one is not abandoned: on a slow link, every other one would be late too.
+        """
         clock = self._client.world.clock
         left = self.alive_until - clock.monotonic()
-        attempt_timeout = max(0.25, left / 4)
-        ttl: int | None = None
+        # One slow response may be due to an election. Two show that the link is slow.
+        hedge_delay = max(_HEDGE_SECONDS_MIN, left / 4, 2 * min(self._latencies))
+        self._ttl = 0.0
         with clock.timeout(left):
-            while ttl is None:
-                await self._client.wait_for_application()
-                requested_at = clock.monotonic()
-                try:
-                    ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=attempt_timeout)
-                    self.alive_until = trusted_until(requested_at, ttl)
-                except TercetError:
+            async with trio.open_nursery() as attempts:
+                while not attempts.cancel_scope.cancel_called:
+                    await self._client.wait_for_application()
+                    connection = await self._client.connection()
+                    failed = trio.Event()
+                    attempts.start_soon(self._attempt, left, failed, attempts.cancel_scope)
+                    with clock.timeout(hedge_delay) as late:
+                        await failed.wait()
+                    if late.cancelled_caught:
+                        self._client.rotate_from(connection)
                     await clock.sleep(RETRY_SECONDS)
-        self._ttl = float(ttl or 0)
         return self._ttl > 0
+
+    async def _attempt(self, timeout: float, failed: trio.Event, attempts: trio.CancelScope) -> None:
+        """Send one renewal. Record its response and cancel ``attempts``, or set ``failed``."""
+        clock = self._client.world.clock
+        requested_at = clock.monotonic()
+        try:
+            ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=timeout)
+        except TercetError:
+            failed.set()
+            return
+        self._ttl = float(ttl)
+        self._latencies.append(clock.monotonic() - requested_at)
+        self.alive_until = trusted_until(requested_at, ttl)
+        attempts.cancel()
