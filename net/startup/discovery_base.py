@@ -16,8 +16,9 @@ __all__ = ["DiscoveryBackend", "DiscoveryState", "parse_size", "with_retries"]
 
 ResultT = TypeVar("ResultT")
 
-#: Timeout of a request other than a watch, in seconds.
-REQUEST_SECONDS: Final = 5.0
+#: Initial and maximum timeout of a request other than a watch, in seconds.
+#: Fixed: it doubles after each timeout, because the timers say nothing about the distance to the service.
+REQUEST_SECONDS: Final = (5.0, 60.0)
 #: Initial and maximum delay of the exponential retry backoff, in seconds.
 BACKOFF_SECONDS: Final = (1.0, 60.0)
 
@@ -55,15 +56,18 @@ async def with_retries(
 ) -> ResultT:
     """Retry ``request`` with backoff until it succeeds. ``waits`` disables the timeout, for watches."""
     pause, longest = BACKOFF_SECONDS
+    timeout, longest_timeout = REQUEST_SECONDS
     while True:
         problem = "request timed out"
-        with world.clock.timeout(float("inf") if waits else REQUEST_SECONDS):
+        with world.clock.timeout(float("inf") if waits else timeout) as scope:
             try:
                 return await request()
             except DiscoveryFailed:
                 raise
             except (OSError, ValueError, TercetError, trio.ClosedResourceError) as error:
                 problem = str(error)
+        if scope.cancelled_caught:
+            timeout = min(2 * timeout, longest_timeout)
         world.probe.log("warn", "discovery request failed; retrying", error=problem)
         await world.clock.sleep(pause)
         pause = min(2 * pause, longest)

@@ -14,6 +14,8 @@ from tercet.net.startup.discovery_srv import DiscoveryFailed
 from tercet.net.startup.discovery_v2 import V2Discovery
 from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import Listener, World
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
 
 from ...simulated_cluster import in_cluster
 
@@ -83,3 +85,15 @@ def test_v2_discovery_works_through_http_proxy() -> None:
             nursery.cancel_scope.cancel()
 
     with_discovery_service(test)
+
+
+def test_v2_request_succeeds_although_it_takes_longer_than_the_first_timeout() -> None:
+    async def test(sim: SimWorld, _: Cluster) -> None:
+        world = sim.world_for("client")
+        for link in sim.network.links(("client", "n1"), ("client", "n1")):
+            link.extra_latency = 1_500_000_000
+        with world.clock.timeout(120) as scope:
+            await V2Discovery(world, "http://n1:2379/v2/keys/tok").register("1", "a=http://a:2380")
+        assert not scope.cancelled_caught
+
+    in_cluster(test, members=1, enable_v2=True)
