@@ -218,7 +218,7 @@ def _row(
               help="User to log in as, if auth is enabled.")  # fmt: skip
 @click.option("--password", default="", envvar="ETCDCTL_PASSWORD", help="The user's password.")
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.2),
-              help="Refresh interval in seconds.")  # fmt: skip
+              help="Refresh interval in seconds. Members get at least that long to respond.")  # fmt: skip
 @click.option("--once", is_flag=True, help="Print once; exit with status 1 if writes are unavailable.")
 def top(
     endpoints: tuple[str, ...],
@@ -234,7 +234,7 @@ def top(
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
     console = Console()
     once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
-    timeout = ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS
+    timeout = max(interval, ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS)
     urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
     poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)))
     status = poller.poll()
