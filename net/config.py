@@ -184,6 +184,20 @@ class MemberConfig:
     seed: int = 0
 
     @property
+    def request_timeout(self) -> float:
+        """The seconds for which a request may wait. As in etcd, it allows for an election."""
+        return 5.0 + 2 * self.election_timeout_ms / 1000
+
+    @property
+    def peer_timeout(self) -> float:
+        """The seconds to wait for another member's response: the election timeout, but at least 1.
+
+        The election timeout exceeds the round trip and the disk latency of a working cluster. The minimum
+        allows for a busy member. A wait for other members is a multiple of this, or the request timeout.
+        """
+        return max(1.0, self.election_timeout_ms / 1000)
+
+    @property
     def behavior(self) -> Behavior:
         """The API behaviors of the reported version."""
         return behavior_of(self.reported_version)

@@ -68,10 +68,8 @@ from .world import World
 
 __all__ = ["RunningMember", "run_member"]
 
-DRAIN_SECONDS: Final = 0.5
-REMOVED_STOP_SECONDS: Final = 1.0  # delay after removal; peers may still need responses
+DRAIN_TIMEOUTS: Final = 0.5  # peer timeouts for which requests may finish at shutdown
 SAVE_SECONDS: Final = 1.0  # maximum wait for the last backend commit at shutdown
-TRANSFER_SECONDS: Final = 1.0  # maximum wait for a leadership transfer at shutdown
 TRANSFER_POLL_SECONDS: Final = 0.01
 
 
@@ -239,6 +237,7 @@ class _Member:
             peer_calls,
             config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
+            peer_timeout=config.peer_timeout,
         )
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
@@ -344,7 +343,7 @@ class _Member:
         """
         log = self._world.probe.log
         log("warn", "server error", error="the member has been permanently removed from the cluster")
-        seconds = REMOVED_STOP_SECONDS
+        seconds = self._config.peer_timeout  # peers may still need responses
         if self.node.led_when_removed:
             seconds += 2 * self._config.election_timeout_ms / 1000
         await self._world.clock.sleep(seconds)
@@ -446,7 +445,7 @@ class _Member:
             listener.close()
         self._services.shutdown()
         self._v2.shut()
-        await self._client_server.drain(DRAIN_SECONDS)
+        await self._client_server.drain(DRAIN_TIMEOUTS * self._config.peer_timeout)
         await self._save_backend()
 
     async def _save_backend(self) -> None:
@@ -469,16 +468,17 @@ class _Member:
         if not node.is_leader or not others or node.removed.is_set():
             return
         node.transfer_leadership(0)
-        with clock.timeout(TRANSFER_SECONDS):
+        with clock.timeout(self._config.peer_timeout):
             while node.leader_id in (0, node.member_id):
                 await clock.sleep(TRANSFER_POLL_SECONDS)
 
 
 def _limits(config: MemberConfig) -> Limits:
     overrides = config.limits_of(Limits)
-    overrides.setdefault("request_timeout", 5.0 + 2 * config.election_timeout_ms / 1000)
+    overrides.setdefault("request_timeout", config.request_timeout)
     return Limits(
         max_request_bytes=config.max_request_bytes,
+        peer_timeout=config.peer_timeout,
         slow_apply_seconds=config.warning_apply_duration,
         learner_error=config.behavior.learner_error,
         **overrides,

@@ -44,19 +44,19 @@ from tercet.net.discovery import catalog as dns_catalog
 from tercet.net.discovery import instance, zone
 from tercet.net.discovery import server as dns_server
 from tercet.net.flags import resolve
-from tercet.net.node import persist, read_index
+from tercet.net.node import persist, proposal_queue, read_index
 from tercet.net.node.node import Limits
 from tercet.net.peers import pings, snapshot_send, transport
 from tercet.net.peers import server as peer_server
 from tercet.net.real import backend, poller
 from tercet.net.real import watchdog as call_watchdog
 from tercet.net.server import limits as server_limits
-from tercet.net.server import read_scheduler
-from tercet.net.server.console import local_state
+from tercet.net.server import read_scheduler, report_timeout
 from tercet.net.server.gateway import json_stream
 from tercet.net.server.grpc import connection, large_requests
 from tercet.net.server.http import protocol, uploads
 from tercet.net.server.machines import attempt_checks
+from tercet.net.server.machines import leader as machine_leader
 from tercet.net.server.services import (
     auth,
     cluster,
@@ -65,7 +65,6 @@ from tercet.net.server.services import (
     machine_export,
     range_stream,
     snapshots,
-    traffic,
     watch,
     watch_hub,
     watcher,
@@ -74,7 +73,7 @@ from tercet.net.server.services import (
 )
 from tercet.net.server.traffic import keys, monitor, sampler, summary
 from tercet.net.server.v2 import watch as v2_watch
-from tercet.net.startup import auto_promote
+from tercet.net.startup import auto_promote, peer_members
 from tercet.net.statemachine import (
     attempts,
     clock,
@@ -112,7 +111,11 @@ DOCS = Path(__file__).parent.parent / "docs"
 MEMBER = MemberConfig()
 SHARED = SharedLimits()
 HTTP2 = Http2Limits()
-NODE = Limits(request_timeout=7.0, max_request_bytes=MEMBER.max_request_bytes)
+NODE = Limits(
+    request_timeout=MEMBER.request_timeout,
+    peer_timeout=MEMBER.peer_timeout,
+    max_request_bytes=MEMBER.max_request_bytes,
+)
 
 
 def size(byte_count: int) -> str:
@@ -245,7 +248,16 @@ def operations_phrases() -> list[str]:
         f"healthy for {auto_promote.HEALTHY_ELECTION_TIMEOUTS} election timeouts "
         f"({seconds(auto_promote.HEALTHY_ELECTION_TIMEOUTS * election)} by default)",
         f"the election timeout, {election:g} to {seconds(2 * election)} by default",
-        f"If a WAL write takes {seconds(persist.STALL_SECONDS)}",
+        f"is {seconds(MEMBER.request_timeout - 2 * election)} plus two election timeouts",
+        f"the election timeout, but at least {seconds(MemberConfig(election_timeout_ms=1).peer_timeout)}",
+        f"at shutdown | {member.DRAIN_TIMEOUTS} peer timeouts",
+        f"(#a-disk-that-hangs) | {persist.STALL_TIMEOUTS} peer timeouts",
+        f"for its successor | {proposal_queue.RETENTION_TIMEOUTS} peer timeouts",
+        f"not active yet | {machine_leader.WAIT_TIMEOUTS} peer timeouts",
+        f"(#the-corruption-check) | {corruption_check._CATCH_UP_TIMEOUTS} peer timeouts",
+        f"The request timeout, but at least {seconds(peer_members.FETCH_SECONDS)}",
+        f"Both are at most {seconds(report_timeout.WAIT_SECONDS_MAX)}",
+        f"If a WAL write takes {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)}",
         f"has stalled for {seconds(process.MISSED_PINGS * process.PING_SECONDS)}",
         f"output falls {size(log_queue.QUEUE_CHARACTERS_MAX)} behind",
         f"waits up to {seconds(log_queue.FLUSH_SECONDS)} for the queued records",
@@ -267,10 +279,10 @@ def operations_phrases() -> list[str]:
         f"checks every {seconds(corruption_check.DEFAULT_SECONDS)}",
         f"at most {incremental.PAGE_KEYS:,} rows or about {size(incremental.PAGE_BYTES)}",
         f"grows to {corruption_check.PAUSE_FACTOR} times",
-        f"lags by more than {seconds(corruption_check._CATCH_UP_SECONDS)}",
+        f"lags by more than {seconds(corruption_check._CATCH_UP_TIMEOUTS * MEMBER.peer_timeout)}",
         f"the first {summary._ROWS} rows by requests and the first {summary._ROWS} by bytes",
         f"the {monitor.CALLS_LISTED} largest and the {monitor.CALLS_LISTED} slowest",
-        f"does not respond within {seconds(traffic.TIMEOUT_SECONDS)}",
+        f"does not respond within {seconds(2 * MEMBER.peer_timeout)}",
         f"keys, up to {size(keys.KEY_BYTES_MAX)}",
         f"one of the first {keys._DEPTH_MAX} slashes",
         f"{sampler.SAMPLES_MIN:g} to {sampler.SAMPLES_MAX:g} samples per second",
@@ -315,7 +327,7 @@ def console_phrases() -> list[str]:
     top_interval = seconds(script_constant("top.js", "POLL_MS") / 1000)
     return [
         f"the registry has more than {script_constant('services.js', 'ENTRIES_MAX'):,}",
-        f"confirmed its data within {seconds(local_state.CONFIRM_SECONDS)}",
+        f"confirmed its data within {seconds(MEMBER.peer_timeout)}",
         f"more than {seconds(script_constant('store.js', 'COSTLY_MS') / 1000)} to read",
         f"the last {script_constant('load.js', 'CHART_SECONDS') // 60} minutes",
         f"refreshes it every {top_interval}",
@@ -426,8 +438,8 @@ def concurrency_phrases() -> list[str]:
         f"one stream | {size(server.stream_queue_bytes)} |",
         f"per watcher | {SHARED.watcher_events:,}, or {size(watcher._MAX_PENDING_BYTES)} |",
         f"Client connections | {connection_limits.CLIENTS_MAX:,} |",
-        f"up to {seconds(member.TRANSFER_SECONDS)} for a new leader",
-        f"in-flight requests up to {seconds(member.DRAIN_SECONDS)}",
+        f"up to {seconds(MEMBER.peer_timeout)} for a new leader",
+        f"in-flight requests up to {seconds(member.DRAIN_TIMEOUTS * MEMBER.peer_timeout)}",
         f"up to {seconds(member.SAVE_SECONDS)} until the backend",
     ]
 

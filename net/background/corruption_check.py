@@ -49,13 +49,13 @@ PAUSE_FACTOR: Final = 20
 _METHOD = "hashkv"
 _STATE_METHOD = "hashstate"
 _KEYS = "keys"  # the component that ``hashkv`` covers
-_CATCH_UP_SECONDS = 5.0  # for a lagging member to apply the entry that captures its state
-_STATE_CALL_SECONDS = 300.0  # enough for tens of millions of rows
-_CALL_SECONDS = 30.0  # hashing millions of records incrementally is slow
-_CONNECT_SECONDS = 1.0
+_CATCH_UP_TIMEOUTS = 5  # peer timeouts for a lagging member to apply the entry that captures its state
+# Fixed: the time to hash tens of millions of rows. A call also gets the time to reach the member.
+_STATE_HASH_SECONDS = 300.0
+_KEY_HASH_SECONDS = 30.0  # Fixed: likewise, for millions of records
 _POLL_SECONDS = 0.05
 _AHEAD = -1  # placeholder hash: the member reports a revision that the leader has not seen
-_MAJORITY_SECONDS = 10.0  # how long the initial check waits for a majority if hashes differ
+_MAJORITY_TIMEOUTS = 10  # peer timeouts for which the initial check waits for a majority if hashes differ
 
 
 class _Hash(msgspec.Struct, frozen=True, array_like=True):
@@ -94,6 +94,7 @@ class CorruptionCheck:
         seconds: Interval of the periodic check, which only the leader runs. 0 turns it off. None selects
             ``DEFAULT_SECONDS``, or more if hashing takes long, and adds one check after each restart.
         compaction_seconds: Interval of the compaction hash check. 0 turns it off.
+        peer_timeout: See ``MemberConfig.peer_timeout``.
     """
 
     def __init__(
@@ -103,12 +104,16 @@ class CorruptionCheck:
         peer_calls: PeerCalls,
         seconds: float | None,
         compaction_seconds: float = 0.0,
+        *,
+        peer_timeout: float,
     ) -> None:
         self._world = world
         self._member = node
         self._peer_calls = peer_calls
         self._seconds = seconds
         self._compaction_seconds = compaction_seconds
+        self._peer_timeout = peer_timeout
+        self._catch_up_seconds = _CATCH_UP_TIMEOUTS * peer_timeout
         self._checked = 0  # newest compaction on which all voters agreed
         self._hashing_seconds = 0.0  # spent since the last periodic check began
         peer_calls.register(_METHOD, self._serve_kv_hash)
@@ -117,8 +122,8 @@ class CorruptionCheck:
     async def check_at_start(self) -> None:
         """Compare this member with the peers that it can reach, before it serves clients.
 
-        The keys are compared for up to 10 s while members differ and there is no majority. The other
-        components are compared only if a quorum is available, because that needs a log entry.
+        The keys are compared for up to 10 peer timeouts while members differ and there is no majority. The
+        other components are compared only if a quorum is available, because that needs a log entry.
 
         Raises:
             Corruption: This member differs from the majority. Its data is unchanged.
@@ -126,8 +131,8 @@ class CorruptionCheck:
         clock, member = self._world.clock, self._member
         voters = self._voters()
         others = [one for one in voters if one != member.member_id]
-        until = clock.monotonic() + _MAJORITY_SECONDS
-        with clock.timeout(_CONNECT_SECONDS):
+        until = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
+        with clock.timeout(self._peer_timeout):
             while any(member.connected_since(one) is None for one in others):
                 await clock.sleep(_POLL_SECONDS)
         while True:
@@ -139,7 +144,7 @@ class CorruptionCheck:
             decided = dissenters(found, voters) is not None or found.keys() >= {*voters}
             if decided or clock.monotonic() > until:
                 break
-            await clock.sleep(_CONNECT_SECONDS)
+            await clock.sleep(self._peer_timeout)
         comparisons = [_Comparison(_KEYS, f"revision {mine.revision}", found)]
         self._stop_if_corrupt(comparisons)
         if sum(member.connected_since(one) is None for one in others) < len(voters) / 2:
@@ -168,7 +173,7 @@ class CorruptionCheck:
             nursery.start_soon(self._repeat, lambda: self._compaction_seconds, self.check_compaction)
             if self._seconds is None and self._member.machine.applied_index:
                 while not self._member.leader_id:
-                    await self._world.clock.sleep(_CONNECT_SECONDS)
+                    await self._world.clock.sleep(self._peer_timeout)
                 await self._attempt(self.check_state)
 
     def _interval(self) -> float:
@@ -192,7 +197,7 @@ class CorruptionCheck:
         """Release captures that are never requested, for example because their proposer crashed."""
         while True:
             applied = self._member.machine.applied_index
-            await self._world.clock.sleep(_CALL_SECONDS)
+            await self._world.clock.sleep(_KEY_HASH_SECONDS + self._catch_up_seconds)
             pending = self._member.machine.captures.pending
             for index in [index for index in pending if index <= applied]:
                 del pending[index]
@@ -254,7 +259,7 @@ class CorruptionCheck:
         responses: list[tuple[int, _StateHashes]] = []
 
         async def query_peers() -> None:
-            responses.extend(await self._query_peers(_STATE_METHOD, index, _StateHashes, _STATE_CALL_SECONDS))
+            responses.extend(await self._query_peers(_STATE_METHOD, index, _StateHashes, _STATE_HASH_SECONDS))
 
         capture = self._take_capture(index)
         async with trio.open_nursery() as nursery:
@@ -320,17 +325,18 @@ class CorruptionCheck:
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
         index, clock = _decode_request(payload), self._world.clock
-        with clock.timeout(_CATCH_UP_SECONDS):
+        with clock.timeout(self._catch_up_seconds):
             while self._member.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)
         return msgspec.msgpack.encode(await self._world.budget.run(hash_capture(self._take_capture(index))))
 
     async def _query_peers(
-        self, method: str, position: int, response: type[T], timeout: float = _CALL_SECONDS
+        self, method: str, position: int, response: type[T], hash_seconds: float = _KEY_HASH_SECONDS
     ) -> list[tuple[int, T]]:
         """Request the hash at a revision or index from all peers; return the responses by member ID."""
         responses: dict[int, T] = {}
         payload = msgspec.msgpack.encode(position)
+        timeout = self._catch_up_seconds + hash_seconds
 
         async def query(member_id: int) -> None:
             try:

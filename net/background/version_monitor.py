@@ -24,21 +24,21 @@ from ..world import World
 __all__ = ["VersionMonitor", "call_other_members"]
 
 _METHOD = "version"
-_CALL_SECONDS = 1.0
 
 
 async def call_other_members(member: Node, peer_calls: PeerCalls, method: str) -> dict[int, bytes | None]:
     """Call ``method`` on all other members concurrently, learners included.
 
     Returns:
-        The responses by member id; None for a call that failed or took longer than 1 second.
+        The responses by member id; None for a call that failed or took longer than the request timeout.
     """
     others = [other.id for other in member.machine.members.all() if other.id != member.member_id]
     responses: dict[int, bytes | None] = dict.fromkeys(others)
+    timeout = member.limits.request_timeout  # a learner may be farther away than any voter
 
     async def call(member_id: int) -> None:
         with suppress(RpcError):
-            responses[member_id] = await peer_calls.call_member(member_id, method, b"", _CALL_SECONDS)
+            responses[member_id] = await peer_calls.call_member(member_id, method, b"", timeout)
 
     async with trio.open_nursery() as nursery:
         for member_id in others:

@@ -85,6 +85,7 @@ class Limits:
 
     max_request_bytes: int
     request_timeout: float
+    peer_timeout: float  # see ``MemberConfig.peer_timeout``
     slow_apply_seconds: float = 0.1  # warn if applying a batch takes longer
     apply_gap: int = 5000  # reject proposals above this many committed but unapplied entries
     waiting_bytes: int = 256 << 20  # total size of in-flight proposals
@@ -174,12 +175,12 @@ class Node:
         )
         election_seconds = state.config.election_ticks * self._tick_seconds
         self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
-        self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
+        self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes, limits.peer_timeout)
         #: Ends the requests that a former leader has left without a response.
         self.leader_change = LeaderChange(self._pending, self._proposals)
         self._waker = world.new_waker()
         self._persister = Persister(storage, self._waker, self._on_durable)
-        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds)
+        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, limits.peer_timeout)
         self._installer = SnapshotInstaller(world.clock, self._persister)
 
         self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock

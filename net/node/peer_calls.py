@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import trio
 
@@ -13,10 +13,7 @@ from ..handler_errors import status_of
 from ..world import Probe
 from .node import Node
 
-__all__ = ["CALL_SECONDS", "PeerCalls"]
-
-#: Timeout of a call to the leader.
-CALL_SECONDS: Final = 5.0
+__all__ = ["PeerCalls"]
 
 #: Takes a serialized request, and returns the serialized response or raises ``RpcError``.
 Handler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
@@ -44,13 +41,13 @@ class PeerCalls:
         self._handlers[method] = handler
 
     async def call_leader(self, method: str, payload: bytes) -> bytes:
-        """Call ``method`` on the leader, which may be this member."""
+        """Call ``method`` on the leader, which may be this member. Wait for the request timeout."""
         leader_id = self._node.leader_id
         if leader_id == 0:
             raise rpc_errors.NO_LEADER.with_traceback(None)
         if leader_id == self._node.member_id:
             return await self.serve(method, payload)
-        return await self.forward(leader_id, method, payload, CALL_SECONDS)
+        return await self.forward(leader_id, method, payload, self._node.limits.request_timeout)
 
     async def forward(self, leader_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         """Like ``call_member``, but raise TIMEOUT_LEADER_FAIL as soon as that leader has been replaced."""

@@ -125,8 +125,8 @@ class Persister:
         self._durable(batch)
 
 
-#: Warn when a write is pending for this long, and again each time the duration doubles.
-STALL_SECONDS: Final = 3.0
+#: Warn when a write is pending for this many peer timeouts, and again each time the duration doubles.
+STALL_TIMEOUTS: Final = 3
 
 
 class DiskMonitor:
@@ -139,19 +139,20 @@ class DiskMonitor:
     Time is counted in ticks, so a paused process is not mistaken for a stalled disk.
     """
 
-    def __init__(self, probe: Probe, persister: Persister, tick_seconds: float) -> None:
+    def __init__(self, probe: Probe, persister: Persister, tick_seconds: float, peer_timeout: float) -> None:
         self._probe = probe
         self._persister = persister
         self._tick_seconds = tick_seconds
+        self._stall_seconds = STALL_TIMEOUTS * peer_timeout
         self._write: WalBatch | None = None  # in flight at the last tick
-        self._due = STALL_SECONDS
+        self._due = self._stall_seconds
         #: Seconds for which the current write has been pending.
         self.stalled_seconds = 0.0
 
     @property
     def stall_message(self) -> str:
         """A description of the stall, or "" if the disk is healthy."""
-        if self.stalled_seconds < STALL_SECONDS:
+        if self.stalled_seconds < self._stall_seconds:
             return ""
         return f"disk stalled: WAL write pending for {self.stalled_seconds:.0f}s"
 
@@ -159,7 +160,9 @@ class DiskMonitor:
         """Advance one tick. Return True if the disk is stalled and a leader should step down."""
         write = self._persister.writing
         if write is None or write is not self._write:
-            self._write, self.stalled_seconds, self._due = write, 0.0, STALL_SECONDS
+            self._write = write
+            self.stalled_seconds = 0.0
+            self._due = self._stall_seconds
             return False
         self.stalled_seconds += self._tick_seconds
         if self.stalled_seconds < self._due:

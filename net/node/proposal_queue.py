@@ -26,16 +26,19 @@ class ProposalQueue:
 
     Args:
         batch_bytes: Size limit of one ``Propose`` event. A single proposal may exceed it.
+        peer_timeout: See ``MemberConfig.peer_timeout``.
     """
 
-    def __init__(self, member_id: int, pending: PendingProposals, batch_bytes: int) -> None:
+    def __init__(
+        self, member_id: int, pending: PendingProposals, batch_bytes: int, peer_timeout: float
+    ) -> None:
         self.entries: list[bytes] = []  # entry data, in arrival order
         self.changes: list[ConfChange] = []
         self.held = False  # after a drop: wait for the next tick or leader change
         self._member_id = member_id
         self._pending = pending
         self._batch_bytes: Final = batch_bytes
-        self._forwarded = ForwardedProposals(member_id)
+        self._forwarded = ForwardedProposals(member_id, RETENTION_TIMEOUTS * peer_timeout)
 
     @property
     def ready(self) -> bool:
@@ -123,7 +126,7 @@ class ProposalQueue:
 # The followers keep no copy, so only this member can pass the proposals on to the next leader. Retention is
 # bounded in time and count; a proposal that is dropped times out on its originating member.
 
-RETENTION_SECONDS: Final = 5.0
+RETENTION_TIMEOUTS: Final = 5  # peer timeouts
 PROPOSALS_MAX: Final = 10_000
 
 
@@ -138,8 +141,9 @@ def proposer_of(data: bytes) -> tuple[int, int]:
 class ForwardedProposals:
     """The proposals that member ``member_id`` holds for other members."""
 
-    def __init__(self, member_id: int) -> None:
+    def __init__(self, member_id: int, retention_seconds: float) -> None:
         self._member_id = member_id
+        self._retention_seconds = retention_seconds
         self.proposals: list[bytes] = []
         self.changes: list[ConfChange] = []
         self._until = 0.0
@@ -150,7 +154,7 @@ class ForwardedProposals:
     def keep(self, proposals: Iterable[bytes], changes: Iterable[ConfChange], now: float) -> None:
         """Store the proposals that came from other members. ``now`` is in monotonic seconds."""
         if not self:
-            self._until = now + RETENTION_SECONDS
+            self._until = now + self._retention_seconds
         mine = (self._member_id, 0)  # 0: proposed by Raft itself
         found = [data for data in proposals if proposer_of(data)[0] not in mine]
         foreign_changes = [change for change in changes if proposer_of(change.context)[0] not in mine]

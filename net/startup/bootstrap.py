@@ -37,7 +37,7 @@ from ..config import CLUSTER_TOKEN, MemberConfig, cluster_id, member_id
 from ..dial import Dialer
 from ..tls.context import peer_client_tls
 from ..world import World
-from .peer_members import JOIN_TIMEOUT_SECONDS, MemberRow, fetch_members, http_only_peer
+from .peer_members import FETCH_SECONDS, MemberRow, fetch_members, http_only_peer
 from .url_compare import resolve_urls, same_urls
 
 __all__ = ["AlreadyStarted", "BootstrapError", "BootstrapResult", "plan_start", "save_token"]
@@ -166,12 +166,17 @@ def _check_token(world: World, config: MemberConfig) -> None:
         )
 
 
+def _check_timeout(config: MemberConfig) -> float:
+    """Return the seconds for a best-effort request: one peer timeout each to dial and to respond."""
+    return 2 * config.peer_timeout
+
+
 async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: int) -> None:
     known: list[list[MemberRow]] = []
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
 
     async def query(urls: tuple[str, ...]) -> None:
-        response = await fetch_members(world, dialer, urls)
+        response = await fetch_members(world, dialer, urls, _check_timeout(config))
         if response is not None and any(row.id == own_id and row.clientURLs for row in response[1]):
             known.append(response[1])
 
@@ -188,10 +193,10 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
     peers = sorted(url for urls in others.values() for url in urls)
-    response = await fetch_members(world, dialer, peers, JOIN_TIMEOUT_SECONDS)
+    response = await fetch_members(world, dialer, peers, max(FETCH_SECONDS, config.request_timeout))
     if response is None:
         raise BootstrapError(_NO_PEER_RESPONDED)
-    if url := await http_only_peer(world, dialer, peers):
+    if url := await http_only_peer(world, dialer, peers, _check_timeout(config)):
         raise BootstrapError(
             f"cannot join through {url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
             "'etcdctl member remove'"

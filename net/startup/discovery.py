@@ -46,7 +46,12 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
     login, tls = config.discovery_login, config.discovery_tls
     keepalive = KeepaliveParams(wait_for_settings=True)  # so that an error names a rejected certificate
     async with open_client(
-        world, config.discovery_endpoints, tls=tls, login=login, keepalive=keepalive
+        world,
+        config.discovery_endpoints,
+        request_timeout=config.request_timeout,
+        tls=tls,
+        login=login,
+        keepalive=keepalive,
     ) as client:
         config = await _register_and_wait(
             world, config, V3Discovery(world, client, config.initial_cluster_token)

@@ -16,11 +16,11 @@ from ..dial import Dialer
 from ..http_client import http_request
 from ..world import World
 
-__all__ = ["JOIN_TIMEOUT_SECONDS", "MemberRow", "fetch_members", "http_only_peer"]
+__all__ = ["FETCH_SECONDS", "MemberRow", "fetch_members", "http_only_peer"]
 
-#: Per-peer timeouts, including the dial, as in etcd: for a best-effort check and for a required result.
-CHECK_TIMEOUT_SECONDS: Final = 1.0
-JOIN_TIMEOUT_SECONDS: Final = 10.0
+#: The timeout per peer, including the dial, if the result is required.
+#: Fixed: as in etcd. A member uses its request timeout if that is longer; a proxy has no timers.
+FETCH_SECONDS: Final = 10.0
 
 
 class MemberRow(msgspec.Struct):
@@ -48,7 +48,7 @@ class MemberRow(msgspec.Struct):
 
 
 async def fetch_members(
-    world: World, dialer: Dialer, urls: Iterable[str], seconds: float = CHECK_TIMEOUT_SECONDS
+    world: World, dialer: Dialer, urls: Iterable[str], seconds: float = FETCH_SECONDS
 ) -> tuple[int, list[MemberRow]] | None:
     """Return the cluster ID and members from the first of ``urls`` that responds, or None.
 
@@ -67,16 +67,19 @@ async def fetch_members(
     return None
 
 
-async def http_only_peer(world: World, dialer: Dialer, urls: Iterable[str]) -> str:
+async def http_only_peer(world: World, dialer: Dialer, urls: Iterable[str], seconds: float) -> str:
     """Return a URL that speaks HTTP instead of the peer protocol, or "" if none does or any is Tercet's.
 
     The probe sends only the protocol's magic bytes. An HTTP server rejects them as a request line; a Tercet
     member closes the connection silently.
+
+    Args:
+        seconds: Timeout per URL.
     """
     found = ""
     for url in urls:
         with (
-            world.clock.timeout(CHECK_TIMEOUT_SECONDS),
+            world.clock.timeout(seconds),
             suppress(OSError, trio.ClosedResourceError),
             closing(await dialer.dial(url)) as connection,
         ):

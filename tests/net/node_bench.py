@@ -156,7 +156,7 @@ class Bench:
             outbox=self.sent,
             snapshots=cast("Any", None),  # no test sends or receives one
             flush=lambda: None,
-            limits=Limits(max_request_bytes=max_request_bytes, request_timeout=TIMEOUT),
+            limits=Limits(max_request_bytes=max_request_bytes, request_timeout=TIMEOUT, peer_timeout=1.0),
             incarnation=3,
         )
         self.outcomes: list[ApplyResult | RpcError] = []

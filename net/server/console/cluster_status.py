@@ -21,6 +21,7 @@ from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.net.telemetry.metrics import Histogram, histogram_of
 from tercet.net.world import World
 
+from ..report_timeout import report_timeout
 from .fault_tolerance import fault_tolerance
 
 __all__ = ["OVERVIEW", "ClusterView", "Load", "MemberState", "MemberView", "Overview", "own_state"]
@@ -28,7 +29,6 @@ __all__ = ["OVERVIEW", "ClusterView", "Load", "MemberState", "MemberView", "Over
 #: The name of the peer call.
 OVERVIEW: Final = "console/overview"
 CACHE_SECONDS: Final = 0.9
-TIMEOUT_SECONDS: Final = 1.0  # a slower member is shown as unreachable
 
 
 class Buckets(msgspec.Struct):
@@ -139,18 +139,18 @@ class Overview:
         """Return a ``ClusterView`` as JSON, cached for up to 1 second."""
         async with self._lock:  # concurrent callers share one result
             if world.clock.monotonic() >= self._until:
-                view = await self._query_all(world)
+                view = await self._query_all()
                 self._cached = msgspec.json.encode(view)
                 self._until = world.clock.monotonic() + CACHE_SECONDS
             return self._cached
 
-    async def _query_all(self, world: World) -> ClusterView:
+    async def _query_all(self) -> ClusterView:
         node = self._node
         members = sorted(node.members(), key=lambda one: (not one.name, one.name, one.id))
         states: dict[int, MemberState | None] = {}
         async with trio.open_nursery() as nursery:
             for member in members:
-                nursery.start_soon(partial(self._query, world, member.id, states))
+                nursery.start_soon(partial(self._query, member.id, states))
         own = states.get(node.member_id) or self._own_state()
         voters = [member.id for member in members if not member.is_learner]
         reachable = sum(states[one] is not None for one in voters)
@@ -169,14 +169,14 @@ class Overview:
             ],
         )  # fmt: skip
 
-    async def _query(self, world: World, member_id: int, states: dict[int, MemberState | None]) -> None:
+    async def _query(self, member_id: int, states: dict[int, MemberState | None]) -> None:
         states[member_id] = None
         if member_id == self._node.member_id:
             states[member_id] = self._own_state()
             return
-        with world.clock.timeout(TIMEOUT_SECONDS):
-            try:
-                response = await self._parts.peer_calls.call_member(member_id, OVERVIEW, b"", TIMEOUT_SECONDS)
-                states[member_id] = msgspec.json.decode(response, type=MemberState)
-            except (RpcError, msgspec.DecodeError):
-                return
+        timeout = report_timeout(self._node)  # a slower member is shown as unreachable
+        try:
+            response = await self._parts.peer_calls.call_member(member_id, OVERVIEW, b"", timeout)
+            states[member_id] = msgspec.json.decode(response, type=MemberState)
+        except (RpcError, msgspec.DecodeError):
+            return

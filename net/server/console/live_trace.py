@@ -21,11 +21,12 @@ from tercet.net.parts import MemberParts
 from tercet.net.telemetry.flight_recorder import STEPS_MAX, is_heartbeat
 from tercet.net.world import World
 
+from ..report_timeout import report_timeout
+
 __all__ = ["RECORDING", "Player", "Recording", "Recordings"]
 
 #: The name of the peer call.
 RECORDING: Final = "console/recording"
-TIMEOUT_SECONDS: Final = 2.0
 _RECORDING_ENDS: Final = "{0} has no recorded steps from here"
 _UNREACHABLE: Final = "{0} is unreachable, and may have failed earlier"
 
@@ -131,7 +132,7 @@ class Recordings:
                 response = await self._serve_recording(payload)
             else:
                 response = await self._parts.peer_calls.call_member(
-                    member_id, RECORDING, payload, TIMEOUT_SECONDS
+                    member_id, RECORDING, payload, report_timeout(self._node, peer_timeouts=2)
                 )
             known.merge(msgspec.msgpack.decode(response, type=Recording), sent_ns, self._now_ns())
         except (RpcError, msgspec.DecodeError):

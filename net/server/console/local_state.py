@@ -19,10 +19,10 @@ from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
 from tercet.net.world import Clock
 
+from ..report_timeout import report_timeout
+
 __all__ = ["LISTED_MAX", "LeaseSummary", "ReadStatus", "confirm_state", "read_status", "summarize_leases"]
 
-#: The wait for a quorum, after which the console marks its data as possibly stale.
-CONFIRM_SECONDS: Final = 1.0
 #: The most leases, and the most locks and elections, in one response.
 LISTED_MAX: Final = 1000
 #: The leases and keys that a scan visits before it lets other tasks run.
@@ -61,7 +61,7 @@ async def confirm_state(clock: Clock, node: Node) -> bool:
     if not node.leader_id:
         return False
     is_confirmed = False
-    with clock.timeout(CONFIRM_SECONDS), suppress(RpcError):
+    with clock.timeout(report_timeout(node)), suppress(RpcError):
         await wait_for(node.read_index)
         is_confirmed = True
     return is_confirmed

@@ -1,7 +1,7 @@
 """The health checks behind ``/health``, ``/livez`` and ``/readyz``, with etcd's names.
 
-``/health`` requires no alarm, a leader, and a linearizable read within 1 second. ``/livez`` checks only that
-the process can serve local reads. ``/readyz`` checks whether the member should receive traffic.
+``/health`` requires no alarm, a leader, and a linearizable read. ``/livez`` checks only that the process can
+serve local reads. ``/readyz`` checks whether the member should receive traffic.
 
 Only ``/health`` also fails while a state machine cannot serve calls. That concerns all members at once,
 and they still serve keys, so it must neither restart them nor remove them from a Kubernetes service.
@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from tercet.core.rpc_errors import NOT_READY, RpcError
+from tercet.core.rpc_errors import NOT_READY, TIMEOUT, RpcError
+from tercet.net.common.tasks import in_background
 from tercet.net.config import MemberConfig
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
@@ -22,10 +23,8 @@ from tercet.net.world import World
 
 from ...node.startup_gate import StartupGate
 
-__all__ = ["ALARM_NAMES", "CHECKS", "READ_SECONDS", "HealthChecks", "health_body"]
+__all__ = ["ALARM_NAMES", "CHECKS", "HealthChecks", "health_body"]
 
-#: Timeout of a health check's read.
-READ_SECONDS: Final = 1.0
 ALARM_NAMES: Final = {1: "NOSPACE", 2: "CORRUPT"}
 #: The checks of each endpoint, in etcd's order.
 CHECKS: Final = {
@@ -77,17 +76,25 @@ class HealthChecks:
         return ""  # serializable_read: passes whenever the event loop is running
 
     async def linearizable_read(self, world: World) -> str:
-        """Check that the disk is not stalled and that ReadIndex succeeds within ``READ_SECONDS``."""
+        """Check that the disk is not stalled and that ReadIndex succeeds.
+
+        As in etcd, the read may take as long as a client's, so that a slow member stays ready. A member
+        without a leader fails after one peer timeout.
+        """
         if message := self._node.disk_monitor.stall_message:
             return str(message)
-        reason, deadline = "etcdserver: request timed out", world.clock.monotonic() + READ_SECONDS
-        with world.clock.timeout(READ_SECONDS):
-            try:
-                await wait_for(partial(self._node.read_index, deadline=deadline))
-                reason = ""
-            except RpcError as error:
-                reason = error.message
-        return reason
+        try:
+            async with in_background(partial(self._time_out_without_leader, world)):
+                await wait_for(self._node.read_index)
+        except RpcError as error:
+            return error.message
+        return ""
+
+    async def _time_out_without_leader(self, world: World) -> None:
+        while True:
+            await world.clock.sleep(self._node.limits.peer_timeout)
+            if not self._node.leader_id:
+                raise TIMEOUT.with_traceback(None)
 
     def _alarms(self) -> Sequence[str]:
         return [ALARM_NAMES.get(int(alarm.kind), str(alarm.kind)) for alarm in self._node.machine.alarms]

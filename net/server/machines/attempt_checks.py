@@ -18,7 +18,6 @@ __all__ = ["ANSWER_SECONDS", "AttemptChecks"]
 #: A member that does not answer for this long counts as stopped by the attempt.
 ANSWER_SECONDS: Final = 60.0
 _METHOD: Final = "machine_attempt"
-_RESPONSE_SECONDS: Final = 0.5
 _RETRY_SECONDS: Final = 0.2
 _ANSWERS: Final = {b"stopped": True, b"not stopped": False}
 
@@ -68,8 +67,9 @@ class AttemptChecks:
             # An operator has replaced the leader that made the attempt, so it can never respond. The call
             # gets another attempt. ``ATTEMPTS_MAX`` still bounds those of a harmful one.
             return b"not stopped"
+        timeout = self._parts.node.limits.peer_timeout
         try:
-            return await self._parts.peer_calls.call_member(member, _METHOD, token, _RESPONSE_SECONDS)
+            return await self._parts.peer_calls.call_member(member, _METHOD, token, timeout)
         except RpcError:
             return b""
 

@@ -49,9 +49,10 @@ from .rollout import Rollout
 
 __all__ = ["BACKLOG", "Leader", "Recipient"]
 
-#: How long a request waits for its state machine to become active here.
-WAIT_SECONDS: Final = 2.0
-#: The same if no voter can serve it. That allows one more poll, and ends before the client repeats the call.
+#: The peer timeouts for which a request waits for its state machine to become active here.
+WAIT_TIMEOUTS: Final = 2
+#: The wait if no voter can serve it. It ends before the client repeats the call.
+#: Fixed: all voters have responded already, so the rejection is true as of the last poll.
 _UNAVAILABLE_SECONDS: Final = 0.3
 #: Beyond this total of results in the leader's memory, a request with several calls runs no further call.
 PARTIAL_BYTES_MAX: Final = 32 << 20
@@ -452,7 +453,9 @@ class Leader:
                 error = self.rollout.rejection(
                     calls.machine, evaluator.schemas.get(calls.machine), request.user
                 )
-                seconds = _UNAVAILABLE_SECONDS if self.rollout.is_unavailable(calls.machine) else WAIT_SECONDS
+                seconds = WAIT_TIMEOUTS * self._node.limits.peer_timeout
+                if self.rollout.is_unavailable(calls.machine):
+                    seconds = _UNAVAILABLE_SECONDS
                 if error.code == Status.NOT_FOUND or now >= pending.arrived + seconds:
                     self._reject(pending, error)
                 else:

@@ -42,10 +42,9 @@ _METHOD: Final = "machines"
 #: Seconds between polls, normally and while a call or the time is waiting for one.
 POLL_SECONDS: Final = 1.0
 _URGENT_SECONDS: Final = 0.1
-_RESPONSE_SECONDS: Final = 0.5
 #: A leader runs an ``upgrade`` that has failed again after this many seconds.
 RETRY_SECONDS: Final = 10.0
-_TRANSFER_SECONDS: Final = 2.0  # between transfers, each of which pauses all writes
+_TRANSFER_TIMEOUTS: Final = 2  # peer timeouts between transfers, each of which pauses all writes
 _LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
 _REASON_CHARACTERS_MAX: Final = 1500  # a gRPC status travels in a header
 
@@ -282,8 +281,9 @@ class Rollout:
 
     async def _poll(self, member_id: int, term: int) -> None:
         payload = msgspec.msgpack.encode(self._outages) if self._has_polled else b""
+        timeout = self._node.limits.peer_timeout
         try:
-            response = await self._peer_calls.call_member(member_id, _METHOD, payload, _RESPONSE_SECONDS)
+            response = await self._peer_calls.call_member(member_id, _METHOD, payload, timeout)
             announcement = msgspec.msgpack.decode(response, type=_Announcement)
         except (RpcError, msgspec.MsgspecError):
             self._classes.pop(member_id, None)
@@ -392,7 +392,8 @@ class Rollout:
 
         current = [one for one in voters if (node.match_index(one) or 0) + _LAG_MAX >= node.commit_index]
         best = max(current, key=served, default=node.member_id)
-        if served(best) > served(node.member_id) and now >= self._transferred_at + _TRANSFER_SECONDS:
+        allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * node.limits.peer_timeout
+        if served(best) > served(node.member_id) and now >= allowed_at:
             self._transferred_at = now
             self._world.probe.log(
                 "info",

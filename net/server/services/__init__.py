@@ -69,8 +69,9 @@ class Services:
             election_timeout=election_timeout,
             checkpoint_interval=checkpoint_interval,
         )
-        forwarding_timeout = 5 + 2 * election_timeout  # etcd's request timeout, which allows for an election
-        leader = LeaderCalls(world, parts.peer_calls, timeout=forwarding_timeout, window=limits.peer_calls)
+        leader = LeaderCalls(
+            world, parts.peer_calls, timeout=config.request_timeout, window=limits.peer_calls
+        )
         self._leader = leader
         tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
         authenticator = Authenticator(

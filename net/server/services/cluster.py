@@ -37,8 +37,6 @@ HEALTHY_SECONDS: Final = 5.0
 #: Fraction of the leader's log that a learner needs for promotion.
 READY_FRACTION: Final = 0.9
 
-#: How long a leader that is being removed waits for its successor.
-STEP_DOWN_SECONDS: Final = 1.0
 STEP_DOWN_POLL_SECONDS: Final = 0.005
 STEPPED_DOWN: Final = rpc_errors.NOT_LEADER
 
@@ -150,7 +148,7 @@ class ClusterService:
         if node.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not node.is_leader:
             raise STEPPED_DOWN.with_traceback(None)
         node.transfer_leadership(0)
-        with self._clock.timeout(STEP_DOWN_SECONDS):
+        with self._clock.timeout(node.limits.peer_timeout):
             while node.leader_id in (0, node.member_id):
                 await self._clock.sleep(STEP_DOWN_POLL_SECONDS)
         return b""

@@ -193,7 +193,7 @@ class MaintenanceService:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.with_traceback(None)
         if target != node.member_id:
             node.transfer_leadership(target)
-            with clock.timeout(5 + 2 * self._config.election_timeout_ms / 1000):
+            with clock.timeout(self._config.request_timeout):
                 while node.leader_id != target:
                     await clock.sleep(TRANSFER_POLL_SECONDS)
             if node.leader_id != target:

@@ -17,6 +17,7 @@ from tercet.core.wire.proto import traffic_pb2 as rpc
 from tercet.net.parts import MemberParts
 from tercet.net.world import World
 
+from ..report_timeout import report_timeout
 from ..traffic.monitor import TOP_PATH, Report, TrafficMonitor
 from ..traffic.summary import MemberReport, summarize
 from .caller import Caller
@@ -26,7 +27,6 @@ __all__ = ["TrafficService"]
 
 #: The name of the peer call.
 REPORT: Final = "traffic/report"
-TIMEOUT_SECONDS: Final = 2.0
 #: Concurrent requests. Each holds the reports of all members.
 _CALLS_MAX: Final = 16
 
@@ -43,7 +43,7 @@ class TrafficService:
 
     @unary(TOP_PATH, access=Access.ADMIN, on_learner=True, may_block=True, calls_max=_CALLS_MAX)
     async def top(self, request: rpc.TopRequest, caller: Caller) -> rpc.TopResponse:
-        """Summarize the traffic of the members that respond within ``TIMEOUT_SECONDS``, and list the rest."""
+        """Summarize the traffic of the members that respond in time, and list the rest."""
         reports: list[MemberReport] = []
 
         async def collect(member_id: int, name: str) -> None:
@@ -60,8 +60,9 @@ class TrafficService:
     async def _query(self, member_id: int, name: str) -> MemberReport:
         if member_id == self._node.member_id:
             return MemberReport(member_id, name, self._monitor.report())
+        timeout = report_timeout(self._node, peer_timeouts=2)
         try:
-            payload = await self._peer_calls.call_member(member_id, REPORT, b"", TIMEOUT_SECONDS)
+            payload = await self._peer_calls.call_member(member_id, REPORT, b"", timeout)
             return MemberReport(member_id, name, msgspec.msgpack.decode(payload, type=Report))
         except RpcError as error:
             if error.code != Status.UNIMPLEMENTED:

@@ -75,7 +75,7 @@ def run_check(
 
     async def body(world: World) -> tuple[Alarm, ...]:
         members: dict[int, Member] = {}
-        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 1.0) for i in (1, 2, 3)]
+        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 1.0, peer_timeout=1.0) for i in (1, 2, 3)]
         for member in members.values():
             for number in range(5):
                 member.put(b"%d" % number)
@@ -177,7 +177,7 @@ def test_lagging_or_differently_compacted_member_is_not_compared() -> None:
 def test_leader_runs_the_check_periodically() -> None:
     async def body(world: World) -> tuple[Alarm, ...]:
         members: dict[int, Member] = {}
-        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 10.0) for i in (1, 2, 3)]
+        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 10.0, peer_timeout=1.0) for i in (1, 2, 3)]
         for member in members.values():
             member.put(b"%d" % (member.member_id == 2))
         with world.clock.timeout(25.0):
@@ -225,7 +225,9 @@ def test_compaction_check_passes_with_lagging_members() -> None:
 def test_compaction_check_repeats_until_every_member_has_compacted() -> None:
     async def body(world: World) -> tuple[tuple[Alarm, ...], tuple[Alarm, ...]]:
         members: dict[int, Member] = {}
-        found = [CorruptionCheck(world, *[Member(i, members)] * 2, 0.0, 10.0) for i in (1, 2, 3)]
+        found = [
+            CorruptionCheck(world, *[Member(i, members)] * 2, 0.0, 10.0, peer_timeout=1.0) for i in (1, 2, 3)
+        ]
         for member in members.values():
             for number in range(5):
                 member.put(b"other" if (member.member_id, number) == (3, 4) else b"%d" % number)

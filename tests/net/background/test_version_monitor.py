@@ -12,6 +12,7 @@ from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.net.background.version_monitor import VersionMonitor
+from tercet.net.node.node import Limits
 from tercet.net.world import World
 
 from ...simulated_host import run_in_world
@@ -23,6 +24,7 @@ class Member:
     def __init__(self, others: tuple[str | None, str | None]) -> None:
         self.member_id = 1
         self.is_leader = True
+        self.limits = Limits(max_request_bytes=1, request_timeout=7.0, peer_timeout=1.0)
         self.machine = Machine()
         self.machine.members.load([MemberView(i, "", (), (), i == 3) for i in (1, 2, 3)], [])
         self.calls: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}

@@ -206,7 +206,7 @@ def test_full_inbox_drops_only_the_excess_messages() -> None:
     """A lagging follower gets batches larger than the inbox; dropping them whole would stall catch-up."""
     dropped: list[int] = []
     node = object.__new__(Node)
-    node.limits = Limits(max_request_bytes=1, request_timeout=1.0, inbox_messages=3)
+    node.limits = Limits(max_request_bytes=1, request_timeout=1.0, peer_timeout=1.0, inbox_messages=3)
     node._inbox = []
     node._waker = SimpleNamespace(task=None)  # type: ignore[assignment]
     node._world = SimpleNamespace(  # type: ignore[assignment]

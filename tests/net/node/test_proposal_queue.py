@@ -25,7 +25,7 @@ def waiting_for(*sequences: int, batch_bytes: int = 1000) -> tuple[ProposalQueue
     pending = PendingProposals()
     added = [pending.add(lambda _: None, 10.0, 0) for _ in range(max(sequences, default=0))]
     pending.fail(set(added) - set(sequences), TIMEOUT)
-    return ProposalQueue(ME, pending, batch_bytes), pending
+    return ProposalQueue(ME, pending, batch_bytes, peer_timeout=1.0), pending
 
 
 def proposed(events: list[Event]) -> list[bytes]:

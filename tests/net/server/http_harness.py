@@ -75,6 +75,7 @@ class Node:
     unreadable_machines: Any = dict
     committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
     machine: Machine = field(default_factory=Machine)
+    limits: Any = field(default_factory=lambda: SimpleNamespace(peer_timeout=1.0))
     read_error: Exception | None = None
     disk_monitor: DiskMonitor = field(default_factory=DiskMonitor)
 

@@ -34,7 +34,9 @@ def test_leader_waits_for_a_silent_member_only_until_it_is_removed(
         removed: dict[int, None] = {}
         parts: Any = SimpleNamespace(
             node=SimpleNamespace(
-                member_id=LEADER, machine=SimpleNamespace(members=SimpleNamespace(removed=removed))
+                member_id=LEADER,
+                limits=SimpleNamespace(peer_timeout=1.0),
+                machine=SimpleNamespace(members=SimpleNamespace(removed=removed)),
             ),
             peer_calls=SimpleNamespace(register=lambda *_: None, call_member=unreachable),
         )

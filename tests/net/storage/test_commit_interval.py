@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tercet.net.member import DRAIN_SECONDS, SAVE_SECONDS
+from tercet.net.member import DRAIN_TIMEOUTS, SAVE_SECONDS
 from tercet.net.storage.committer import COMMIT_SECONDS, QUIET_COMMIT_SECONDS
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
@@ -99,7 +99,7 @@ def test_graceful_shutdown_does_not_wait_for_a_long_defragmentation() -> None:
         async with cluster.client("c1") as client, cluster.parts["n1"].committer._busy:
             await client.put(b"key", b"value")
             cluster.shut_down("n1")
-            await sim.sleep(SAVE_SECONDS + DRAIN_SECONDS + 0.1)
+            await sim.sleep(SAVE_SECONDS + DRAIN_TIMEOUTS * cluster.config("n1").peer_timeout + 0.1)
             assert not sim.running("n1")
 
     in_cluster(test, members=1, snapshot_count=10_000)
