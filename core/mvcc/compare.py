@@ -21,10 +21,21 @@ from .pagination import Pageable, encoded_values_in_pages, select_in_pages, span
 from .ranges import range_end_of
 from .record import Record, value_of
 
-__all__ = ["Branch", "select_branch"]
+__all__ = ["Branch", "Put", "select_branch"]
 
 _VALUE = rpc.Compare.VALUE
 _VALUE_COST = 32  # of comparing a value, which may be large and on disk, in keys
+
+
+class Put(msgspec.Struct, gc=False):
+    """The fields of a ``PutRequest``. Each phase of a transaction reads them, which is slow in protobuf."""
+
+    key: bytes
+    value: bytes
+    lease: int
+    prev_kv: bool
+    ignore_value: bool
+    ignore_lease: bool
 
 
 class Branch(msgspec.Struct):
@@ -34,7 +45,7 @@ class Branch(msgspec.Struct):
     """
 
     succeeded: bool
-    operations: list[Branch | rpc.PutRequest | rpc.RangeRequest | rpc.DeleteRangeRequest | None]
+    operations: list[Branch | Put | rpc.RangeRequest | rpc.DeleteRangeRequest | None]
 
 
 def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, pace: Pace) -> Steps[Branch]:
@@ -42,19 +53,26 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
     succeeded = True
     for compare in request.compare[:]:
         counters.ranges += 1
+        target = compare.target
+        keys = 1
         if compare.range_end:
             succeeded = yield from _range_holds(view, compare)
+            keys += span_of(view, compare)
         else:
-            succeeded = _key_holds(view, compare)
-        keys = 1 + span_of(view, compare) if compare.range_end else 1
-        if pace.add(keys * _VALUE_COST if compare.target == _VALUE else keys):
+            succeeded = _key_holds(view, compare, target)
+        if pace.add(keys * _VALUE_COST if target == _VALUE else keys):
             yield
         if not succeeded:
             break
     branch = Branch(succeeded, [])
     for operation in (request.success if succeeded else request.failure)[:]:
         kind = operation.WhichOneof("request")
-        if kind == "request_txn":
+        if kind == "request_put":
+            put = operation.request_put
+            branch.operations.append(
+                Put(put.key, put.value, put.lease, put.prev_kv, put.ignore_value, put.ignore_lease)
+            )
+        elif kind == "request_txn":
             branch.operations.append((yield from select_branch(view, operation.request_txn, counters, pace)))
         else:
             branch.operations.append(getattr(operation, kind) if kind else None)
@@ -63,11 +81,10 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
     return branch
 
 
-def _key_holds(view: Pageable, compare: rpc.Compare) -> bool:
+def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
     record = view.latest(compare.key)
     if record is None:
         return _missing_holds(compare)
-    target = compare.target
     if target == _VALUE:
         return _compare(compare, value_of(view.data_of(record)), compare.value)
     return _compare(compare, _number(record, target), _number(compare, target))

@@ -16,7 +16,7 @@ from typing import Final
 
 from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
-from .compare import Branch, select_branch
+from .compare import Branch, Put, select_branch
 from .counters import Counters
 from .incremental import Pace, Steps
 from .pagination import span_of
@@ -44,22 +44,24 @@ def evaluate_put(
     Raises:
         RpcError: LEASE_NOT_FOUND, or KEY_NOT_FOUND if ignore_value or ignore_lease is set for a missing key.
     """
-    key, lease = request.key, request.lease
+    key = request.key
+    lease = request.lease
     if lease and lease not in leases:
         raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
     previous = store.latest(key)
     value = request.value
+    wants_previous = request.prev_kv
     if request.ignore_value or request.ignore_lease:
         counters.ranges += 1
         value, lease = _resolve_ignored(store, previous, request)
         counters.txns += 1
-    elif request.prev_kv:
+        if request.ignore_value:
+            counters.unsaved_kept_bytes += len(value)
+    elif wants_previous:
         counters.ranges += 1
         counters.txns += 1
     counters.puts += 1
     counters.put_bytes += len(key) + len(value)
-    if request.ignore_value:
-        counters.unsaved_kept_bytes += len(value)
     revision = store.revision + 1
     if previous is None:
         record = make_record(key, revision, revision, 0, 1, value, lease)
@@ -68,7 +70,7 @@ def evaluate_put(
             previous.key, previous.create_revision, revision, 0, previous.version + 1, value, lease
         )
     delta = (Event(record, previous),)
-    if request.prev_kv and previous is not None:
+    if wants_previous and previous is not None:
         return References(request, store.revision, store.revision, delta), delta
     return b"", delta
 
@@ -99,7 +101,8 @@ def evaluate_txn(
             REQUEST_TOO_LARGE (see ``KEPT_BYTES_MAX``). The transaction has no effect.
     """
     before = counters.operations
-    txn, pace = WriteTxn(store), Pace()
+    txn = WriteTxn(store)
+    pace = Pace()
     execution = _Execution(txn, counters, pace)
     try:
         branch = yield from select_branch(txn, request, counters, pace)
@@ -117,7 +120,9 @@ def evaluate_txn(
     return References(branch, txn.base_revision, execution.oldest_revision, delta, execution.deleted_counts)
 
 
-def _resolve_ignored(view: Readable, previous: Record | None, request: rpc.PutRequest) -> tuple[bytes, int]:
+def _resolve_ignored(
+    view: Readable, previous: Record | None, request: rpc.PutRequest | Put
+) -> tuple[bytes, int]:
     """Return the value and lease for a put with ignore_value or ignore_lease."""
     if previous is None:
         raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
@@ -137,7 +142,7 @@ def _check_operations(
         kept: Receives the records whose values the puts keep.
     """
     for operation in branch.operations:
-        if type(operation) is rpc.PutRequest:
+        if type(operation) is Put:
             if operation.lease and operation.lease not in leases:
                 raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
             if operation.ignore_value or operation.ignore_lease:
@@ -197,7 +202,7 @@ class _Execution:
         for operation in branch.operations:
             keys = 1
             size = 0
-            if type(operation) is rpc.PutRequest:
+            if type(operation) is Put:
                 size = _put(txn, operation, counters)
             elif type(operation) is rpc.RangeRequest:
                 counters.ranges += 1
@@ -213,21 +218,21 @@ class _Execution:
                 yield
 
 
-def _put(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> int:
+def _put(txn: WriteTxn, put: Put, counters: Counters) -> int:
     """Execute a put and return the bytes of its key and value."""
-    key = request.key
-    value = request.value
-    lease = request.lease
-    kept = request.ignore_value or request.ignore_lease
-    counters.ranges += kept or request.prev_kv
-    if kept:
-        value, lease = _resolve_ignored(txn, txn.latest(key), request)
-    size = len(key) + len(value)
+    value = put.value
+    lease = put.lease
+    if put.ignore_value or put.ignore_lease:
+        counters.ranges += 1
+        value, lease = _resolve_ignored(txn, txn.latest(put.key), put)
+        if put.ignore_value:
+            counters.unsaved_kept_bytes += len(value)
+    elif put.prev_kv:
+        counters.ranges += 1
+    size = len(put.key) + len(value)
     counters.puts += 1
     counters.put_bytes += size
-    if request.ignore_value:
-        counters.unsaved_kept_bytes += len(value)
-    txn.put(key, value, lease)
+    txn.put(put.key, value, lease)
     return size
 
 

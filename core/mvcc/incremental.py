@@ -49,7 +49,9 @@ class Pace:
 
     def add(self, keys: int = 1, size: int = 0) -> bool:
         """Count work on ``keys`` keys and ``size`` bytes. Return True each time that a page is full."""
-        self._work += keys + size * PAGE_KEYS // PAGE_BYTES
+        self._work += keys
+        if size:
+            self._work += size * PAGE_KEYS // PAGE_BYTES
         if self._work <= PAGE_KEYS:
             return False
         self._work = 0

@@ -18,7 +18,7 @@ import msgspec
 
 from ..wire.proto import rpc_pb2 as rpc
 from ..wire.varint import encode_varint
-from .compare import Branch
+from .compare import Branch, Put
 from .counters import Counters
 from .incremental import PAGE_BYTES, PAGE_KEYS, Pace, Steps
 from .pagination import encoded_values_in_pages, range_is_long, serve_range_in_pages, span_of
@@ -81,7 +81,7 @@ class _Encoder:
         """The revision that the transaction had reached after the visited operations."""
         return self._references.base_revision + (1 if self._position else 0)
 
-    def put_body(self, request: rpc.PutRequest) -> bytes:
+    def put_body(self, request: rpc.PutRequest | Put) -> bytes:
         """Return the body of a ``PutResponse``."""
         previous = self._references.delta[self._position].previous
         self._position += 1
@@ -114,11 +114,12 @@ class _Encoder:
         """Return the body of a ``TxnResponse`` in parts. Small responses share a part."""
         parts: list[bytes] = []
         part = bytearray(b"\x10\x01" if branch.succeeded else b"")
+        empty_put = _empty_put_element(self._references.base_revision + 1)
         for operation in branch.operations:
-            if type(operation) is rpc.PutRequest:
-                response = self._put_element(operation)
-                part += response
-                size = len(response)
+            if type(operation) is Put and not operation.prev_kv:
+                self._position += 1
+                part += empty_put
+                size = 0
             else:
                 response_parts = yield from self._op_response(operation)
                 size = sum(map(len, response_parts))
@@ -135,18 +136,14 @@ class _Encoder:
                 yield
         return [*parts, bytes(part)]
 
-    def _put_element(self, request: rpc.PutRequest) -> bytes:
-        """Return a put's element of ``TxnResponse.responses``."""
-        body = self.put_body(request)
-        if body:
-            return _put_response(self._revision, body)
-        return _empty_put_response(self._revision)
-
     def _op_response(self, operation: object) -> Steps[list[bytes]]:
-        """Return the serialized ``ResponseOp`` of an operation other than a put, in parts."""
+        """Return the serialized ``ResponseOp`` of an operation in parts."""
         if type(operation) is rpc.RangeRequest:
             body = yield from self._range_body(operation)
             tag = b"\x0a"
+        elif type(operation) is Put:
+            body = [self.put_body(operation)]
+            tag = b"\x12"
         elif type(operation) is rpc.DeleteRangeRequest:
             body = yield from self.delete_body(operation)
             tag = b"\x1a"
@@ -188,10 +185,9 @@ def _revision_header(revision: int) -> bytes:
     return b"".join((b"\n", encode_varint(len(number) + 1), b"\x18", number))
 
 
-def _put_response(revision: int, body: bytes = b"") -> bytes:
-    response = _revision_header(revision) + body
-    operation = b"\x12" + encode_varint(len(response)) + response
+@lru_cache(1)
+def _empty_put_element(revision: int) -> bytes:
+    """Return the element of ``TxnResponse.responses`` for a put without ``prev_kv``."""
+    header = _revision_header(revision)
+    operation = b"\x12" + encode_varint(len(header)) + header
     return b"\x1a" + encode_varint(len(operation)) + operation
-
-
-_empty_put_response = lru_cache(1)(_put_response)  # the puts of a transaction share it

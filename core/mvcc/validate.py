@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from typing import NamedTuple
+
+import msgspec
 
 from .. import rpc_errors
 from ..rpc_errors import RpcError
@@ -21,7 +22,7 @@ _SORT_ORDERS = frozenset(rpc.RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(rpc.RangeRequest.SortTarget.values())
 
 
-class TxnSummary(NamedTuple):
+class TxnSummary(msgspec.Struct, frozen=True, gc=False):
     """The possible writes of a valid transaction, in all of its branches."""
 
     #: If false, the transaction needs no log entry.
@@ -85,7 +86,9 @@ def check_txn(request: rpc.TxnRequest, max_operations: int) -> Steps[TxnSummary]
 
 def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> Steps[list[_Writes]]:
     """Check each operation, and return the writes of each branch that is not empty."""
-    compares, success, failure = request.compare, request.success, request.failure
+    compares = request.compare
+    success = request.success
+    failure = request.failure
     size = max(len(compares), len(success), len(failure))
     if size > max_operations:
         raise rpc_errors.TOO_MANY_OPERATIONS.with_traceback(None)
@@ -160,7 +163,10 @@ class _Writes:
         self.can_write = True
         if kind == "request_put":
             put = operation.request_put
-            self._puts.append(put.key)
+            key = put.key
+            self._puts.append(key)
+            if key and not (put.ignore_value or put.ignore_lease):
+                return None  # the usual put, which ``check_put`` accepts
             self.kept_values += put.ignore_value
             return check_put(put)
         if kind == "request_delete_range":

@@ -189,21 +189,16 @@ class WriteTxn:
         """Write a key and return the record that it replaces, if any."""
         previous = self.latest(key)
         revision = self._base + 1
+        sub = len(self._events)
         if previous is None:
             if key not in self._changed:
                 self._unsorted_new_keys.append(key)
-            record = make_record(key, revision, revision, len(self._events), 1, value, lease)
+            record = make_record(key, revision, revision, sub, 1, value, lease)
         else:
-            record = make_record(
-                previous.key,
-                previous.create_revision,
-                revision,
-                len(self._events),
-                previous.version + 1,
-                value,
-                lease,
-            )
-        self._write(record, previous)
+            version = previous.version + 1
+            record = make_record(previous.key, previous.create_revision, revision, sub, version, value, lease)
+        self._events.append(Event(record, previous))
+        self._changed[key] = record
         return previous
 
     def delete_range(self, start: bytes, end: bytes | None) -> Steps[list[Record]]:
@@ -225,12 +220,10 @@ class WriteTxn:
 
     def delete(self, record: Record) -> None:
         """Delete the key whose current record is ``record``."""
-        self._write(make_tombstone(record.key, self._base + 1, len(self._events)), record)
+        tombstone = make_tombstone(record.key, self._base + 1, len(self._events))
+        self._events.append(Event(tombstone, record))
+        self._changed[record.key] = tombstone
 
     def _delete_all(self, records: Iterable[Record]) -> None:
         for record in records:
             self.delete(record)
-
-    def _write(self, record: Record, previous: Record | None) -> None:
-        self._events.append(Event(record, previous))
-        self._changed[record.key] = record
