@@ -15,7 +15,7 @@ the member with the waiting client encodes (``encode_response``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import chain
@@ -40,6 +40,7 @@ from .members import Members
 from .mvcc.counters import Counters
 from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
 from .mvcc.incremental import PAGE_KEYS, Steps, finish, run_first_step
+from .mvcc.multi_get import serve_multi_get
 from .mvcc.pagination import range_is_long, serve_range_in_pages, serve_range_in_slices
 from .mvcc.ranges import serve_range
 from .mvcc.record import Delta, Event, Record
@@ -179,6 +180,10 @@ class Machine:
         """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
         self.counters.ranges += 1
         return serve_range_in_slices(self.store, request)
+
+    def multi_get(self, gets: Sequence[rpc.RangeRequest]) -> tuple[int, bytes]:
+        """Like ``range``, for a result of ``as_multi_get``. The body is that of a ``TxnResponse``."""
+        return self.store.revision, serve_multi_get(self.store, gets, self.counters)
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:
         """Serve a read-only transaction incrementally, like ``range_in_pages``."""

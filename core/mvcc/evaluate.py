@@ -26,7 +26,7 @@ from .responses import References
 from .store import Store
 from .write_txn import WriteTxn
 
-__all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn"]
+__all__ = ["check_revision", "evaluate_delete", "evaluate_put", "evaluate_txn"]
 
 #: Limit on the encoded records whose values one transaction copies with ``ignore_value``. A single one may be
 #: larger. It decides the result of an entry, so it is not a setting.
@@ -153,7 +153,7 @@ def _check_operations(
                 if operation.ignore_value:
                     kept.append(previous)
         elif type(operation) is rpc.RangeRequest:
-            _check_revision(operation.revision, view)
+            check_revision(operation.revision, view)
         elif type(operation) is Branch:
             yield from _check_operations(operation, view, leases, counters, pace, kept)
         if pace.add():
@@ -172,7 +172,8 @@ def _check_kept_bytes(txn: WriteTxn, kept: list[Record], pace: Pace) -> Steps[No
             yield
 
 
-def _check_revision(revision: int, view: Readable) -> None:
+def check_revision(revision: int, view: Readable) -> None:
+    """Raise FUTURE_REVISION or COMPACTED unless a range in a transaction can read this revision."""
     if revision > view.revision:
         raise rpc_errors.FUTURE_REVISION.with_traceback(None)
     if revision and revision < view.compacted:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import Final
 
 import msgspec
 
@@ -27,7 +28,10 @@ from .record import Delta
 from .store import Store
 from .write_txn import WriteTxn
 
-__all__ = ["References", "encode_response"]
+__all__ = ["SUCCEEDED", "References", "encode_response", "range_element"]
+
+#: The start of the body of a ``TxnResponse`` whose comparisons hold.
+SUCCEEDED: Final = b"\x10\x01"
 
 
 class References(msgspec.Struct, gc=False):
@@ -113,7 +117,7 @@ class _Encoder:
     def txn_body(self, branch: Branch) -> Steps[list[bytes]]:
         """Return the body of a ``TxnResponse`` in parts. Small responses share a part."""
         parts: list[bytes] = []
-        part = bytearray(b"\x10\x01" if branch.succeeded else b"")
+        part = bytearray(SUCCEEDED if branch.succeeded else b"")
         empty_put = _empty_put_element(self._references.base_revision + 1)
         for operation in branch.operations:
             if type(operation) is Put and not operation.prev_kv:
@@ -185,9 +189,18 @@ def _revision_header(revision: int) -> bytes:
     return b"".join((b"\n", encode_varint(len(number) + 1), b"\x18", number))
 
 
+def range_element(revision: int, body: bytes) -> bytes:
+    """Return the element of ``TxnResponse.responses`` for a range with this body."""
+    return _element(b"\x0a", _revision_header(revision) + body)
+
+
 @lru_cache(1)
 def _empty_put_element(revision: int) -> bytes:
     """Return the element of ``TxnResponse.responses`` for a put without ``prev_kv``."""
-    header = _revision_header(revision)
-    operation = b"\x12" + encode_varint(len(header)) + header
+    return _element(b"\x12", _revision_header(revision))
+
+
+def _element(tag: bytes, response: bytes) -> bytes:
+    """Wrap a response in the field of ``ResponseOp`` that has this tag, and that in ``responses``."""
+    operation = tag + encode_varint(len(response)) + response
     return b"\x1a" + encode_varint(len(operation)) + operation

@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TypeAlias
+
+import msgspec
 
 from tercet.core.auth.authorize import check_delete as check_delete_permission
 from tercet.core.auth.authorize import check_keys, check_user, end_to_check, narrow_empty_ranges, require_txn
 from tercet.core.auth.values import READ
 from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import Pace, Steps, run_first_step
+from tercet.core.mvcc.multi_get import as_multi_get
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -40,14 +42,26 @@ __all__ = ["KvService"]
 #: Of a read-only transaction, which can repeat a range and so be thousands of times larger than the store.
 TXN_RESPONSE_BYTES_MAX = 64 << 20
 
-#: A valid transaction, its estimated cost in bytes if it can write (else None), its number of puts with
-#: ``ignore_value``, and whether it has empty ranges that must be authorized first
-#: (``authorize.end_to_check``).
-_CheckedTxn: TypeAlias = tuple[rpc.TxnRequest, int | None, int, bool]
-
 _parse_range = rpc.RangeRequest.FromString
 _parse_put = rpc.PutRequest.FromString
-_PUT, _TXN = int(Command.PUT), int(Command.TXN)  # an Enum member lookup costs 0.1 µs
+_parse_txn = rpc.TxnRequest.FromString
+# Looking up a member of an Enum costs 0.1 µs.
+_PUT = int(Command.PUT)
+_TXN = int(Command.TXN)
+
+
+class _CheckedTxn(msgspec.Struct):
+    """A valid transaction."""
+
+    request: rpc.TxnRequest
+    #: Whether any branch can write. If not, the transaction bypasses the log.
+    is_write: bool
+    #: The estimated cost for the quota; 0 if the quota needs no check.
+    quota_bytes: int
+    #: The number of puts with ``ignore_value``.
+    kept_values: int
+    #: Whether it has empty ranges, which this member must authorize first (``authorize.end_to_check``).
+    needs_permission_check: bool
 
 
 class KvService:
@@ -105,7 +119,8 @@ class KvService:
         request = _parse_put(call.message)
         if error := check_put(request):
             raise error.with_traceback(None)
-        self._write(call, _PUT, put_cost(request) if self._quota.near_limit else 0, request.ignore_value)
+        quota_bytes = put_cost(request) if self._quota.near_limit else 0
+        self._write(call, _PUT, quota_bytes, kept_values=request.ignore_value)
 
     @callback("/etcdserverpb.KV/DeleteRange", access=Access.BY_REQUEST)
     def delete_range(self, call: UnaryCall) -> None:
@@ -117,17 +132,23 @@ class KvService:
             request.range_end = b""
             user = self._authenticator.identify(call)
             self._authenticator.require(user, partial(check_delete_permission, request=request))
-        self._write(call, Command.DELETE_RANGE, 0, 0)
+        self._write(call, Command.DELETE_RANGE, quota_bytes=0, kept_values=0)
 
     @callback("/etcdserverpb.KV/Txn", access=Access.BY_REQUEST)
     def txn(self, call: UnaryCall) -> None:
-        """Run a transaction. A large one is validated in steps, and only for an authenticated caller."""
-        checked = run_first_step(self._check_txn(call))
-        if isinstance(checked, tuple):
-            self._run_txn(call, checked)
-        else:  # start again later, because a parsed request takes many times the memory of its bytes
-            self._authenticator.require(self._authenticator.identify(call), check_user)
-            self._read_scheduler.enqueue(call, self._check_txn(call), partial(self._run_txn, call))
+        """Run a transaction.
+
+        A transaction that has to wait is parsed again afterwards, because a parsed one can take many times
+        the memory of its bytes.
+        """
+        request = _parse_txn(call.message)
+        gets = as_multi_get(request, self._max_txn_ops)
+        if gets is None:
+            self._start_txn(call, request)
+        elif all(get.serializable for get in gets):
+            self._read_multi_get(call, gets)
+        else:
+            self._after_read_index(call, self._parse_and_read_multi_get)
 
     @unary("/etcdserverpb.KV/Compact", access=Access.ADMIN)
     async def compact(self, request: rpc.CompactionRequest, caller: Caller) -> Reply:
@@ -137,60 +158,76 @@ class KvService:
             await wait_for(self._committer.when_compacted)
         return reply
 
-    def _check_txn(self, call: UnaryCall) -> Steps[_CheckedTxn]:
-        request = rpc.TxnRequest.FromString(call.message)
-        cost = None
-        summary = yield from check_txn(request, self._max_txn_ops)
-        if summary.can_write:
-            cost = (yield from txn_cost(request, Pace())) if self._quota.near_limit else 0
-        narrowed = self._node.machine.auth.enabled and (yield from narrow_empty_ranges(request, Pace()))
-        return request, cost, summary.kept_values, narrowed
-
-    def _run_txn(self, call: UnaryCall, checked: _CheckedTxn) -> None:
-        """Propose a transaction. A read-only one bypasses the log."""
-        request, cost, kept_values, narrowed = checked
-        if narrowed:
-            machine = self._node.machine
-            steps = require_txn(machine.auth, self._authenticator.identify(call), request, machine.lessor)
-            self._read_scheduler.enqueue(
-                call, steps, lambda _: self._run_txn(call, (request, cost, kept_values, False))
-            )
-        elif cost is not None:
-            self._write(call, _TXN, cost, kept_values)
-        elif _is_serializable(request):
-            self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
+    def _start_txn(self, call: UnaryCall, request: rpc.TxnRequest) -> None:
+        """Validate and run a transaction. A large one is validated in steps, for an authenticated caller."""
+        checked = run_first_step(self._check_txn(request))
+        if isinstance(checked, _CheckedTxn):
+            self._run_txn(call, checked)
         else:
-            read = (partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
-            self._node.read_index(partial(self._resume, call, self._reply_incrementally, read), call.deadline)
+            self._authenticator.require(self._authenticator.identify(call), check_user)
+            self._read_scheduler.enqueue(call, self._parse_and_check_txn(call), partial(self._run_txn, call))
 
-    def _write(self, call: UnaryCall, kind: int, cost: int, kept_values: int) -> None:
-        """Propose a write now, or when it is its turn.
+    def _parse_and_check_txn(self, call: UnaryCall) -> Steps[_CheckedTxn]:
+        return (yield from self._check_txn(_parse_txn(call.message)))
 
-        Args:
-            cost: For the quota; 0 skips that check.
-            kept_values: Its number of puts with ``ignore_value``.
-        """
+    def _check_txn(self, request: rpc.TxnRequest) -> Steps[_CheckedTxn]:
+        """Validate a transaction. Raises ``RpcError`` if it is invalid."""
+        summary = yield from check_txn(request, self._max_txn_ops)
+        quota_bytes = 0
+        if summary.can_write and self._quota.near_limit:
+            quota_bytes = yield from txn_cost(request, Pace())
+        needs_permission_check = False
+        if self._node.machine.auth.enabled:
+            needs_permission_check = yield from narrow_empty_ranges(request, Pace())
+        return _CheckedTxn(
+            request,
+            is_write=summary.can_write,
+            quota_bytes=quota_bytes,
+            kept_values=summary.kept_values,
+            needs_permission_check=needs_permission_check,
+        )
+
+    def _run_txn(self, call: UnaryCall, txn: _CheckedTxn) -> None:
+        """Propose a transaction. A read-only one bypasses the log."""
+        if txn.needs_permission_check:
+            machine = self._node.machine
+            steps = require_txn(machine.auth, self._authenticator.identify(call), txn.request, machine.lessor)
+            permitted = msgspec.structs.replace(txn, needs_permission_check=False)
+            self._read_scheduler.enqueue(call, steps, lambda _: self._run_txn(call, permitted))
+        elif txn.is_write:
+            self._write(call, _TXN, txn.quota_bytes, txn.kept_values)
+        elif _is_serializable(txn.request):
+            self._start_read_txn(call)
+        else:
+            self._after_read_index(call, self._start_read_txn)
+
+    def _after_read_index(self, call: UnaryCall, read: Callable[[UnaryCall], None]) -> None:
+        """Call ``read`` once the local state is current, or fail the call."""
+        self._node.read_index(partial(self._resume, call, read, ()), call.deadline)
+
+    def _write(self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int) -> None:
+        """Propose a write now, or when it is its turn. See ``_CheckedTxn`` for the last two arguments."""
         queue = self._write_queue
         size = len(call.message) + kept_values * KEPT_VALUE_BYTES
         queue.credit -= size
         if queue.credit >= 0 or queue.admits(size):
-            self._propose(kind, cost, kept_values, call, call.deadline)
+            self._propose(kind, quota_bytes, kept_values, call, call.deadline)
         else:
             self._authenticator.require(self._authenticator.identify(call), check_user)
-            queue.enqueue(call, partial(self._propose, kind, cost, kept_values))
+            queue.enqueue(call, partial(self._propose, kind, quota_bytes, kept_values))
 
     def _propose(
-        self, kind: int, cost: int, kept_values: int, call: UnaryCall, deadline: float | None
+        self, kind: int, quota_bytes: int, kept_values: int, call: UnaryCall, deadline: float | None
     ) -> None:
-        if cost and self._quota.reject_if_full(cost, partial(self._finish, call)):
+        """Propose a write that the queue has admitted, unless it exceeds the quota."""
+        done = partial(self._finish, call)
+        if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
             return
         payload = call.message
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
         if kept_values:
             done = partial(self._release_and_finish, self._write_queue.reserve(kept_values), call)
-        else:
-            done = partial(self._finish, call)
         self._node.propose(kind, payload, done, deadline, call.client)
 
     def _release_and_finish(
@@ -199,11 +236,35 @@ class KvService:
         release()
         self._finish(call, outcome)
 
+    def _parse_and_read_multi_get(self, call: UnaryCall) -> None:
+        gets = as_multi_get(_parse_txn(call.message), self._max_txn_ops)
+        assert gets is not None
+        self._read_multi_get(call, gets)
+
+    def _read_multi_get(self, call: UnaryCall, gets: list[rpc.RangeRequest]) -> None:
+        """Respond from the current state: inline, unless reads have to wait for the scheduler."""
+        if self._read_scheduler.is_full(call):
+            self._start_read_txn(call)
+            return
+        machine = self._node.machine
+        if machine.auth.enabled or self._always_authenticates:
+            for get in gets:
+                self._authorize_range(call, get)
+        started = self._now()
+        revision, body = machine.multi_get(gets)
+        self._read_scheduler.charge(started, len(body))
+        self._responses.reply(call, revision, body)
+
+    def _start_read_txn(self, call: UnaryCall) -> None:
+        self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
+
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
-        request = rpc.TxnRequest.FromString(call.message)
-        if (version := machine.auth.active_revision) or self._always_authenticates:
+        """Authorize and serve a read-only transaction."""
+        request = _parse_txn(call.message)
+        auth_revision = machine.auth.active_revision
+        if auth_revision or self._always_authenticates:
             yield from require_txn(machine.auth, self._authenticator.identify(call), request, machine.lessor)
-            if machine.auth.active_revision != version:  # the check ended with a pause
+            if machine.auth.active_revision != auth_revision:  # the check ended with a pause
                 raise AUTH_OLD_REVISION.with_traceback(None)
         return (yield from machine.read_txn(request))
 

@@ -42,6 +42,9 @@ _REQUESTS: dict[str, list[Message]] = {
     "etcdserverpb.KV/Txn": [
         rpc.TxnRequest(success=[rpc.RequestOp(request_range=_Z)]),
         rpc.TxnRequest(success=[rpc.RequestOp(request_range=_Z_SERIALIZABLE)]),
+        rpc.TxnRequest(success=[
+            rpc.RequestOp(request_range=rpc.RangeRequest(key=b"a/x")), rpc.RequestOp(request_range=_Z)
+        ]),
         rpc.TxnRequest(failure=[rpc.RequestOp(request_range=_Z)], compare=[rpc.Compare(key=b"z/x")]),
         rpc.TxnRequest(success=[rpc.RequestOp(
             request_txn=rpc.TxnRequest(success=[rpc.RequestOp(request_range=_Z)])

@@ -1,0 +1,55 @@
+"""Serve a *multi-get*: a transaction that only reads a few single keys, without comparisons.
+
+etcd's STM sends one for every read. A multi-get visits no more values than a short range, so it needs
+neither steps nor a pin, which cost several times as much as the reads. Its response, errors and counters
+are those of ``mvcc.evaluate`` and ``mvcc.responses``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..wire.proto import rpc_pb2 as rpc
+from .counters import Counters
+from .evaluate import check_revision
+from .incremental import FIRST_BATCH
+from .ranges import serve_range
+from .responses import SUCCEEDED, range_element
+from .store import Store
+from .validate import check_range
+
+__all__ = ["as_multi_get", "serve_multi_get"]
+
+
+def as_multi_get(request: rpc.TxnRequest, max_operations: int) -> list[rpc.RangeRequest] | None:
+    """Return the ranges of a valid multi-get, or None for any other transaction, valid or not.
+
+    Args:
+        max_operations: As in ``validate.check_txn``.
+    """
+    operations = request.success
+    if not 0 < len(operations) <= min(FIRST_BATCH, max_operations) or request.compare or request.failure:
+        return None
+    gets = []
+    for operation in operations[:]:
+        get = operation.request_range  # has no key if the operation is not a range
+        if get.range_end or check_range(get) is not None:
+            return None
+        gets.append(get)
+    return gets
+
+
+def serve_multi_get(store: Store, gets: Sequence[rpc.RangeRequest], counters: Counters) -> bytes:
+    """Return the body of the ``TxnResponse`` for a result of ``as_multi_get``.
+
+    Raises:
+        RpcError: FUTURE_REVISION or COMPACTED. Nothing is counted then.
+    """
+    body = SUCCEEDED
+    for get in gets:
+        check_revision(get.revision, store)
+        body += range_element(store.revision, serve_range(store, get))
+    counters.ranges += len(gets)
+    if len(gets) > 1:
+        counters.txns += 1
+    return body
