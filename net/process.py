@@ -53,7 +53,7 @@ __all__ = ["run_command_line", "version_text"]
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 
 #: GIL switch interval in seconds.
-SWITCH_SECONDS: Final = 0.0002
+SWITCH_SECONDS: Final = 0.0002  # Fixed: time on this host's CPU.
 
 FAIL_POINT_CONNECTIONS: Final = 8
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -302,7 +302,7 @@ def _tune_gc() -> None:
 
 
 #: Interval between pings of the event loop.
-PING_SECONDS: Final = 1.0
+PING_SECONDS: Final = 1.0  # Fixed: only decides what is logged.
 #: Warn after this many consecutive missed pings, and again each time the count doubles.
 MISSED_PINGS: Final = 3
 

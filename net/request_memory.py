@@ -39,7 +39,7 @@ ANONYMOUS_BYTES: Final = 4 << 20
 #: Waiting uploads at which a connection that has more than its share of them gets no further one.
 WAITING_MAX: Final = 4096
 #: Longer than the default timeout of a write.
-HOLD_SECONDS: Final = 10.0
+HOLD_SECONDS: Final = 10.0  # Fixed: it ends only the accounting, not the request.
 
 
 @dataclass(slots=True, eq=False)

@@ -50,6 +50,7 @@ SLOW_BYTES: Final = 96 << 20
 #: A response of at most this size does not wait for other connections.
 SMALL_BYTES: Final = 16 << 10
 #: Output has stalled if the client has read less than ``PROGRESS_BYTES`` in this time.
+#: Fixed: a minimum rate, which applies only while other clients wait for the memory.
 STALL_SECONDS: Final = 2.0
 PROGRESS_BYTES: Final = 64 << 10
 _TURNS: Final = 3  # see ``_wake_one``

@@ -26,7 +26,7 @@ __all__ = ["SLICE_SECONDS", "STEPS_MAX", "WorkBudget"]
 T = TypeVar("T")
 
 #: A budget is spent after this much work or this many steps. The step that exceeds it runs to its end.
-SLICE_SECONDS: Final = 0.01
+SLICE_SECONDS: Final = 0.01  # Fixed: time on this host's CPU.
 STEPS_MAX: Final = 2048
 #: Tasks that compete for a spent budget in one iteration. The others wait in line.
 _COMPETITORS_MAX: Final = 64

@@ -25,7 +25,7 @@ from ..flags.goflags.go_format import parse_duration
 
 __all__ = ["JwtTokens"]
 
-_TTL_SECONDS: Final = 300.0
+_TTL_SECONDS: Final = 300.0  # Fixed: etcd's default, which the option ttl changes.
 _KNOWN = ("sign-method", "pub-key", "priv-key", "ttl")
 _FAMILIES: Final[Mapping[str, tuple[type, ...]]] = {
     "RS": (rsa.RSAPublicKey, rsa.RSAPrivateKey),

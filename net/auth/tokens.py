@@ -19,7 +19,7 @@ from ..world import World
 __all__ = ["SWEEP_SECONDS", "SimpleProvider", "TokenProvider", "open_tokens", "parse_options"]
 
 #: The interval for removing expired tokens.
-SWEEP_SECONDS = 1.0
+SWEEP_SECONDS = 1.0  # Fixed: only schedules background work.
 
 _ALPHABET = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 

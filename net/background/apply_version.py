@@ -26,9 +26,9 @@ __all__ = ["ApplyVersionMonitor"]
 
 _METHOD: Final = "apply_versions"
 #: Seconds between two checks of this member's own state.
-CHECK_SECONDS: Final = 0.1
+CHECK_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 #: Additional seconds that a leader waits after a poll that activated nothing.
-RETRY_SECONDS: Final = 0.5
+RETRY_SECONDS: Final = 0.5  # Fixed: only a pause between attempts.
 
 
 class ApplyVersionMonitor:

@@ -31,11 +31,11 @@ from ..world import World
 
 __all__ = ["Compactor"]
 
-_REVISION_SECONDS: Final = 300.0
-_INTERVAL_MAX: Final = 3600.0
+_REVISION_SECONDS: Final = 300.0  # Fixed: only schedules background work.
+_INTERVAL_MAX: Final = 3600.0  # Fixed: only schedules background work.
 _DIVISOR: Final = 10
 #: The shortest interval between two writes of the samples.
-_SAVE_SECONDS: Final = 0.5
+_SAVE_SECONDS: Final = 0.5  # Fixed: only schedules background work.
 _CHECKSUM: Final = Layout(">I")  # of the rest of the file
 _STORED_SAMPLE: Final = Layout(">dq")  # the age in seconds, and the revision
 

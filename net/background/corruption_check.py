@@ -42,7 +42,7 @@ __all__ = ["DEFAULT_SECONDS", "PAUSE_FACTOR", "CorruptionCheck", "dissenters"]
 T = TypeVar("T")
 
 #: The default interval of the periodic check on a member that has state machines.
-DEFAULT_SECONDS: Final = 10.0
+DEFAULT_SECONDS: Final = 10.0  # Fixed: only schedules background work.
 #: The default interval grows to this multiple of the time that the leader spent hashing in the last check.
 PAUSE_FACTOR: Final = 20
 
@@ -53,7 +53,7 @@ _CATCH_UP_TIMEOUTS = 5  # peer timeouts for a lagging member to apply the entry 
 # Fixed: the time to hash tens of millions of rows. A call also gets the time to reach the member.
 _STATE_HASH_SECONDS = 300.0
 _KEY_HASH_SECONDS = 30.0  # Fixed: likewise, for millions of records
-_POLL_SECONDS = 0.05
+_POLL_SECONDS = 0.05  # Fixed: only the interval of a poll.
 _AHEAD = -1  # placeholder hash: the member reports a revision that the leader has not seen
 _MAJORITY_TIMEOUTS = 10  # peer timeouts for which the initial check waits for a majority if hashes differ
 

@@ -49,11 +49,11 @@ __all__ = ["RENEWALS_PER_BATCH", "LeaseExpirer"]
 
 RENEWALS_PER_BATCH: Final = 1000
 _Batch: TypeAlias = Annotated[list[int], msgspec.Meta(max_length=RENEWALS_PER_BATCH)]
-_SWEEP_SECONDS = 0.5
-_SWEEP_SECONDS_MIN = 0.05
+_SWEEP_SECONDS = 0.5  # Fixed: only schedules background work.
+_SWEEP_SECONDS_MIN = 0.05  # Fixed: only schedules background work.
 _EXPIRED_PER_SWEEP = 500  # also the limit on expiries in flight
 #: A sweep that is this late means that the leader was paused.
-_PAUSE_SECONDS: Final = 0.25
+_PAUSE_SECONDS: Final = 0.25  # Fixed: it only extends leases.
 #: Extensions of a lease between two renewals, so that repeated pauses cannot keep it alive forever.
 _EXTENSIONS_MAX: Final = 3
 _ENDS_LEASE: Final = (Command.LEASE_REVOKE, Command.LEASE_EXPIRE)

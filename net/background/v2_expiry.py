@@ -30,8 +30,8 @@ _EXPIRED_PER_ENTRY: Final = 500  # keys per entry
 #: Tolerated number of stale deadlines (keys deleted with their directory); the leader drops them when due.
 _STALE_MAX: Final = 1000
 _END_BYTES: Final = 16  # maximum encoding overhead per path
-_RETRY_SECONDS: Final = 0.1
-_IDLE_SECONDS: Final = 3600.0
+_RETRY_SECONDS: Final = 0.1  # Fixed: only a pause between attempts.
+_IDLE_SECONDS: Final = 3600.0  # Fixed: only schedules background work.
 
 
 class V2Expiry:

@@ -20,7 +20,7 @@ DEFAULT_ENDPOINT = "localhost:2379"
 
 def connect(
     *endpoints: str | Iterable[str],
-    timeout: float = 5.0,
+    timeout: float = 5.0,  # Fixed: a default that the caller can change.
     user: str = "",
     password: str = "",
     cacert: str = "",

@@ -25,6 +25,7 @@ __all__ = ["Lease", "LeaseLost", "check_ttl", "hold_by_lease", "open_lease", "un
 Resource = TypeVar("Resource")
 
 #: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
+#: Fixed: it bounds the delay of a cancellation. A second attempt has the client's timeout.
 REVOKE_SECONDS = 1.0
 
 

@@ -264,9 +264,11 @@ class Subscription(Generic[E]):
         return number, decoded
 
     async def _fetch(self) -> None:
-        after, wait_ms = self._after, int(self._client.request_timeout * 500)  # half of the timeout
+        after = self._after
+        # Half of the timeout. Fixed: the server's limit of a long poll, which the caller repeats.
+        wait_ms = min(int(self._client.request_timeout * 500), 10_000)
         request = rpc.EventsRequest(
-            machine=self._machine, after=after or 0, only_last=after is None, wait_ms=min(wait_ms, 10_000)
+            machine=self._machine, after=after or 0, only_last=after is None, wait_ms=wait_ms
         )
         response = await self._client.call(EVENTS, request, rpc.EventsResponse.FromString, idempotent=True)
         if after is None:

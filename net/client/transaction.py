@@ -27,7 +27,7 @@ __all__ = ["Transaction", "run_transaction"]
 Result = TypeVar("Result")
 ATTEMPTS_MAX: Final = 100
 #: Upper limit of the exponential backoff between attempts, which starts at 1 ms.
-PAUSE_SECONDS_MAX: Final = 0.05
+PAUSE_SECONDS_MAX: Final = 0.05  # Fixed: only a pause between attempts.
 
 
 class Transaction:

@@ -30,7 +30,7 @@ __all__ = ["DnsConfig", "run_dns"]
 
 TCP_CONNECTIONS_MAX: Final = 1024
 #: The time for a TCP client to send its next query and to read the response.
-TCP_IDLE_SECONDS: Final = 30.0
+TCP_IDLE_SECONDS: Final = 30.0  # Fixed: far above any round trip.
 _WILDCARDS: Final = ("", "0.0.0.0", "::")
 
 

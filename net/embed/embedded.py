@@ -62,7 +62,7 @@ def member(
     name: str = "default",
     *,
     machines: Iterable[type[StateMachine]] = (),
-    timeout: float = 5.0,
+    timeout: float = 5.0,  # Fixed: a default that the caller can change.
     user: str = "",
     password: str = "",
     **flags: object,

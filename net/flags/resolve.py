@@ -26,11 +26,11 @@ from .goflags.parser import FlagError, Value
 
 __all__ = ["resolve"]
 
-ELECTION_MS_MAX: Final = 50_000
+ELECTION_MS_MAX: Final = 50_000  # Fixed: the range of a flag.
 #: A request must fit into one peer frame (``core.wire.peer.FRAME_BYTES_MAX``).
 REQUEST_BYTES_MAX: Final = 64 << 20
 #: Lower bound for ``--proxy-refresh-interval``.
-REFRESH_SECONDS_MIN: Final = 0.1
+REFRESH_SECONDS_MIN: Final = 0.1  # Fixed: the range of a flag.
 #: ``--max-learners`` is stored in log entries as a 32-bit number.
 LEARNERS_MAX: Final = (1 << 31) - 1
 _HOUR: Final = 3600.0

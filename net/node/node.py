@@ -86,6 +86,7 @@ class Limits:
     max_request_bytes: int
     request_timeout: float
     peer_timeout: float  # see ``MemberConfig.peer_timeout``
+    # Fixed: only decides what is logged.
     slow_apply_seconds: float = 0.1  # warn if applying a batch takes longer
     apply_gap: int = 5000  # reject proposals above this many committed but unapplied entries
     waiting_bytes: int = 256 << 20  # total size of in-flight proposals

@@ -173,7 +173,7 @@ class DiskMonitor:
 
 
 #: Interval at which to check whether the WAL writer is idle.
-POLL_SECONDS: Final = 0.001
+POLL_SECONDS: Final = 0.001  # Fixed: only the interval of a poll.
 
 
 class SnapshotInstaller:

@@ -20,6 +20,7 @@ from ..world import Connection, Listener, World
 __all__ = ["TcpProxy"]
 
 CHUNK_BYTES: Final = 64 * 1024
+# Fixed: a proxy has no timers, and a dial takes one round trip.
 DIAL_SECONDS: Final = 5.0  # a dial timeout counts as a refused connection
 
 
@@ -44,7 +45,7 @@ class TcpProxy:
         world: World,
         endpoints: Sequence[Address],
         *,
-        retry_seconds: float = 60.0,
+        retry_seconds: float = 60.0,  # Fixed: a default that the caller can change.
         max_clients: int = CLIENTS_MAX,
     ) -> None:
         if not endpoints:

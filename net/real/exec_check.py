@@ -16,7 +16,7 @@ from ..common.tasks import in_background
 __all__ = ["exec_check", "may_be_check"]
 
 #: The wait for the end of the output after the exit. A daemon that the command started may keep it open.
-OUTPUT_SECONDS: Final = 0.1
+OUTPUT_SECONDS: Final = 0.1  # Fixed: a wait for a process or thread on this host.
 
 #: The process ID of each running check; 0 while it is being started.
 _running: Final[dict[object, int]] = {}

@@ -20,7 +20,7 @@ from .world import real_world
 
 __all__ = ["member_world"]
 
-_BLOCKED_SECONDS_MIN = 2.0
+_BLOCKED_SECONDS_MIN = 2.0  # Fixed: time on this host's CPU.
 
 
 def member_world(

@@ -29,10 +29,10 @@ __all__ = ["Poller", "borrow", "notify_closing", "receive_each"]
 
 #: Connections per poll, and seconds before yielding to other tasks. Each may carry hundreds of requests.
 BATCH_SIZE: Final = 64
-YIELD_SECONDS: Final = 0.01
+YIELD_SECONDS: Final = 0.01  # Fixed: time on this host's CPU.
 #: Keep polling for this long to pick up requests that arrive during a batch. Another poll costs about 10% of
 #: a scheduler iteration.
-LINGER_SECONDS: Final = 0.001
+LINGER_SECONDS: Final = 0.001  # Fixed: time on this host's CPU.
 #: Extra polls (about 1 us each) for clients that just got a response. They usually send again immediately,
 #: and a group commit that misses them costs another fsync.
 SPIN_POLLS: Final = 50

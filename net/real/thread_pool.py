@@ -24,7 +24,7 @@ __all__ = ["DiskThreads"]
 
 T = TypeVar("T")
 
-_IDLE_SECONDS: Final = 10.0
+_IDLE_SECONDS: Final = 10.0  # Fixed: it ends only unused threads.
 
 
 class DiskThreads:

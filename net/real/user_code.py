@@ -37,17 +37,17 @@ from .watchdog import Watchdog
 __all__ = ["WALL_FACTOR", "ThreadedUserCode", "raise_in_thread"]
 
 #: The event loop blocks for this long. Then the job should end soon, and the loop polls for that.
-BLOCK_SECONDS: Final = 0.01
-_POLL_SECONDS: Final = 0.002
+BLOCK_SECONDS: Final = 0.01  # Fixed: time on this host's CPU.
+_POLL_SECONDS: Final = 0.002  # Fixed: only the interval of a poll.
 #: The limit on the wall time of a call, as a multiple of that on its CPU time.
 WALL_FACTOR: Final = 10
 #: One poll counts for at most this long, so that a paused process does not use up the limit of a call.
-_CHARGE_SECONDS_MAX: Final = 0.1
+_CHARGE_SECONDS_MAX: Final = 0.1  # Fixed: time on this host's CPU.
 #: A method is rejected while this many of its abandoned calls are still running.
 ABANDONED_MAX: Final = 16
-_INTERRUPT_SECONDS: Final = 0.1  # between interrupts of an abandoned call
+_INTERRUPT_SECONDS: Final = 0.1  # between interrupts of an abandoned call. Fixed: time on this host's CPU.
 _INTERRUPTS_MAX: Final = 5
-_IDLE_SECONDS: Final = 10.0  # after which a worker exits
+_IDLE_SECONDS: Final = 10.0  # after which a worker exits. Fixed: it ends only unused threads.
 _ATTEMPT_FILES_MAX: Final = 64  # each is left by one end of the process
 _STACK_FRAMES: Final = 20
 

@@ -29,8 +29,8 @@ from tercet.net.common.portable import signals_named
 __all__ = ["Watchdog"]
 
 #: A standalone member exits if it is still blocked this long after the limit.
-CONFIRM_SECONDS: Final = 2
-_BEAT_SECONDS: Final = 0.1
+CONFIRM_SECONDS: Final = 2  # Fixed: time on this host's CPU.
+_BEAT_SECONDS: Final = 0.1  # Fixed: time on this host's CPU.
 _STDERR: Final = 2
 _SIGEV_SIGNAL, _SIGEV_THREAD = 0, 2
 

@@ -59,10 +59,10 @@ __all__ = [
 
 #: Linux reports a socket as writable only once a third of its buffer is free, which can be a megabyte. It
 #: accepts bytes earlier, so retrying shows that a slow client is still reading.
-_SEND_RETRY_SECONDS = 0.5
+_SEND_RETRY_SECONDS = 0.5  # Fixed: only a pause between attempts.
 
 #: How long a DNS query waits for each name server, in successive rounds, in seconds.
-_QUERY_SECONDS: Final = (2.0, 10.0)
+_QUERY_SECONDS: Final = (2.0, 10.0)  # Fixed: the timers say nothing about the name server.
 
 T = TypeVar("T")
 
@@ -209,7 +209,7 @@ class RealListener:
                 await trio.lowlevel.wait_readable(self._descriptor)
             except OSError as problem:
                 if problem.errno in _ACCEPT_LATER:
-                    await trio.sleep(0.1)
+                    await trio.sleep(0.1)  # Fixed: only a pause between attempts.
                 elif problem.errno not in portable.ACCEPT_AGAIN:
                     raise
                 await trio.lowlevel.checkpoint()
@@ -347,7 +347,7 @@ async def _connect_any(addresses: list[_Address], local_address: str) -> socket.
         async with trio.open_nursery() as nursery:
             for target in addresses:
                 nursery.start_soon(attempt, target, failed := trio.Event())
-                with trio.move_on_after(0.25):
+                with trio.move_on_after(0.25):  # Fixed: the earlier attempts continue.
                     await failed.wait()
         if not connected:
             raise problems[0]

@@ -12,8 +12,8 @@ from ..config import UNBOUNDED_STREAMS, MemberConfig
 
 __all__ = ["ServerLimits", "server_limits"]
 
-_KEEPALIVE_SECONDS_MIN = 1.0  # gRPC raises lower intervals to this
-_GRPC_PING_MIN_SECONDS = 300.0  # gRPC's default
+_KEEPALIVE_SECONDS_MIN = 1.0  # Fixed: gRPC raises lower intervals to this.
+_GRPC_PING_MIN_SECONDS = 300.0  # Fixed: gRPC's default.
 #: etcd's allowance for a gRPC message on top of --max-request-bytes.
 _GRPC_OVERHEAD_BYTES = 512 * 1024
 
@@ -23,13 +23,17 @@ class ServerLimits:
     """Resource limits for client connections, in bytes and seconds."""
 
     http2: Http2Limits = field(default_factory=Http2Limits)
+    # Fixed: far above any round trip.
     first_bytes_seconds: float = 30.0  # close a connection that sends nothing for this long
     stream_queue_bytes: int = 256 * 1024  # a stream's sender blocks above this
     pause_bytes: int = 1024 * 1024  # stop reading while this much output is buffered
     max_backlog_bytes: int = 512 * 1024 * 1024  # close a connection that buffers more output
+    # Fixed: it limits the time without progress.
     stall_seconds: float = 60.0  # close a connection whose output makes no progress for this long
+    # Fixed: the connection is ending, and the kernel still sends what it has accepted.
     linger_seconds: float = 1.0  # time to flush output before closing
-    keepalive_seconds: float = 7200.0  # idle time before a keepalive ping
+    keepalive_seconds: float = 7200.0  # idle time before a keepalive ping. Fixed: gRPC's value for a flag.
+    # Fixed: gRPC's value for a flag.
     keepalive_timeout: float = 20.0  # time to acknowledge it; 0 or less disables pings
     extensive_metrics: bool = False  # export a duration histogram for every method
 

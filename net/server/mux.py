@@ -34,8 +34,8 @@ __all__ = ["ClientServer"]
 
 _MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
 _FIRST_BYTES = 4096  # the connection keeps this buffer until it ends
-_SWEEP_SECONDS = 0.1
-_KEEPALIVE_CHECK_SECONDS = 10.0
+_SWEEP_SECONDS = 0.1  # Fixed: only the interval of a poll.
+_KEEPALIVE_CHECK_SECONDS = 10.0  # Fixed: only the interval of a poll.
 
 
 class ClientServer(ServerState):
@@ -120,10 +120,10 @@ class ClientServer(ServerState):
         self.flusher.flush()
         clock = self.world.clock
         with clock.timeout(seconds):
-            await clock.sleep(min(0.1, seconds / 2))
+            await clock.sleep(min(0.1, seconds / 2))  # Fixed: the drain continues afterward.
             while self._connections:
                 self._finish_drain()
-                await clock.sleep(0.02)
+                await clock.sleep(0.02)  # Fixed: only the interval of a poll.
         self._finish_drain()  # even after a timeout, tell clients which calls were accepted
         for connection in list(self._connections):
             connection.abort()

@@ -17,8 +17,8 @@ from ..world import World
 
 __all__ = ["UnknownHost", "resolve_urls", "same_urls"]
 
-LOOKUP_SECONDS: Final = 30.0
-RETRY_SECONDS: Final = 1.0
+LOOKUP_SECONDS: Final = 30.0  # Fixed: as in etcd. The timers say nothing about the name server.
+RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
 
 
 class UnknownHost(Rejected):

@@ -48,7 +48,8 @@ ATTEMPTS_MAX: Final = 8
 #: Follows the name of such a call in a message.
 GIVEN_UP: Final = "was not run again, because members stopped or were blocked during its earlier attempts"
 #: The row of an attempt expires after this long if its caller does not retry.
-_ATTEMPT_RETENTION_SECONDS: Final = 600.0
+_ATTEMPT_RETENTION_SECONDS: Final = 600.0  # Fixed: above the longest request timeout.
+# Fixed: it only limits how often a harmful call runs.
 _REJECTION_RETENTION_SECONDS: Final = 60.0  # retries of equal calls share a rejection for this long
 #: ``Attempt.member`` of a suspect that was given up.
 _NO_MEMBER: Final = 0

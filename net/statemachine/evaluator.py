@@ -58,9 +58,10 @@ ENTRIES_IN_FLIGHT: Final = 4
 #: Timers of one state machine per entry, so that they leave room for calls.
 TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
-_BLOCKED_RETRY_SECONDS: Final = 1.0
+_BLOCKED_RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
+# Fixed: only the interval of a poll.
 _CRASH_REPORT_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
-_KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
+_KEY_EXPIRY_INTERVAL_SECONDS: Final = 1  # Fixed: only schedules background work.
 _IMMEDIATELY: Final = 0.0  # a due time that has always passed
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
 #: The result of a successful action that has nothing to return.

@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 #: A key expires this much replicated time after its first use.
-RETENTION_SECONDS: Final = 86_400
+RETENTION_SECONDS: Final = 86_400  # Fixed: part of the API.
 #: Beyond this number of keys of one user for one state machine, the oldest expires early.
 KEYS_MAX: Final = 200_000
 #: Beyond this total of such keys, the oldest lose their outcomes. Their commands are still not run again.

@@ -38,7 +38,7 @@ LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
-_DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # the end of the year 9999
+_DUE_UNIX_MS_MAX: Final = 253_402_300_799_999  # Fixed: a date, the end of the year 9999.
 _EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
 _Groups: TypeAlias = Mapping[str, Group]

@@ -61,7 +61,7 @@ __all__ = [
 VALUES_MAX: Final = 1000
 _BYTES_MAX: Final = 128 << 10
 #: The intended duration of a batch.
-_BATCH_SECONDS: Final = 0.01
+_BATCH_SECONDS: Final = 0.01  # Fixed: time on this host's CPU.
 #: A leader starts with a batch of this many values, and then adapts the size to ``_BATCH_SECONDS``.
 _FIRST_BATCH_VALUES: Final = 16
 #: A batch scans at most this many times ``VALUES_MAX`` rows, including those that need no conversion.
@@ -69,7 +69,7 @@ _SCANNED_ROWS_PER_VALUE: Final = 8
 #: A leader counts the attempts of this many batches, which cover the lost entries of an earlier leader.
 _COUNTED_BATCHES: Final = 16
 #: After a pass in which conversions have failed, the next one starts after this many seconds.
-RETRY_SECONDS: Final = 60.0
+RETRY_SECONDS: Final = 60.0  # Fixed: only a pause between attempts.
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):

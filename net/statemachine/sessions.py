@@ -32,7 +32,7 @@ from .requests import Calls
 __all__ = ["COMMANDS_MAX", "DROPPED", "IDLE_SECONDS", "ROW_BYTES_MAX", "SESSIONS_MAX", "Sessions"]
 
 #: A session expires after this much replicated time without a command.
-IDLE_SECONDS: Final = 600
+IDLE_SECONDS: Final = 600  # Fixed: above the longest request timeout.
 #: Beyond these totals of a user, the least recently used sessions of that user expire.
 SESSIONS_MAX: Final = 10_000
 COMMANDS_MAX: Final = 200_000
@@ -43,7 +43,7 @@ RESULT_BYTES_MAX: Final = 64 << 20
 ROW_BYTES_MAX: Final = 2 << 20
 #: Sessions of one user that expire in one second, to bound the size of an entry.
 _EXPIRED_PER_CHECK_MAX: Final = 100
-_EXPIRY_INTERVAL_SECONDS: Final = 1
+_EXPIRY_INTERVAL_SECONDS: Final = 1  # Fixed: only schedules background work.
 _SEQUENCE_MAX: Final = 2**64 - 1
 
 _MISNUMBERED: Final = Failure(

@@ -51,7 +51,7 @@ ENTRIES_MAX: Final = 20_000
 HEARTBEATS_MAX: Final = 60
 #: Number of steps and entries recorded per ``PERIOD_TICKS``.
 BUDGET: Final = 100
-PERIOD_TICKS: Final = 5
+PERIOD_TICKS: Final = 5  # Fixed: only limits the rate of recording.
 DATA_BYTES_MAX: Final = 200
 SHOWN_BYTES: Final = 32
 _PARSED_BYTES_MAX: Final = 2 << 20  # parsing a larger put on every step would stall the event loop

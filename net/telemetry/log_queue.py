@@ -21,11 +21,11 @@ __all__ = ["LogQueue", "flush_logs"]
 
 QUEUE_CHARACTERS_MAX: Final = 4 << 20
 #: The longest wait of ``flush_logs``, so that a blocked output cannot prevent an exit.
-FLUSH_SECONDS: Final = 5.0
+FLUSH_SECONDS: Final = 5.0  # Fixed: a blocked output must not prevent the exit.
 #: Lines are joined up to this size, because the thread must compete for the GIL after each write. Linux does
 #: not interleave such a write to a pipe with those of other processes (PIPE_BUF).
 _WRITE_CHARACTERS: Final = 4096
-_IDLE_SECONDS: Final = 1.0
+_IDLE_SECONDS: Final = 1.0  # Fixed: it ends only an unused thread.
 
 _active: set[LogQueue] = set()  # the queues that have a thread
 

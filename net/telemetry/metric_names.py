@@ -16,7 +16,7 @@ __all__ = ["ALWAYS", "DEFINITIONS", "GRPC_SECONDS", "SECONDS", "TTL_SECONDS", "D
 
 #: Exponential buckets from 1 ms to 8 s, as in etcd's disk histograms.
 SECONDS = tuple(0.001 * 2**power for power in range(14))
-#: Prometheus' default buckets, which gRPC's metrics use.
+#: Prometheus' default buckets, which gRPC's metrics use. Fixed: the buckets of a histogram.
 GRPC_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _APPLY_SECONDS = tuple(0.0001 * 2**power for power in range(20))
 _ROUND_TRIP = tuple(0.0001 * 2**power for power in range(16))

@@ -25,6 +25,7 @@ from ..world import Probe, World
 __all__ = ["TraceWriter", "with_step_hook"]
 
 _UNWRITTEN_BYTES_MAX = 64 << 20
+# Fixed: only schedules background work.
 _PAUSE_SECONDS = 0.005  # between two writes, so that a burst of records shares one
 
 

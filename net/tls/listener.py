@@ -22,6 +22,7 @@ from .verify import CertificateRejected, check_allowed, check_remote, check_revo
 
 __all__ = ["TlsListener"]
 
+# Fixed: a handshake takes at most 3 round trips, so this allows 10 s for each.
 HANDSHAKE_SECONDS: Final = 30.0  # includes the wait for the work budget, behind thousands of other clients
 FIRST_BYTES: Final = 65_536
 _HANDSHAKE_RECORD: Final = 0x16

@@ -23,12 +23,14 @@ from .messages import describe_exit, describe_quorum
 
 __all__ = ["Launcher", "LauncherError"]
 
-READY_SECONDS: Final = 20.0
-POLL_SECONDS: Final = 0.1
+READY_SECONDS: Final = 20.0  # Fixed: all members run on this host.
+POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+# Fixed: all members run on this host.
 LEADER_SECONDS: Final = 2.0  # for a restarted member to find the leader; there may be none
+# Fixed: all members run on this host.
 LIST_SECONDS: Final = 5.0  # a live member may be slow; a dead one fails immediately
 #: A membership change requires 5 s of connectivity between members, and a new member has to catch up.
-CHANGE_SECONDS: Final = 60.0
+CHANGE_SECONDS: Final = 60.0  # Fixed: all members run on this host.
 
 #: Errors that retrying cannot fix: auth is enabled and the caller is not root.
 _ROOT_ONLY: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)

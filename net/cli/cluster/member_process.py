@@ -21,7 +21,7 @@ from .layout import ClusterLayout
 
 __all__ = ["Json", "MemberProcess", "request_json"]
 
-STOP_SECONDS: Final = 5.0
+STOP_SECONDS: Final = 5.0  # Fixed: all members run on this host.
 Json: TypeAlias = dict[str, Any]
 #: Bypasses any HTTP proxy configured in the environment.
 _DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -84,7 +84,12 @@ class MemberProcess:
 
 
 async def request_json(
-    url: str, path: str, body: Json | None = None, seconds: float = 1.0, token: str = "", method: str = "POST"
+    url: str,
+    path: str,
+    body: Json | None = None,
+    seconds: float = 1.0,  # Fixed: the member is on this host.
+    token: str = "",
+    method: str = "POST",
 ) -> Json:
     """Send one JSON request as the token's user. An array is returned under ``items``, and the message of a
     failure under ``error``.

@@ -41,9 +41,9 @@ __all__ = ["BlockingClient", "call_once", "check_login"]
 
 RECEIVE_BYTES = 64 << 10
 #: Minimum socket timeout; 0 would make the socket non-blocking.
-SHORTEST_SECONDS = 1e-3
+SHORTEST_SECONDS = 1e-3  # Fixed: a lower bound of the caller's timeout.
 #: Stands in for "no timeout", within the range that sockets accept.
-NO_TIMEOUT_SECONDS = 86_400.0
+NO_TIMEOUT_SECONDS = 86_400.0  # Fixed: it is not meant to be reached.
 
 ResponseT = TypeVar("ResponseT")
 

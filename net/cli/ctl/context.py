@@ -33,9 +33,9 @@ Result = TypeVar("Result")
 WATCH_VARIABLES = ("WATCH_KEY", "WATCH_RANGE_END")
 #: Lower bound for ``--keepalive-time``. etcd disconnects clients that ping more often than every 5 s, and
 #: gRPC's own clients ping at most every 10 s.
-PING_SECONDS_MIN = 10.0
+PING_SECONDS_MIN = 10.0  # Fixed: as in gRPC.
 #: Used if ``--keepalive-timeout`` is not positive.
-PONG_SECONDS = 20.0
+PONG_SECONDS = 20.0  # Fixed: as in gRPC.
 
 
 class Context:

@@ -25,7 +25,7 @@ from .files import PartFile, opened, reason
 __all__ = ["check_data_format", "defragment", "in_use", "is_open", "set_storage_version"]
 
 CHUNK_BYTES: Final = 1 << 20
-POLL_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05  # Fixed: only the interval of a poll.
 #: The storage versions that ``migrate`` knows. They differ only in the recorded version number.
 STORAGE_VERSIONS: Final = ((3, 5), (3, 6), (3, 7))
 

@@ -13,7 +13,7 @@ __all__ = ["errors_in_background", "log", "write", "write_bytes", "write_error"]
 
 #: The limits of ``errors_in_background``: the queued messages, and the wait for them at the end.
 QUEUED_MESSAGES_MAX: Final = 1000
-FLUSH_SECONDS: Final = 1.0
+FLUSH_SECONDS: Final = 1.0  # Fixed: a wait for a process or thread on this host.
 
 _queue_error: Callable[[bytes], None] | None = None
 

@@ -15,7 +15,7 @@ from tercet.net.client.rpc.client import RpcClient
 __all__ = ["RawWatch"]
 
 PATH = "/etcdserverpb.Watch/Watch"
-RETRY_SECONDS = 0.1
+RETRY_SECONDS = 0.1  # Fixed: only a pause between attempts.
 _PROGRESS = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 
 

@@ -32,7 +32,8 @@ from .settings import Settings
 
 __all__ = ["ClusterStatus", "StatusPoller", "render", "top"]
 
-TIMEOUT_SECONDS = 1.0
+TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
+# Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
 
 ResponseT = TypeVar("ResponseT")

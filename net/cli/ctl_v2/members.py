@@ -17,9 +17,9 @@ from .errors import SERVER_ERROR, UNHEALTHY, error, plain
 __all__ = ["add", "cluster_health", "list_members", "remove", "update"]
 
 #: Timeout of ``cluster-health`` per member.
-HEALTH_SECONDS: Final = 30.0
+HEALTH_SECONDS: Final = 30.0  # Fixed: as in etcdctl.
 #: Interval of ``cluster-health --forever``.
-PAUSE_SECONDS: Final = 10.0
+PAUSE_SECONDS: Final = 10.0  # Fixed: as in etcdctl.
 GUIDE: Final = (
     "https://github.com/etcd-io/etcd/blob/master/Documentation/runtime-configuration.md#remove-a-member"
 )

@@ -41,12 +41,12 @@ __all__ = [
 T = TypeVar("T")
 
 #: The shortest silence, in seconds, after which a loop counts as blocked. A busy host causes shorter ones.
-STALL_SECONDS_MIN: Final = 1.0
+STALL_SECONDS_MIN: Final = 1.0  # Fixed: a wait for a process or thread on this host.
 #: The longest time between two checks of a waiter, in seconds. Python runs signal handlers only in the main
 #: thread, so this also bounds the delay of a signal that the system has delivered to another thread.
-CHECK_SECONDS_MAX: Final = 1.0
+CHECK_SECONDS_MAX: Final = 1.0  # Fixed: a wait for a process or thread on this host.
 #: Seconds to wait for the exit of a thread whose loop has ended.
-JOIN_SECONDS: Final = 0.25
+JOIN_SECONDS: Final = 0.25  # Fixed: a wait for a process or thread on this host.
 
 
 class CannotWait(RuntimeError):

@@ -34,7 +34,7 @@ __all__ = ["Check", "HealthCheck", "HealthMonitor"]
 
 REDIRECTS_MAX: Final = 10
 #: The time for reading a response body. Closing without reading would reset the service's connection.
-BODY_SECONDS: Final = 0.25
+BODY_SECONDS: Final = 0.25  # Fixed: the check already has its result.
 BODY_BYTES_MAX: Final = 1 << 20
 HEAD_BYTES_MAX: Final = 1 << 18
 #: A failure message has this many bytes from both the start and the end of the output.

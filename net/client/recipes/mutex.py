@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
-RECHECK_SECONDS: Final = 30.0
+RECHECK_SECONDS: Final = 30.0  # Fixed: it only repeats a read that the watch normally makes unnecessary.
 
 
 class NotAcquired(Rejected):

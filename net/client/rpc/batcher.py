@@ -41,7 +41,7 @@ BYTES_MAX: Final = 64 << 10
 #: The initial estimate of a result's size. The leader holds all results of a batch in memory together.
 RESULT_BYTES: Final = 4 << 10
 #: The maximum time that a batch waits for the previous request.
-WAIT_SECONDS: Final = 0.005
+WAIT_SECONDS: Final = 0.005  # Fixed: it only delays a call.
 
 #: Status codes that a single call in a batch may have caused.
 _PER_CALL_CODES: Final = (

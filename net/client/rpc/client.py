@@ -63,7 +63,7 @@ __all__ = ["RpcClient", "open_client"]
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 
 #: An attempt to connect ends after this many seconds, or after the client's timeout if that is longer.
-DIAL_SECONDS_MAX = 60.0
+DIAL_SECONDS_MAX = 60.0  # Fixed: a lower bound for the caller's timeout.
 
 Response = TypeVar("Response")
 
@@ -76,7 +76,7 @@ def open_client(
     world: World,
     endpoints: Sequence[str],
     *,
-    request_timeout: float = 5.0,
+    request_timeout: float = 5.0,  # Fixed: a default that the caller can change.
     tls: ClientTls | None = None,
     login: tuple[str, str] | None = None,
     keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
@@ -105,7 +105,7 @@ class RpcClient(LeaseCalls):
         world: World,
         endpoints: Sequence[str],
         *,
-        request_timeout: float = 5.0,
+        request_timeout: float = 5.0,  # Fixed: a default that the caller can change.
         tls: ClientTls | None = None,
         login: tuple[str, str] | None = None,
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,

@@ -24,7 +24,7 @@ KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 #: The fraction of a TTL that the holder relies on. The rest covers clock drift and the holder's last steps.
 TRUSTED_FRACTION: Final = 0.9
 #: Longest pause between renewals, in seconds. Only a renewal reveals that a lease without keys was revoked.
-RENEWAL_SECONDS_MAX: Final = 2.0
+RENEWAL_SECONDS_MAX: Final = 2.0  # Fixed: only the interval of a poll.
 _HEDGE_SECONDS_MIN: Final = 0.25  # Fixed: it only limits the rate of renewals, and ends none
 
 

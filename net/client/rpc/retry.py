@@ -18,7 +18,7 @@ from .errors import NotProcessed, RequestTimedOut
 __all__ = ["RETRY_SECONDS", "RetryDecision", "RetryState", "timeout_error", "wants_token"]
 
 #: The delay before a retry that needs no new token.
-RETRY_SECONDS: Final = 0.05
+RETRY_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
 INVALID_TOKEN: Final = "etcdserver: invalid auth token"
 EMPTY_USER: Final = "etcdserver: user name is empty"
 OLD_REVISION: Final = "etcdserver: revision of auth store is old"

@@ -33,9 +33,9 @@ from .values import Event, KeyValue, WatchBatch, event_of
 __all__ = ["Watch", "orders_requested_progress"]
 
 PATH = "/etcdserverpb.Watch/Watch"
-RETRY_SECONDS = 0.1
+RETRY_SECONDS = 0.1  # Fixed: only a pause between attempts.
 #: An idle watch with ``track_progress`` requests a progress notification at this interval.
-PROGRESS_SECONDS: Final = 5.0
+PROGRESS_SECONDS: Final = 5.0  # Fixed: only the interval of a poll.
 #: The start of the reason with which a member rejects a watch if it has no quorum to check the token.
 _UNAVAILABLE: Final = "rpc error: code = Unavailable "
 _RENEWALS_MAX = 5  # token renewals before an auth error is raised

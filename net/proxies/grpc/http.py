@@ -15,7 +15,7 @@ from ..metrics import metrics_response
 
 __all__ = ["ProxyHandler"]
 
-HEALTH_SECONDS: Final = 5.0
+HEALTH_SECONDS: Final = 5.0  # Fixed: a proxy has no timers. This is the default timeout of its clients.
 _HEALTH_KEY: Final = b"a"
 
 

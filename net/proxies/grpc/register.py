@@ -20,7 +20,7 @@ from tercet.net.world import World
 
 __all__ = ["ProxyRegistry"]
 
-RETRY_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
 
 
 class _Entry(msgspec.Struct):

@@ -27,6 +27,7 @@ from .namespace import Namespace
 
 __all__ = ["Relay", "RelayLimits"]
 
+# Fixed: the attempt to connect continues, and serves a later call.
 CONNECT_SECONDS: Final = 5.0  # timeout for finding a reachable endpoint
 MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
 #: Not offered, as in etcd's proxy; clients fall back to a unary Range.

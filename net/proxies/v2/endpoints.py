@@ -22,7 +22,7 @@ from ...world import World
 __all__ = ["Endpoints", "known_peers"]
 
 #: The refresh interval while no member is known.
-EMPTY_REFRESH_SECONDS: Final = 1.0
+EMPTY_REFRESH_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
 
 
 class _ClusterFile(msgspec.Struct):

@@ -21,10 +21,10 @@ __all__ = ["Upstream", "Upstreams"]
 HEAD_BYTES_MAX: Final = 64 * 1024
 #: Timeout for response headers. Members send a watch's headers immediately and time out other requests
 #: sooner.
-HEAD_SECONDS: Final = 30.0
+HEAD_SECONDS: Final = 30.0  # Fixed: --proxy-read-timeout replaces it.
 #: Idle connections per member, and their lifetime, which is below any member's idle timeout.
 IDLE_MAX: Final = 128
-IDLE_SECONDS: Final = 60.0
+IDLE_SECONDS: Final = 60.0  # Fixed: it closes only unused connections.
 
 
 class Upstream:

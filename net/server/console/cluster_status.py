@@ -28,7 +28,7 @@ __all__ = ["OVERVIEW", "ClusterView", "Load", "MemberState", "MemberView", "Over
 
 #: The name of the peer call.
 OVERVIEW: Final = "console/overview"
-CACHE_SECONDS: Final = 0.9
+CACHE_SECONDS: Final = 0.9  # Fixed: only the age of a cached result.
 
 
 class Buckets(msgspec.Struct):

@@ -32,7 +32,7 @@ __all__ = ["LineWriter", "More", "StreamingCall"]
 More: TypeAlias = Callable[[], Awaitable["list[bytes] | None"]]
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 #: Estimated work to serve a request. One body can contain thousands of them.
-_MESSAGE_SECONDS: Final = 20e-6
+_MESSAGE_SECONDS: Final = 20e-6  # Fixed: time on this host's CPU.
 
 
 class LineWriter(NamedTuple):

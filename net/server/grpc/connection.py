@@ -43,7 +43,7 @@ __all__ = ["GrpcConnection"]
 _READ_BYTES = 256 * 1024
 _PIECE_BYTES = 256 * 1024  # per write
 #: Estimated work to start or to cancel the handler of a stream. A connection can have thousands.
-_STREAM_SECONDS = 200e-6
+_STREAM_SECONDS = 200e-6  # Fixed: time on this host's CPU.
 _STREAMS_PER_STEP = 16
 
 

@@ -20,7 +20,7 @@ from tercet.net.world import World
 __all__ = ["CallDurations"]
 
 _BOUNDS: Final = tuple(sorted({0.000125, 0.00025, 0.0005, *SECONDS, *GRPC_SECONDS}))  # finer for the console
-_WARNING_INTERVAL: Final = 1.0  # minimum seconds between two warnings
+_WARNING_INTERVAL: Final = 1.0  # minimum seconds between two warnings. Fixed: only decides what is logged.
 
 
 class CallDurations:

@@ -24,7 +24,7 @@ from ..state import ServerState
 __all__ = ["GrpcPipelinedCall", "GrpcStreamCall", "GrpcUnaryTask"]
 
 #: Estimated work to serve a request. One read can contain thousands of them.
-_MESSAGE_SECONDS: Final = 20e-6
+_MESSAGE_SECONDS: Final = 20e-6  # Fixed: time on this host's CPU.
 #: Requests in one ``RequestBatch``. Their responses are built and written in one step.
 _BATCH_REQUESTS: Final = 1000
 

@@ -39,7 +39,7 @@ __all__ = [
 
 #: Timeout for each write, and for each ``PROGRESS_BYTES`` of a body.
 #: An idle connection is closed after 1 to 1.5 times this.
-IDLE_SECONDS: Final = 120.0
+IDLE_SECONDS: Final = 120.0  # Fixed: it limits the time without progress, far above any round trip.
 #: Go's HTTP server sends Content-Length only if the body fits in its buffer.
 BUFFER_BYTES: Final = 2048
 _READ_BYTES: Final = 64 * 1024

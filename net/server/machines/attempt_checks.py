@@ -16,9 +16,10 @@ from ...world import World
 __all__ = ["ANSWER_SECONDS", "AttemptChecks"]
 
 #: A member that does not answer for this long counts as stopped by the attempt.
+#: Fixed: above the longest election timeout, and it ends no request that is in flight.
 ANSWER_SECONDS: Final = 60.0
 _METHOD: Final = "machine_attempt"
-_RETRY_SECONDS: Final = 0.2
+_RETRY_SECONDS: Final = 0.2  # Fixed: only a pause between attempts.
 _ANSWERS: Final = {b"stopped": True, b"not stopped": False}
 
 

@@ -61,10 +61,12 @@ BACKLOG: Final = RpcRejected(Status.RESOURCE_EXHAUSTED, "earlier results have no
 #: Moving a dict into a table takes several times as long as the last command that could still write it.
 _MOVE_TIME_FACTOR: Final = 10
 _REQUESTS_PER_ENTRY: Final = 256
-_POLL_SECONDS: Final = 0.05  # while requests are waiting
+_POLL_SECONDS: Final = 0.05  # while requests are waiting. Fixed: only the interval of a poll.
+# Fixed: it only changes the order of requests.
 _BACKLOG_SECONDS: Final = 0.1  # once a request has waited this long, the recipients take turns
+# Fixed: only bounds a sleep.
 _TIMER_SECONDS_MIN: Final = 0.001  # bounds the rate of entries if a timer keeps setting itself
-_TIMER_SECONDS_MAX: Final = 1.0
+_TIMER_SECONDS_MAX: Final = 1.0  # Fixed: only bounds a sleep.
 
 
 class Recipient(Protocol):

@@ -40,7 +40,7 @@ __all__ = ["Queries"]
 _EMPTY: Final = Group()
 _QUERIES_PER_JOB: Final = 64
 _RESULT_BYTES_PER_JOB: Final = 1 << 20
-_POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog
+_POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog. Fixed: only the interval of a poll.
 
 
 class _Query(msgspec.Struct):

@@ -40,10 +40,10 @@ __all__ = ["Rollout"]
 
 _METHOD: Final = "machines"
 #: Seconds between polls, normally and while a call or the time is waiting for one.
-POLL_SECONDS: Final = 1.0
-_URGENT_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
+_URGENT_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 #: A leader runs an ``upgrade`` that has failed again after this many seconds.
-RETRY_SECONDS: Final = 10.0
+RETRY_SECONDS: Final = 10.0  # Fixed: only a pause between attempts.
 _TRANSFER_TIMEOUTS: Final = 2  # peer timeouts between transfers, each of which pauses all writes
 _LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
 _REASON_CHARACTERS_MAX: Final = 1500  # a gRPC status travels in a header

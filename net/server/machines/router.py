@@ -30,7 +30,7 @@ from .leader import BACKLOG, Leader, Recipient
 __all__ = ["Router"]
 
 _METHOD: Final = "machine_calls"
-_RETRY_SECONDS: Final = 0.02
+_RETRY_SECONDS: Final = 0.02  # Fixed: only a pause between attempts.
 _SEND_AGAIN: Final = (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER, BACKLOG)
 _FORWARDS_MAX: Final = 128  # in flight, or queued by the transport
 _FORWARD_BYTES: Final = 1 << 20

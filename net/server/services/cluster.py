@@ -33,11 +33,11 @@ from .leader_forwarding import LeaderCalls
 __all__ = ["ClusterService"]
 
 #: Seconds for which a member must have been connected to count as healthy.
-HEALTHY_SECONDS: Final = 5.0
+HEALTHY_SECONDS: Final = 5.0  # Fixed: as in etcd. It is the age of a connection, not a timeout.
 #: Fraction of the leader's log that a learner needs for promotion.
 READY_FRACTION: Final = 0.9
 
-STEP_DOWN_POLL_SECONDS: Final = 0.005
+STEP_DOWN_POLL_SECONDS: Final = 0.005  # Fixed: only the interval of a poll.
 STEPPED_DOWN: Final = rpc_errors.NOT_LEADER
 
 #: Permanent errors from the leader; these are not retried.

@@ -22,7 +22,7 @@ from tercet.net.world import World
 
 __all__ = ["LeaderCalls"]
 
-_RETRY_SECONDS: Final = 0.05
+_RETRY_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
 _RETRIED_CODES: Final = (Status.UNAVAILABLE, Status.FAILED_PRECONDITION)
 #: The leader has rejected the proposal that a renewal needs, or the call has timed out in the queue.
 _OVERLOAD_ERRORS: Final = (rpc_errors.TOO_MANY_REQUESTS, rpc_errors.NOT_PROPOSED)

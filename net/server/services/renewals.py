@@ -45,7 +45,7 @@ __all__ = ["Renewals"]
 #: With this many calls in flight, renewals are collected for ``_COLLECT_SECONDS`` unless they fill a call.
 #: Otherwise a client that sends them one by one would start thousands of calls during an election.
 _CALLS_BEFORE_COLLECTING: Final = 32
-_COLLECT_SECONDS: Final = 0.01
+_COLLECT_SECONDS: Final = 0.01  # Fixed: it only delays a renewal.
 #: The permissions for a lease with more keys are checked apart, so that they delay no smaller lease.
 _FEW_KEYS: Final = 100
 

@@ -53,7 +53,7 @@ from .watcher import CHUNK_BYTES, EventEncoder, Watcher
 __all__ = ["PROGRESS_SECONDS", "WatchService"]
 
 #: Default interval of progress notifications for idle watchers.
-PROGRESS_SECONDS = 600.0
+PROGRESS_SECONDS = 600.0  # Fixed: etcd's default for a flag.
 #: The size of the events of one revision for one watch, including previous values.
 RESPONSE_BYTES_MAX = 32 << 20
 _PATH = "/etcdserverpb.Watch/Watch"

@@ -26,7 +26,7 @@ from .watch_hub import HubStream, WatchHub
 __all__ = ["WatchRetention"]
 
 #: The interval between two checks. Time is counted in checks, so that no client is blamed for a pause.
-_CHECK_MS: Final = 50
+_CHECK_MS: Final = 50  # Fixed: only the interval of a poll.
 
 
 class WatchRetention:

@@ -43,7 +43,7 @@ _CREDIT_SHARE: Final = 32
 #: After a commit, this fraction of the limit is admitted even if the writes of other members fill it.
 _COMMIT_SHARE: Final = 8
 _WRITES_PER_STEP: Final = 256
-_POLL_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 
 
 class _Write(NamedTuple):

@@ -30,8 +30,9 @@ __all__ = ["WriteResponses"]
 #: Limit on one response. A deletion can cover the whole store, and a transaction can repeat a range.
 RESPONSE_BYTES_MAX: Final = 64 << 20
 #: A response that delays a compaction for this long is discarded.
+#: Fixed: a slow reader must not delay a compaction. The retention decides how long it may take.
 PIN_SECONDS: Final = 10.0
-_CHECK_SECONDS: Final = 0.5
+_CHECK_SECONDS: Final = 0.5  # Fixed: only the interval of a poll.
 
 
 class WriteResponses:

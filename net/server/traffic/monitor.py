@@ -26,7 +26,7 @@ __all__ = [
     "remote_of", "traffic_of",
 ]  # fmt: skip
 
-WINDOW_SECONDS: Final = 60
+WINDOW_SECONDS: Final = 60  # Fixed: only selects statistics.
 #: The length of the lists of the largest and the slowest calls.
 CALLS_LISTED: Final = 5
 #: The address of the program that embeds the member.
@@ -38,9 +38,9 @@ SAMPLES_KEPT: Final = 4096
 _USER_CHARACTERS_MAX: Final = 64
 #: A call that is smaller and faster than these is listed only if it was sampled.
 LARGE_BYTES: Final = 4096
-SLOW_SECONDS: Final = 0.05
+SLOW_SECONDS: Final = 0.05  # Fixed: only selects statistics.
 #: The largest and the slowest calls are selected anew in each period of this length.
-_PERIOD_SECONDS: Final = 10
+_PERIOD_SECONDS: Final = 10  # Fixed: only selects statistics.
 #: To enter a full list, a call must exceed the last one by this factor, unless it was sampled. Otherwise, a
 #: queue that keeps growing would make each call the slowest so far.
 _MARGIN: Final = 1.1

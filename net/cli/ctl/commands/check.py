@@ -35,7 +35,7 @@ from ..settings import Settings
 __all__ = ["ProgressBar", "datascale", "perf"]
 
 KV: Final = "/etcdserverpb.KV/"
-PERF_SECONDS: Final = 60
+PERF_SECONDS: Final = 60  # Fixed: part of etcdctl's test.
 #: Names the path prefix for the latency files of ``check perf``.
 LATENCIES_VARIABLE: Final = "TERCETCTL_LATENCIES"
 VALUE_BYTES: Final = 1024
@@ -43,12 +43,12 @@ VALUE_BYTES: Final = 1024
 PAIR_BYTES: Final = 1024
 RESIDENT: Final = "process_resident_memory_bytes"
 #: Timeout for cleanup requests, which can be slow on large data sets.
-CLEAN_SECONDS: Final = 600.0
+CLEAN_SECONDS: Final = 600.0  # Fixed: far above any round trip.
 KEY_BYTES: Final = 256
-TICK_SECONDS: Final = 0.01
-SHOW_SECONDS: Final = 0.2
-SLOWEST_SECONDS: Final = 0.5
-DEVIATION_SECONDS: Final = 0.1
+TICK_SECONDS: Final = 0.01  # Fixed: only paces the load or its display.
+SHOW_SECONDS: Final = 0.2  # Fixed: only paces the load or its display.
+SLOWEST_SECONDS: Final = 0.5  # Fixed: part of etcdctl's test.
+DEVIATION_SECONDS: Final = 0.1  # Fixed: part of etcdctl's test.
 #: Load names -> (writes per second, clients).
 _PERF: Final = {
     ("s", "small"): (150, 50),
@@ -307,6 +307,7 @@ def _memory(settings: Settings, when: str) -> float:
 def _resident(settings: Settings, url: str) -> float:
     if "://" not in url:
         url = ("https://" if settings.tls else "http://") + url
+    # Fixed: it limits silence, not the transfer.
     with urllib.request.urlopen(url + "/metrics", timeout=10, context=_context(settings, url)) as response:
         for line in response.read().decode().splitlines():
             if line.startswith(RESIDENT + " "):

@@ -186,7 +186,7 @@ def delete_request(context: Context) -> rpc.DeleteRangeRequest:
             f"Warning: Keys between {quoted(key)} and {quoted(end)} will be deleted. Please interrupt the "
             "command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay.\n"
         )
-        time.sleep(2)
+        time.sleep(2)  # Fixed: time for the user to interrupt.
     return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=context.flag("prev-kv"))
 
 

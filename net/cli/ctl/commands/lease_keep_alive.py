@@ -17,7 +17,7 @@ from .lease import lease_argument
 __all__ = ["keep_alive"]
 
 #: Timeout for the first response, in addition to the dial timeout.
-FIRST_SECONDS = 1.0
+FIRST_SECONDS = 1.0  # Fixed: checked only after a renewal has failed.
 LEASE_NOT_FOUND = "etcdserver: requested lease not found"
 
 
@@ -70,7 +70,7 @@ async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
             if response is None:
                 if clock.monotonic() > expires_at:
                     return
-                await clock.sleep(0.5)
+                await clock.sleep(0.5)  # Fixed: only a pause between attempts.
                 continue
             if response.TTL <= 0:
                 return

@@ -25,7 +25,7 @@ from ..settings import Settings
 
 __all__ = ["elect", "lock"]
 
-ELECTION_SECONDS = 60
+ELECTION_SECONDS = 60  # Fixed: the TTL of etcdctl's elections.
 
 
 def lock(context: Context) -> None:

@@ -22,7 +22,7 @@ from ..settings import Settings
 __all__ = ["make_mirror"]
 
 PAGE: Final = 1000
-REPORT_SECONDS: Final = 30.0
+REPORT_SECONDS: Final = 30.0  # Fixed: only decides what is logged.
 #: Writes wait indefinitely for an unavailable destination.
 FOREVER: Final = 10 * 365 * 86400.0
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
