@@ -60,6 +60,7 @@ from .startup.recovery import RecoveredState, recover
 from .startup.restore import check_restored
 from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
+from .storage.disk_space import SpaceAlarm
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
 from .tls.context import peer_client_tls
@@ -224,6 +225,7 @@ class _Member:
     def _build_background_tasks(
         self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
     ) -> None:
+        self._space_alarm = SpaceAlarm(world, node, self._committer.space, self._committer.unsaved_bytes)
         self._compactor = Compactor(
             world, node, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
         )
@@ -287,6 +289,7 @@ class _Member:
     def _subscribe(self, world: World, node: Node, peers: Peers) -> None:
         """Register for metric scrapes, and for the events of the node and the transport."""
         world.probe.add_source(partial(node_samples, self._parts, self._config))
+        world.probe.add_source(self._committer.space.samples)
         world.probe.add_source(partial(peer_samples, peers, self._peer_server))
         client_tls, peer_tls = self._config.client_tls, self._config.peer_tls
         if client_tls.usable or peer_tls.usable:
@@ -393,6 +396,7 @@ class _Member:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.node.run)
                     nursery.start_soon(self._committer.run)
+                    nursery.start_soon(self._space_alarm.run)
                     nursery.start_soon(self._compactor.run)
                     nursery.start_soon(self._corruption.run)
                     nursery.start_soon(self._snapshots.run)

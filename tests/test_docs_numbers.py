@@ -91,7 +91,7 @@ from tercet.net.statemachine import (
     subscriptions,
     timers,
 )
-from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
+from tercet.net.storage import committer, defrag_schedule, disk_space, quota, record_chunks
 from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
 from tercet.net.tls import commands as certs
 from tercet.reports.lab import grader, parts
@@ -234,6 +234,12 @@ def storage_phrases() -> list[str]:
         f"when {size(write_queue.BACKLOG_BYTES)} have accumulated",
         f"commits up to {3600 / committer.COMMIT_SECONDS:,.0f} times per hour",
         f"The default is {size(quota.DEFAULT_QUOTA_BYTES)}",
+        f"Allow {disk_space.DISK_PER_QUOTA} times the quota",
+        f"or every {milliseconds(disk_space._NEAR_FULL_POLL_SECONDS)} when",
+        f"{size(disk_space._NEAR_FULL_BYTES)} of room is left",
+        f"is {size(disk_space._RESERVE_BYTES)}, or 1/{disk_space._RESERVE_DIVISOR} of the disk",
+        f"the reserve plus {1 / disk_space._CLEANUP_DIVISOR:.0%} of the size in use",
+        f"when it takes 1/{committer._LOG_DISK_DIVISOR} of its disk",
         f"If that takes more than {seconds(member.SAVE_SECONDS)}",
         f"every {milliseconds(committer._URGENT_SECONDS)} while [writes wait]",
     ]

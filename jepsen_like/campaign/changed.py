@@ -56,7 +56,7 @@ AREAS: Final[Mapping[str, str]] = {
         "concurrent-calls late-messages reset half-open corrupt tcp-split clog"
     ),
     "*/compactor.py": "auto-compaction",
-    "*/quota.py core/alarms.py": "quota",
+    "*/quota.py */disk_space.py core/alarms.py": "quota",
     "*/corruption_check.py core/state_hash.py": "large-range mix",
     "*/gateway/*": "mix watch permissions tcp-split",
 }

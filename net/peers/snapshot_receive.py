@@ -74,10 +74,13 @@ class _Partial:
     async def send_ack(self, connection: Connection) -> None:
         await self.send(connection, SnapshotAck(self.offer.snapshot_id, self.chunks))
 
-    async def write(self) -> None:
-        pending, self.pending = self.pending, []
-        if pending:
-            await self.backend.commit([row for rows in pending for row in rows])
+    async def write(self, require_space: Callable[[int], Awaitable[None]]) -> None:
+        rows = [row for chunk_rows in self.pending for row in chunk_rows]
+        self.pending = []
+        if rows:
+            # A snapshot that filled the disk would make the next write to the log fail, and stop the member.
+            await require_space(sum(len(key) + len(value) for _, key, value in rows))
+            await self.backend.commit(rows)
 
 
 class SnapshotReceiver:
@@ -87,6 +90,7 @@ class SnapshotReceiver:
         create: Creates an empty staging backend. Only one exists at a time.
         discard: Deletes a staging backend.
         deliver: Called with the request when the snapshot is complete. ``take`` or ``forget`` must follow.
+        require_space: Raises ``OSError`` if the disk has no room for this many more bytes.
     """
 
     def __init__(
@@ -96,12 +100,14 @@ class SnapshotReceiver:
         create: Callable[[], Awaitable[Backend]],
         discard: Callable[[Backend], None],
         deliver: Callable[[SnapshotRequest], None],
+        require_space: Callable[[int], Awaitable[None]],
     ) -> None:
         self._world = world
         self._member_id = member_id
         self._create = create
         self._discard = discard
         self._deliver = deliver
+        self._require_space = require_space
         self._partial: _Partial | None = None
         self._last_completed: SnapshotOffer | None = None  # offer of the last completed snapshot
         self._busy = trio.Lock()  # held while committing or replacing a snapshot
@@ -269,7 +275,7 @@ class SnapshotReceiver:
                     clock = self._world.clock
                     started = clock.monotonic()
                     try:
-                        await partial.write()
+                        await partial.write(self._require_space)
                     except OSError as error:  # rows were lost, so the transfer must restart
                         self._world.probe.log("warn", "failed to save a snapshot", error=str(error))
                         self._drop(partial)

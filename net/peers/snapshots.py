@@ -26,6 +26,8 @@ class _Committer(Protocol):
 
     async def receive(self) -> Backend: ...
 
+    async def require_space(self, size: int) -> None: ...
+
     def discard(self, received: Backend) -> None: ...
 
     async def install(self, received: Backend, hard_state: HardState) -> Machine: ...
@@ -56,6 +58,7 @@ class SnapshotDriver:
             committer.receive,
             committer.discard,
             lambda request: post_event(Receive(request)),
+            committer.require_space,
         )
         #: Serves an incoming snapshot connection.
         self.serve: Callable[[int, Connection, FrameDecoder], Awaitable[None]] = self._receiver.serve

@@ -69,6 +69,8 @@ async def recover(
 
     committer = Committer(world, config.data_dir, storage, _committer_config(config))
     resources.callback(committer.close)
+    await committer.space.measure()
+    committer.space.warn_if_too_small()
     await _defragment(world, committer, config.bootstrap_defrag_threshold_megabytes)
 
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)

@@ -48,6 +48,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from ..common.wakeup import Waker
 from ..node.node import Node
 from ..world import Backend, BackendView, Change, Clock, World, stall
+from .disk_space import SpaceMonitor
 from .quota import DEFAULT_QUOTA_BYTES
 from .record_chunks import ChunkCommit, ValueReader
 from .views import OpenViews
@@ -67,6 +68,8 @@ _QUIET_BYTES: Final = 256 << 10
 #: The log is also truncated when it reaches this size, and the retained tail is limited by size.
 RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
+#: On a small disk, both shrink so that the log is truncated at the size of the disk divided by this.
+_LOG_DISK_DIVISOR: Final = 8
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
 #: A commit that is not finished after this time is overdue. This depends only on the disk, not on peers.
@@ -117,7 +120,10 @@ class Committer:
         self._failure: Exception | None = None  # of a commit or a copy, after which changes are lost
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
-        self._views = OpenViews(world.probe, self.sizes, limits.quota_bytes or DEFAULT_QUOTA_BYTES)
+        quota_bytes = limits.quota_bytes or DEFAULT_QUOTA_BYTES
+        #: The free space on the disks. ``SpaceAlarm`` keeps it up to date.
+        self.space = SpaceMonitor(world, self._directory, storage.directory, self.sizes, quota_bytes)
+        self._views = OpenViews(world.probe, self.sizes, quota_bytes, self.space.has_room_for_views)
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
@@ -130,6 +136,7 @@ class Committer:
         self._saved_wal_bytes = 0  # ``written_bytes`` of the WAL when the last finished commit began
         self._repack_file_bytes = 0  # the file size when the last defragmentation began to copy
         self._announced = 0  # the last log base reported to Raft and the WAL
+        self._loaded_index = 0  # the backend's index at startup, or that of the last installed snapshot
         self._remove_leftovers()
         self.backend: Backend = self._open_backend(self._path)
         try:
@@ -334,6 +341,7 @@ class Committer:
     async def _copy_backend(self, spare_bytes: int) -> None:
         async with self._busy:
             await stall(self._world, self._world.probe.point("committer.defragment.before"))
+            self.space.temporary_files.add("copy")
             try:
                 await self.backend.defragment(spare_bytes=spare_bytes)
             except Corruption as error:
@@ -341,7 +349,10 @@ class Committer:
                 # the deleted file, and release the log behind it before the member has stopped.
                 self._failure = error
                 raise
+            finally:
+                self.space.temporary_files.discard("copy")
             await stall(self._world, self._world.probe.point("committer.defragment.after"))
+        await self.space.measure()  # the operator may disarm the alarm and write immediately
         self._notify_commit()
 
     def when_compacted(self, done: Callable[[None], None]) -> None:
@@ -364,9 +375,9 @@ class Committer:
         """Return the backend's size on disk and its size in use, in bytes."""
         return self.backend.size(), self.backend.size_in_use()
 
-    def file_room(self) -> int:
+    def file_room(self) -> float:
         """Return the bytes by which the backend's file may still grow. It is negative beyond its limit."""
-        return self.backend.size_limit() - self.backend.size()
+        return min(self.backend.size_limit() - self.backend.size(), self.space.room())
 
     def _notify_commit(self) -> None:
         self._views.enforce()
@@ -381,7 +392,14 @@ class Committer:
         async with self._staging:
             await disk.offload(self._remove_leftovers)
             self._discarded = False
-            return await disk.offload(partial(self._open_backend, f"{self._path}.new"))
+            self.space.temporary_files.discard("snapshot")
+            received = await disk.offload(partial(self._open_backend, f"{self._path}.new"))
+            self.space.temporary_files.add("snapshot")
+            return received
+
+    async def require_space(self, size: int) -> None:
+        """Raise ``OSError`` (ENOSPC) if ``size`` more bytes in a staging backend would fill the disk."""
+        await self.space.require(size)
 
     def discard(self, received: Backend) -> None:
         """Close a backend from ``receive``; ``run`` deletes its file in the background."""
@@ -394,6 +412,7 @@ class Committer:
             if self._discarded:  # otherwise ``receive`` has reused the name
                 await self._world.disk.offload(self._remove_leftovers)
                 self._discarded = False
+                self.space.temporary_files.discard("snapshot")
 
     async def install(self, received: Backend, hard_state: HardState) -> Machine:
         """Replace the backend and the log with a received snapshot, and return the new state machine.
@@ -432,6 +451,7 @@ class Committer:
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             await stall(self._world, self._world.probe.point("committer.install.done"))
             old.close()
+            self.space.temporary_files.discard("snapshot")
         self._wake()
         return loaded.machine
 
@@ -461,7 +481,11 @@ class Committer:
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
         should_clean = not self._compaction.is_midway(machine)
-        await _run_in_steps(records.prepare(clean=should_clean, repack_bytes=self._repack_bytes()))
+        # A rewritten chunk may extend the file, because the pages of the old one are not reusable yet.
+        clean_bytes = max(_REPACK_BYTES_MIN, self.space.free_bytes() / _REPACK_DIVISOR)
+        await _run_in_steps(
+            records.prepare(clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes)
+        )
 
         def rows() -> Iterator[Change]:
             yield from records.rows()
@@ -508,14 +532,20 @@ class Committer:
         written = self._storage.written_bytes
         progress.append((meta.index, written))
         passed = meta.index - meta.base_index
-        large = written - progress[0][1] >= RELEASE_BYTES
+        scale = self._log_scale()
+        is_disk_full = self.space.room() < 0
+        large = is_disk_full or written - progress[0][1] >= RELEASE_BYTES * scale
         if passed <= 0 or (passed < limits.snapshot_count and not large):
             return meta.base_index, meta.base_term
         # A snapshot count below the tail length would otherwise truncate, and log it, on every commit.
         step = 1 if large or limits.snapshot_count >= limits.catchup_entries else limits.catchup_entries
         base = meta.index - limits.catchup_entries
+        if is_disk_full:
+            # ``progress`` lacks the entries from before a restart, and the alarm stops the writes that would
+            # displace them.
+            base = max(base, self._loaded_index)
         for index, before in progress:
-            if written - before <= TAIL_BYTES:
+            if written - before <= TAIL_BYTES * scale:
                 break
             base = max(base, index)
         needed = self._retention.needed_from(state, meta.base_index)
@@ -526,6 +556,13 @@ class Committer:
         while progress and progress[0][0] < base:
             progress.popleft()
         return base, state.log.term_at(base)
+
+    def _log_scale(self) -> float:
+        """Return the factor, at most 1, for the log's limits in bytes. No deletion frees the log's space."""
+        space = self.space.wal_space
+        if space is None:
+            return 1.0
+        return min(1.0, space.total_bytes / _LOG_DISK_DIVISOR / RELEASE_BYTES)
 
     async def _truncate_log(self, node: Node) -> None:
         meta = self.meta
@@ -549,6 +586,7 @@ class Committer:
         self.machine, self._chunks = loaded.machine, loaded.chunks
         self.meta = loaded.meta or Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         self._announced = self.meta.base_index
+        self._loaded_index = self.meta.index
         self._progress.clear()
         cache = self.machine.store.value_cache
         cache.limit = self._limits.value_cache_bytes

@@ -3,7 +3,8 @@
 The member that receives a request that would exceed the quota rejects it and raises a cluster-wide NOSPACE
 alarm. All members then reject growth until an operator frees space and disarms the alarm. Request costs are
 estimated as in etcd. Unlike in etcd, free pages do not count: the size is the bytes in use at the last commit
-plus the cost of requests admitted since. Far below the limit, no accounting is done.
+plus the cost of requests admitted since. Far below the limit, no accounting is done. The limit is
+lower while the disk has less room than the quota (``disk_space``).
 
 The v2 API has its own users and no alarms. Its writes stop at a share of the quota and raise no alarm, so a
 v2 client cannot stop the writes of v3 clients.
@@ -66,11 +67,16 @@ class Quota:
         """Update the accounting after a commit or a defragmentation."""
         self._earlier_bytes, self._admitted_bytes = self._admitted_bytes, 0
         self._size = self._counted_bytes()
-        self.near_limit = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
+        is_near_quota = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
+        self.near_limit = is_near_quota or self.has_alarm()
+
+    def has_alarm(self) -> bool:
+        """Return whether any member's NOSPACE alarm is active, as of the last applied entry."""
+        return any(alarm.kind == rpc.NOSPACE for alarm in self._member.machine.alarms)
 
     def _counted_bytes(self) -> float:
         """Return the committed bytes that count toward the limit."""
-        # Under a limit on address space, free pages can fill the memory map, which would stop the member.
+        # Free pages can fill the disk or a limited memory map, which would stop the member.
         return max(self._database_size()[1], self.limit - self._file_room())
 
     def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
@@ -78,7 +84,7 @@ class Quota:
 
         Requests with zero cost always pass, so that space can be freed.
         """
-        if not (self.near_limit and cost) or self._counted_bytes() + self._admitted_bytes + cost < self.limit:
+        if not (self.near_limit and cost) or cost < self.room():
             self._admitted_bytes += cost
             return False
         self.raise_alarm(lambda: on_rejected(rpc_errors.NO_SPACE))
@@ -109,11 +115,15 @@ class Quota:
 
     def admit_v2(self, size: int) -> bool:
         """Return whether a v2 write of ``size`` bytes fits into the v2 API's share; if so, count it."""
-        if self.limit < 0:
-            return True
+        # The alarm does not reject v2 entries, and it may come from another member whose disk is full.
+        if self.has_alarm():
+            return False
         cost = _RECORD_COST + 2 * size  # the node and its event
-        in_use = self._database_size()[1] + self._earlier_bytes + self._admitted_bytes
-        if in_use + cost > self.limit * _V2_SHARE or cost > self._file_room():
+        committed_bytes = self._database_size()[1]
+        limit = committed_bytes + self._file_room()
+        if self.limit >= 0:
+            limit = min(limit, self.limit)
+        if committed_bytes + self._earlier_bytes + self._admitted_bytes + cost > limit * _V2_SHARE:
             return False
         self._admitted_bytes += cost
         return True

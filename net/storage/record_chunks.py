@@ -151,23 +151,27 @@ class ChunkCommit:
         self._gone_rows: dict[RecordPosition, bytes | None] = {}  # None deletes the row
         self._added: list[tuple[RecordPosition, list[int]]] = []
 
-    def prepare(self, *, clean: bool = True, repack_bytes: float = inf) -> Steps[None]:
+    def prepare(
+        self, *, clean: bool = True, repack_bytes: float = inf, clean_bytes: float = inf
+    ) -> Steps[None]:
         """Enter the dropped records in the chunk map and, if ``clean``, clean the oldest dirty chunks.
 
         Args:
             repack_bytes: Cleaning stops once chunks of this total size have been repacked; > 0.
+            clean_bytes: The same for all chunks that still have live records.
 
         Raises:
             Corruption: A chunk is missing or malformed.
         """
         yield from self._enter_dropped()
         budget, pace = _REWRITES * _DELETES_PER_REWRITE, Pace()
-        while clean and budget > 0 and repack_bytes > 0 and self._chunks.has_dirty:
+        while clean and budget > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
             first = self._chunks.take_dirty()
             info = self._chunks[first]
             if info.live_count:
                 self._clean(first)
                 budget -= _DELETES_PER_REWRITE
+                clean_bytes -= _stored_bytes(info.count, info.size)
                 if info.repack:
                     repack_bytes -= _stored_bytes(info.count, info.size)
             else:

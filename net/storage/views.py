@@ -2,12 +2,14 @@
 
 While a view is open, the backend reuses no page that is freed, so every commit extends the file. The quota
 does not count these pages, so a slow download of a snapshot could fill the disk. A failed download harms less
-than a member that stops, so a view may use only half of the room between the data and the quota.
+than a member that stops, so a view may use only half of the room between the data and the quota, and
+likewise of the room on the disk.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final
 
 from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW
@@ -29,21 +31,29 @@ class OpenViews:
     Args:
         sizes: Returns the backend's size on disk and its size in use, in bytes.
         quota: In bytes; negative if there is none.
+        disk_has_room: Returns whether the disk lets views extend the file further.
     """
 
-    def __init__(self, probe: Probe, sizes: Callable[[], tuple[int, int]], quota: int) -> None:
+    def __init__(
+        self,
+        probe: Probe,
+        sizes: Callable[[], tuple[int, int]],
+        quota: int,
+        disk_has_room: Callable[[], bool],
+    ) -> None:
         self._probe = probe
         self._sizes = sizes
         self._quota = quota
-        self._limits: dict[_RevocableView, int] = {}  # the file size above which a view may be revoked
+        self._disk_has_room = disk_has_room
+        self._limits: dict[_RevocableView, float] = {}  # the file size up to which the quota allows a view
 
     def track(self, view: BackendView) -> BackendView:
         """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked."""
-        if self._quota < 0:
-            return view
         size, in_use = self._sizes()
-        tracked = _RevocableView(view, self._forget)
-        if size >= self._quota:
+        tracked = _RevocableView(view, size, self._forget)
+        if self._quota < 0:
+            self._limits[tracked] = inf
+        elif size >= self._quota:
             # No room is left, but the operator of a full backend needs a backup before the cleanup.
             self._limits[tracked] = max(size, 2 * max(in_use, self._quota))
         else:
@@ -51,10 +61,17 @@ class OpenViews:
         return tracked
 
     def enforce(self) -> None:
-        """Revoke the views that have used their share of the quota. Call this after each commit."""
+        """Revoke the views that have used their share of the quota or disk. Call after each commit."""
         if not self._limits:
             return
         size, in_use = self._sizes()
+        if not self._disk_has_room():
+            for view in [view for view in self._limits if size > view.file_bytes]:
+                view.revoke()
+                self._probe.log(
+                    "warn", "ended a slow snapshot to keep free space on the disk",
+                    size_bytes=size, size_in_use_bytes=in_use,
+                )  # fmt: skip
         if size <= self._halfway(in_use):  # the data has grown, so closing a view would free little
             return
         for view in [view for view, limit in self._limits.items() if size > limit]:
@@ -74,7 +91,10 @@ class OpenViews:
 class _RevocableView:
     """A ``BackendView`` that can be closed while its reader is in the middle of a scan."""
 
-    def __init__(self, view: BackendView, on_close: Callable[[_RevocableView], None]) -> None:
+    def __init__(
+        self, view: BackendView, file_bytes: int, on_close: Callable[[_RevocableView], None]
+    ) -> None:
+        self.file_bytes = file_bytes  # when it was opened
         self._view = view
         self._on_close = on_close
         self._revoked = False

@@ -49,6 +49,8 @@ _SMALL_RECORD = 16 << 10
 SLOW_SYNC_SECONDS = 1.0
 #: Maximum size that a hard state adds to a record.
 _HARD_STATE_BYTES = 64
+#: A new segment takes at most the free space divided by this, unless its first record is larger.
+_FREE_SPACE_DIVISOR = 8
 
 
 class DirectoryLocked(Rejected):
@@ -121,7 +123,7 @@ class Storage:
             data_dir: Created with mode 0700 if missing.
             identity: The expected cluster and member IDs.
             directory: The WAL directory, or "" for the default inside ``data_dir``.
-            segment_bytes: Capacity of new segments, at least 4096.
+            segment_bytes: Capacity of new segments, at least 4096. They are smaller on a nearly full disk.
 
         Raises:
             DirectoryLocked: Another process holds the directory.
@@ -162,6 +164,11 @@ class Storage:
             storage.close()
             raise
         return storage, recovered
+
+    @property
+    def directory(self) -> str:
+        """The directory of the segments."""
+        return self._directory
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         """Persist a hard state and entries with one write and one fsync, in a thread.
@@ -343,11 +350,16 @@ class Storage:
         """
         before = self._header
         needed = HEADER_BYTES + record_bytes + _HARD_STATE_BYTES
+        capacity = self._capacity
+        space = await self._world.disk.space(self._directory)
+        if space is not None:
+            # The log then takes the free space gradually, and NOSPACE is raised before an allocation fails.
+            capacity = min(capacity, space.free_bytes // _FREE_SPACE_DIVISOR & ~4095)
         header = SegmentHeader(
             identity=self._identity,
             sequence=0 if before is None else before.sequence + 1,
             first_index=self._next_index,
-            capacity=max(self._capacity, (needed + 4095) & ~4095),
+            capacity=max(capacity, (needed + 4095) & ~4095),
             previous_crc=self._position.crc,
             nonce=self._nonces.getrandbits(64),
         )

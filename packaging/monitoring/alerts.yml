@@ -41,9 +41,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has an active {{ $labels.alarm }} alarm."
           description: >-
-            The cluster rejects writes. NOSPACE: the database has reached its quota; follow the runbook "Recover from
-            a NOSPACE alarm". CORRUPT: members have diverged; follow "Recovering from a CORRUPT alarm" in
-            docs/operations.md.
+            The cluster rejects writes. NOSPACE: the database has reached its quota, or the disk is nearly full; follow
+            the runbook "Recover from a NOSPACE alarm". CORRUPT: members have diverged; follow "Recovering from a
+            CORRUPT alarm" in docs/operations.md.
 
       - alert: TercetStateMachineUnavailable
         expr: max by (job, machine) (tercet_machine_unavailable{job="tercet"}) == 1
@@ -65,6 +65,20 @@ groups:
           description: >-
             At 100%, the cluster rejects writes. Delete keys and compact, or raise --quota-backend-bytes (runbook
             "Recover from a NOSPACE alarm").
+
+      - alert: TercetDiskTooSmall
+        expr: >-
+          tercet_disk_free_bytes{job="tercet", directory="data"}
+          + ignoring (directory) etcd_mvcc_db_total_size_in_bytes{job="tercet"}
+          < 3.5 * etcd_server_quota_backend_bytes{job="tercet"}
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B for its database."
+          description: >-
+            The member needs 3.5 times its quota to defragment by itself, and may raise NOSPACE before it reaches the
+            quota. Remove other files, enlarge the disk, or lower --quota-backend-bytes (runbook "Make room on a small
+            disk").
 
       - alert: TercetLeaderMoves
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job="tercet"}[15m])) >= 4

@@ -6,6 +6,7 @@ import base64
 import json
 import re
 import resource
+import shutil
 import subprocess
 import sys
 import time
@@ -248,6 +249,11 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
 
     expect("TercetAlarmRaised", cause=fill)
     expect("TercetDatabaseFilling")
+
+    cluster.members[2].stop()
+    cluster.members[2].arguments.append(f"--quota-backend-bytes={shutil.disk_usage(cluster.directory).free}")
+    cluster.members[2].start()
+    expect("TercetDiskTooSmall")
 
     cluster.members[2].stop()
     expect("TercetMemberDown")

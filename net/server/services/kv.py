@@ -20,7 +20,7 @@ from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import Pace, Steps, run_first_step
 from tercet.core.mvcc.multi_get import as_multi_get
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
-from tercet.core.rpc_errors import AUTH_OLD_REVISION, RpcError
+from tercet.core.rpc_errors import AUTH_OLD_REVISION, NO_SPACE, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator, as_user
 from tercet.net.node.future import wait_for
@@ -220,6 +220,12 @@ class KvService:
         self, kind: int, quota_bytes: int, kept_values: int, call: UnaryCall, deadline: float | None
     ) -> None:
         """Propose a write that the queue has admitted, unless it exceeds the quota."""
+        if quota_bytes and self._quota.has_alarm() and quota_bytes < self._quota.room():
+            # The entry would be rejected, but clients that retry would fill a nearly full disk with the log.
+            # ReadIndex shows whether the alarm has been disarmed through another member.
+            retry = (kind, quota_bytes, kept_values, deadline)
+            self._node.read_index(partial(self._resume, call, self._propose_if_disarmed, retry), deadline)
+            return
         done = partial(self._finish, call)
         if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
             return
@@ -229,6 +235,13 @@ class KvService:
         if kept_values:
             done = partial(self._release_and_finish, self._write_queue.reserve(kept_values), call)
         self._node.propose(kind, payload, done, deadline, call.client)
+
+    def _propose_if_disarmed(
+        self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int, deadline: float | None
+    ) -> None:
+        if self._quota.has_alarm():
+            raise NO_SPACE.with_traceback(None)
+        self._propose(kind, quota_bytes, kept_values, call, deadline)
 
     def _release_and_finish(
         self, release: Callable[[], None], call: UnaryCall, outcome: ApplyResult | RpcError

@@ -84,7 +84,12 @@ class TransferHarness:
 
     def start_receiver(self) -> None:
         """Start a new receiver, losing any partial snapshot."""
-        self.receiver = SnapshotReceiver(self.there, 2, self._create, self._discard, self.delivered.append)
+        self.receiver = SnapshotReceiver(
+            self.there, 2, self._create, self._discard, self.delivered.append, self._require_space
+        )
+
+    async def _require_space(self, size: int) -> None:
+        """Accept any size."""
 
     def _open(self, _: int) -> Any:
         self.views.append(View(self.rows))

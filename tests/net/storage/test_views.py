@@ -29,7 +29,9 @@ class Member:
         self.set_quota(QUOTA)
 
     def set_quota(self, quota: int) -> None:
-        self.views = OpenViews(self.probe, lambda: (self.backend.size(), self.backend.size_in_use()), quota)
+        self.views = OpenViews(
+            self.probe, lambda: (self.backend.size(), self.backend.size_in_use()), quota, lambda: True
+        )
 
     def view(self) -> BackendView:
         return self.views.track(self.backend.view())

@@ -12,7 +12,7 @@ import { session } from "./session.js";
 const SNAPSHOT_TIMEOUT_MS = 600_000;
 const ALARMS = {
   NOSPACE:
-    "This member's database exceeds its quota, so the cluster rejects writes. " +
+    "This member's database exceeds its quota or nearly fills its disk, so the cluster rejects writes. " +
     "Delete keys, compact, and then disarm the alarm.",
   CORRUPT:
     "This member's data differs from its peers', so the cluster rejects writes. " +

@@ -1,0 +1,226 @@
+"""Raise the NOSPACE alarm before a member's own files fill its disk.
+
+A write that fails on a full disk stops the member, and fails again at the next start. The quota alone does
+not prevent that: it counts no free pages, it can be larger than the disk, and only the member that receives a
+request checks it. Every member therefore measures its own disks, and keeps a *reserve* free for the writes in
+flight and for the deletions and compactions that recover from the alarm.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Final
+
+from tercet.core.machine import Alarm, Command
+from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ..common.wakeup import Waker
+from ..node.node import Node
+from ..telemetry.metrics import Sample
+from ..world import DiskSpace, World
+
+__all__ = ["DISK_PER_QUOTA", "SpaceAlarm", "SpaceMonitor", "disk_room"]
+
+#: The disk space that the backend and its copy need for an automatic defragmentation, per byte of quota.
+DISK_PER_QUOTA: Final = 3.5
+#: The reserve of a disk, unless its size divided by ``_RESERVE_DIVISOR`` is smaller.
+_RESERVE_BYTES: Final = 16 << 20
+_RESERVE_DIVISOR: Final = 8
+#: The backend's disk also keeps the size in use divided by this. A deletion first adds a tombstone per key.
+_CLEANUP_DIVISOR: Final = 4
+#: The interval between measurements. It only has to follow other programs, so it depends on no timer.
+_POLL_SECONDS: Final = 1.0
+#: The interval while the room is below ``_NEAR_FULL_BYTES``.
+_NEAR_FULL_POLL_SECONDS: Final = 0.1
+_NEAR_FULL_BYTES: Final = 512 << 20
+
+
+def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: int) -> float:
+    """Return the bytes by which a backend's file may grow on its disk; negative if it is too large.
+
+    The result rises when the size in use falls, so a deletion makes room even without a defragmentation.
+
+    Args:
+        file_bytes: The size of the file.
+        used_bytes: The part of it that is in use.
+        quota_bytes: Negative if there is no quota.
+    """
+    spare_bytes = space.free_bytes - _reserve(space)
+    room = spare_bytes - used_bytes // _CLEANUP_DIVISOR
+    if quota_bytes < 0:
+        return room
+    # Free pages may take the file beyond the quota only while the disk has room for the copy that frees them.
+    return min(room, max(quota_bytes - file_bytes, spare_bytes - used_bytes))
+
+
+def _reserve(space: DiskSpace) -> int:
+    return min(_RESERVE_BYTES, space.total_bytes // _RESERVE_DIVISOR)
+
+
+class SpaceMonitor:
+    """The free space on one member's disks. Only ``measure`` and ``require`` wait for a disk.
+
+    A disk that has not been measured, or reports no size, counts as unlimited.
+
+    Args:
+        sizes: Returns the backend's size on disk and its size in use, in bytes.
+        quota_bytes: Negative if there is no quota.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        backend_directory: str,
+        wal_directory: str,
+        sizes: Callable[[], tuple[int, int]],
+        quota_bytes: int,
+    ) -> None:
+        self._world = world
+        self._backend_directory = backend_directory
+        self._wal_directory = wal_directory
+        self._sizes = sizes
+        self._quota_bytes = quota_bytes
+        #: The last measurements. Both may describe the same disk.
+        self.backend_space: DiskSpace | None = None
+        self.wal_space: DiskSpace | None = None
+        # The free space plus the backend's file, when no temporary file existed. Commits do not change it.
+        self._available_bytes = inf
+        self._measured_room = inf  # the limit that does not depend on the backend's sizes
+        #: Names for the copies of the backend that exist now. Their space returns, so it raises no alarm.
+        self.temporary_files: set[str] = set()
+
+    async def measure(self) -> None:
+        """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""
+        had_temporary_files = bool(self.temporary_files)
+        file_bytes = self._sizes()[0]  # a commit during the measurement then makes the result too low
+        try:
+            backend_space = await self._world.disk.space(self._backend_directory)
+            wal_space = await self._world.disk.space(self._wal_directory)
+        except OSError:
+            return
+        self.backend_space = backend_space
+        self.wal_space = wal_space
+        spaces = [space for space in (backend_space, wal_space) if space is not None]
+        if had_temporary_files or self.temporary_files:
+            # They may use most of the reserve, but the log still grows while they exist.
+            rooms = [space.free_bytes - _reserve(space) // 4 for space in spaces]
+        else:
+            rooms = [] if wal_space is None else [wal_space.free_bytes - _reserve(wal_space)]
+            if backend_space is not None:
+                self._available_bytes = backend_space.free_bytes + file_bytes
+        self._measured_room = min(rooms, default=inf)
+
+    def free_bytes(self) -> float:
+        """Return the free space on the backend's disk, including that of the temporary files."""
+        return self._available_bytes - self._sizes()[0]
+
+    def room(self) -> float:
+        """Return the bytes that the member may still store. A negative result calls for the alarm."""
+        return min(self._backend_room(), self._measured_room)
+
+    def has_room_for_views(self) -> bool:
+        """Return whether open views may extend the file further with pages that it cannot reuse."""
+        if self.backend_space is None:
+            return True
+        room = self._backend_room()
+        if room <= 0:  # the operator of a full member needs a backup before the cleanup
+            return self.free_bytes() >= _reserve(self.backend_space) // 2
+        file_bytes, used_bytes = self._sizes()
+        return file_bytes - used_bytes <= room
+
+    async def require(self, size: int) -> None:
+        """Raise ``OSError`` (ENOSPC) unless a temporary file can grow by ``size`` bytes."""
+        space = await self._world.disk.space(self._backend_directory)
+        if space is not None and space.free_bytes - size < _reserve(space) // 2:
+            problem = (
+                f"the disk has only {space.free_bytes} bytes free, and must hold the snapshot next to the "
+                "current database: defragment this member, or enlarge its disk"
+            )
+            raise OSError(errno.ENOSPC, problem, self._backend_directory)
+
+    def warn_if_too_small(self) -> None:
+        """Log a warning if the backend's disk is too small for the quota."""
+        needed_bytes = int(DISK_PER_QUOTA * self._quota_bytes)
+        if self._available_bytes < needed_bytes:
+            self._world.probe.log(
+                "warn", "the disk is too small for the quota, so NOSPACE may be raised before the quota is "
+                "reached; enlarge the disk or lower --quota-backend-bytes",
+                path=self._backend_directory, available_bytes=self._available_bytes,
+                needed_bytes=needed_bytes, quota_bytes=self._quota_bytes,
+            )  # fmt: skip
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the last measurements as metrics."""
+        for directory, space in (("data", self.backend_space), ("wal", self.wal_space)):
+            if space is not None:
+                yield Sample("tercet_disk_free_bytes", float(space.free_bytes), (("directory", directory),))
+
+    def _backend_room(self) -> float:
+        if self.backend_space is None or self._available_bytes == inf:
+            return inf
+        file_bytes, used_bytes = self._sizes()
+        space = DiskSpace(self.backend_space.total_bytes, int(self._available_bytes) - file_bytes)
+        return disk_room(space, file_bytes, used_bytes, self._quota_bytes)
+
+
+class SpaceAlarm:
+    """Keeps a ``SpaceMonitor`` up to date, and raises this member's NOSPACE alarm when it has no room.
+
+    This does not depend on requests, which may all arrive through other members.
+
+    Args:
+        unsaved_bytes: Returns the bytes that the next backend commit will write.
+    """
+
+    def __init__(
+        self, world: World, node: Node, monitor: SpaceMonitor, unsaved_bytes: Callable[[], int]
+    ) -> None:
+        self._world = world
+        self._node = node
+        self._monitor = monitor
+        self._unsaved_bytes = unsaved_bytes
+        self._alarm = Alarm(node.member_id, rpc.NOSPACE)
+        self._is_near_full = False
+        self._is_proposing = False
+        self._waker = Waker()  # makes ``run`` measure now
+        node.on_applied.append(self._on_applied)
+
+    async def run(self) -> None:
+        """Measure periodically until cancelled."""
+        while True:
+            await self._monitor.measure()
+            if self._is_due():
+                self._raise_alarm()
+            self._is_near_full = self._monitor.room() < _NEAR_FULL_BYTES
+            with self._world.clock.timeout(_NEAR_FULL_POLL_SECONDS if self._is_near_full else _POLL_SECONDS):
+                await self._waker.sleep()
+
+    def _on_applied(self) -> None:
+        # Measure first: the operator may have freed space just before this entry disarmed the alarm.
+        if self._is_near_full and self._is_due():
+            self._waker.wake()
+
+    def _is_due(self) -> bool:
+        if self._is_proposing or self._alarm in self._node.alarms:
+            return False
+        return self._monitor.room() < self._unsaved_bytes()
+
+    def _raise_alarm(self) -> None:
+        backend_space = self._monitor.backend_space
+        wal_space = self._monitor.wal_space
+        self._world.probe.log(
+            "warn", "the disk is nearly full; raising the NOSPACE alarm. Free disk space, or delete keys, "
+            "compact and defragment; then disarm the alarm",
+            data_free_bytes=backend_space and backend_space.free_bytes,
+            wal_free_bytes=wal_space and wal_space.free_bytes,
+        )  # fmt: skip
+        request = rpc.AlarmRequest(
+            action=rpc.AlarmRequest.ACTIVATE, memberID=self._node.member_id, alarm=rpc.NOSPACE
+        )
+        self._is_proposing = True
+        self._node.propose_internal(Command.ALARM, request.SerializeToString(), self._on_proposed)
+
+    def _on_proposed(self, _outcome: object) -> None:
+        self._is_proposing = False  # after a failure, the next measurement proposes it again

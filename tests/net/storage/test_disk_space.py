@@ -1,0 +1,259 @@
+"""A member on a small disk raises NOSPACE, keeps running, and recovers without more space.
+
+``in_cluster`` fails a test in which a member exits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tercet.core.errors import OutcomeUnknown
+from tercet.core.machine import Alarm
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.net.client.rpc import RpcClient
+from tercet.net.storage.disk_space import disk_room
+from tercet.net.storage.views import ViewRevoked
+from tercet.net.world import DiskSpace
+from tercet.sim.cluster import Cluster
+from tercet.sim.faults.knobs import override_knobs
+from tercet.sim.world.world import SimWorld
+
+from ...simulated_cluster import in_cluster
+
+_SERVICE = "/etcdserverpb.Maintenance/"
+_DISK_BYTES = 2_000_000
+_VALUE = bytes(40_000)
+_SEGMENT_BYTES = 65_536
+_TOO_SMALL = "the disk is too small for the quota"
+
+
+@pytest.fixture
+def fragmented() -> Iterator[None]:
+    with override_knobs({"sim.world.backend.FRAGMENTED_PERCENT": 100}):
+        yield
+
+
+async def restart(sim: SimWorld, cluster: Cluster, name: str = "n1") -> None:
+    cluster.shut_down(name)
+    await sim.sleep(3)
+    cluster.start_one(name)
+    await sim.sleep(3)
+
+
+async def shrink_disk(sim: SimWorld, name: str = "n1") -> None:
+    sim.host(name).disk.capacity = _DISK_BYTES
+    await sim.sleep(1.1)  # until the next measurement
+
+
+async def fill(sim: SimWorld, client: RpcClient) -> None:
+    """Add keys until a put is rejected for lack of space."""
+    with pytest.raises(RpcError, match="space exceeded"):
+        for number in range(_DISK_BYTES // len(_VALUE)):
+            await client.put(b"key%02d" % number, _VALUE)
+            await sim.sleep(0.1)
+
+
+async def compact(client: RpcClient) -> None:
+    await client.compact((await client.get(b"key")).header.revision, physical=True)
+
+
+async def disarm(client: RpcClient, cluster: Cluster, name: str = "n1") -> None:
+    request = rpc.AlarmRequest(
+        action=rpc.AlarmRequest.DEACTIVATE, memberID=cluster.nodes[name].member_id, alarm=rpc.NOSPACE
+    )
+    await client.call(_SERVICE + "Alarm", request, bytes)
+
+
+def has_alarm(cluster: Cluster, name: str = "n1") -> bool:
+    node = cluster.nodes[name]
+    return Alarm(node.member_id, rpc.NOSPACE) in node.alarms
+
+
+def logged(sim: SimWorld, prefix: str, name: str = "n1") -> bool:
+    return any(text.startswith(prefix) for _, _, text, _ in sim.host(name).lines)
+
+
+def a_follower(cluster: Cluster) -> tuple[str, str]:
+    """Return the names of a follower and of its leader."""
+    leader = cluster.leader()
+    assert leader is not None
+    return next(name for name in cluster.names if name != leader), leader
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "file_mib", "used_mib", "quota_mib", "room_mib"),
+    [
+        pytest.param(900, 100, 80, 2000, 864, id="reserve"),
+        pytest.param(500, 500, 400, 300, 84, id="beyond the quota, with room for a copy"),
+        pytest.param(400, 500, 400, 600, 100, id="within the quota, without room for a copy"),
+        pytest.param(400, 500, 400, 300, -16, id="neither"),
+        pytest.param(400, 500, 400, -1, 284, id="no quota"),
+    ],
+)
+def test_disk_room(free_mib: int, file_mib: int, used_mib: int, quota_mib: int, room_mib: int) -> None:
+    space = DiskSpace(1000 << 20, free_mib << 20)
+    assert disk_room(space, file_mib << 20, used_mib << 20, quota_mib << 20) == room_mib << 20
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("quota_bytes", [0, -1], ids=["larger quota", "no quota"])
+@pytest.mark.parametrize("segment_bytes", [_SEGMENT_BYTES, 1 << 20])
+def test_full_member_restarts_and_accepts_writes_after_a_deletion(
+    quota_bytes: int, segment_bytes: int
+) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await shrink_disk(sim)
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+        await restart(sim, cluster)
+        async with cluster.client("c2") as client:
+            assert has_alarm(cluster)
+            await client.delete(b"key", range_end=b"kez")
+            await compact(client)
+            await disarm(client, cluster)
+            await client.put(b"key", _VALUE)
+        await sim.sleep(2)
+        assert not has_alarm(cluster)
+
+    options = {"quota_backend_bytes": quota_bytes, "wal_segment_bytes": segment_bytes}
+    in_cluster(test, members=1, auto_defrag=False, snapshot_count=10_000, **options)
+
+
+@pytest.mark.costly
+@pytest.mark.usefixtures("fragmented")
+def test_free_pages_raise_the_alarm_while_a_defragmentation_still_fits() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await shrink_disk(sim)
+        backend = cluster.parts["n1"].committer.backend
+        async with cluster.client("c1") as client:
+            with pytest.raises(RpcError, match="space exceeded"):
+                for number in range(100):
+                    await client.put(b"key%02d" % (number % 12), _VALUE)
+                    await compact(client)
+                    await sim.sleep(0.2)
+            assert backend.size_in_use() < 0.8 * quota_bytes
+            await client.call(_SERVICE + "Defragment", rpc.DefragmentRequest(), bytes)
+            await disarm(client, cluster)
+            await client.put(b"key", _VALUE)
+
+    quota_bytes = 800_000
+    in_cluster(
+        test, members=1, auto_defrag=False, quota_backend_bytes=quota_bytes, wal_segment_bytes=_SEGMENT_BYTES
+    )
+
+
+@pytest.mark.costly
+def test_follower_raises_the_alarm_and_rejected_puts_do_not_fill_its_log() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        follower, leader = a_follower(cluster)
+        await shrink_disk(sim, follower)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            await fill(sim, client)
+            await sim.sleep(1.5)
+            assert has_alarm(cluster, follower)
+            index = cluster.nodes[leader].applied_index
+            with pytest.raises(RpcError, match="space exceeded"):
+                await client.put(b"key", _VALUE)
+            assert cluster.nodes[leader].applied_index == index
+
+    in_cluster(test, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_v2_writes_stop_when_a_follower_is_full() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        follower, leader = a_follower(cluster)
+        await shrink_disk(sim, follower)
+        async with V2Client(sim.world_for("c1"), leader) as client:
+            with pytest.raises(OutcomeUnknown, match="space exceeded"):
+                for number in range(100):
+                    await client.request("PUT", f"/k{number}", value="x" * 20_000)
+                    await sim.sleep(0.1)
+            assert has_alarm(cluster, follower)
+            assert (await client.request("DELETE", "/k0")).status == 200
+
+    in_cluster(test, enable_v2=True, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+def test_alarm_follows_the_space_that_another_program_takes_and_returns() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        disk = sim.host("n1").disk
+        await shrink_disk(sim)
+        file = disk.new_inode()
+        file.resize(_DISK_BYTES - disk.used() - 100_000, sim.engine.now)
+        disk.change_files({"/other": file})
+        await sim.sleep(0.5)
+        assert has_alarm(cluster)
+        async with cluster.client("c1") as client:
+            await disarm(client, cluster)
+            await sim.sleep(0.5)
+            assert has_alarm(cluster)
+            disk.change_files({"/other": None})
+            await disarm(client, cluster)
+            await sim.sleep(0.01)
+            await client.put(b"key", _VALUE)
+
+    in_cluster(test, members=1, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_open_view_is_revoked_before_it_raises_the_alarm() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await shrink_disk(sim)
+        async with cluster.client("c1") as client:
+            _, view = cluster.parts["n1"].committer.view()
+            for _ in range(_DISK_BYTES // len(_VALUE)):
+                await client.put(b"key", _VALUE)
+                await compact(client)
+                await sim.sleep(0.2)
+        with pytest.raises(ViewRevoked):
+            view.buckets()
+        assert not has_alarm(cluster)
+
+    in_cluster(test, members=1, auto_defrag=False, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_snapshot_that_does_not_fit_leaves_free_space_and_raises_no_alarm() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        follower, leader = a_follower(cluster)
+        disk = sim.host(follower).disk
+        cluster.shut_down(follower)
+        await sim.sleep(2)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            for number in range(45):
+                await client.put(b"key%02d" % number, _VALUE)
+                await sim.sleep(0.1)
+            await sim.sleep(2)
+            assert cluster.needs_snapshot(follower)
+            disk.capacity = disk.used() + 1_000_000
+            cluster.start_one(follower)
+            least_free_bytes = disk.space().free_bytes
+            for _ in range(4000):
+                await sim.sleep(0.001)
+                least_free_bytes = min(least_free_bytes, disk.space().free_bytes)
+            assert logged(sim, "failed to save a snapshot", follower)
+            assert least_free_bytes > 50_000
+            await client.put(b"key", b"value")
+        disk.capacity = None
+        await sim.sleep(10)
+        assert cluster.nodes[follower].applied_index == cluster.nodes[leader].applied_index
+
+    knobs = {"net.peers.snapshot_send.CHUNK_BYTES": 3_000, "net.peers.snapshot_receive.COMMIT_CHUNKS": 1}
+    with override_knobs(knobs):
+        in_cluster(test, snapshot_count=10, snapshot_catchup_entries=3, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.parametrize(("quota_bytes", "warns"), [(1_000_000, True), (500_000, False), (-1, False)])
+def test_member_warns_at_startup_if_the_disk_is_too_small(quota_bytes: int, warns: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        assert not logged(sim, _TOO_SMALL)
+        await shrink_disk(sim)
+        await restart(sim, cluster)
+        assert logged(sim, _TOO_SMALL) == warns
+
+    in_cluster(test, members=1, quota_backend_bytes=quota_bytes, wal_segment_bytes=_SEGMENT_BYTES)
