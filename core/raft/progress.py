@@ -5,6 +5,8 @@ and ``next_index`` runs ahead of ``match_index``; a window limits the number and
 which are tracked by their last index. SNAPSHOT: the required entries are compacted, so a snapshot is in
 flight and nothing else is sent; ``next_index`` is the first entry after the snapshot.
 
+In any state, a follower may be paused: it cannot save entries fast enough, and gets only heartbeats.
+
 Source: Ongaro and Ousterhout 2014, sections 5.3 and 7; thesis 10.2.1 for pipelining.
 """
 
@@ -53,13 +55,14 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tick_match: int = -1  # match_index at the last heartbeat, to detect a stalled pipeline
     session: int = 0  # index of the entry that added it under this leader; 0 if it predates the election
     inflight_bytes: tuple[int, ...] = ()  # aligned with ``inflight``; () unless bytes are limited
+    is_paused: bool = False  # as in its last heartbeat response
 
 
 _REPLICATE = int(ProgressState.REPLICATE)
 
 
 def sent(progress: Progress, last_index: int, commit_index: int, inflight_bytes: tuple[int, ...]) -> Progress:
-    """Record that entries up to ``last_index`` were sent to a member in REPLICATE.
+    """Record that entries up to ``last_index`` were sent to a member in REPLICATE that is not paused.
 
     Args:
         inflight_bytes: The size of each in-flight request, including this one; () if bytes are unlimited.
@@ -102,6 +105,7 @@ def acknowledged(progress: Progress, match_index: int) -> Progress:
         progress.tick_match,
         progress.session,
         inflight_bytes,
+        progress.is_paused,
     )
 
 

@@ -90,7 +90,7 @@ def append(state: RaftState, data: tuple[bytes, ...], out: EffectsBuilder, kind:
 
 def _has_room(config: Config, peer: Progress) -> bool:
     """Return whether the in-flight window has room. The last request may exceed the byte limit."""
-    if len(peer.inflight) >= config.max_inflight_appends:
+    if peer.is_paused or len(peer.inflight) >= config.max_inflight_appends:
         return False
     return not config.max_inflight_bytes or sum(peer.inflight_bytes) < config.max_inflight_bytes
 
@@ -98,7 +98,7 @@ def _has_room(config: Config, peer: Progress) -> bool:
 def _send_append(state: RaftState, log: Log, peer: Progress, out: EffectsBuilder) -> Progress:
     """Send ``peer`` its missing entries as the window allows, or an empty request if it is up to date."""
     config = state.config
-    if not _vote_is_durable(state):
+    if peer.is_paused or not _vote_is_durable(state):
         return peer
     while True:
         next_index = peer.next_index
@@ -155,7 +155,7 @@ def heartbeat(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> 
             progress.append(peer)
             continue
         out.send += (heartbeat_to(state, peer, known_commit(state, peer), context=context),)
-        if peer.state == _REPLICATE:
+        if peer.state == _REPLICATE and not peer.is_paused:
             # The last AppendEntries to 2 is lost and no client writes again. There is no later request for 2
             # to reject, and heartbeats do not reveal the gap, so 2 would never get the entry.
             if peer.match_index < peer.next_index - 1 and peer.tick_match == peer.match_index:
@@ -352,7 +352,7 @@ def unreachable(state: RaftState, event: Unreachable, out: EffectsBuilder) -> Ra
 
 
 def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuilder) -> RaftState:
-    """Mark the member active, confirm ReadIndex rounds, and resend a probe that may have been lost."""
+    """Mark the member active, pause or resume it, confirm ReadIndex rounds, and resend a lost probe."""
     leadership = state.leadership
     if leadership is None:
         out.reject("message/late-reply", f"heartbeat reply of {reply.sender}")
@@ -372,9 +372,11 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
     newer = reply.context > peer.acked_round
     if newer or not peer.active:
         peer = replace(peer, active=True, acked_round=max(peer.acked_round, reply.context))
+    if reply.is_paused != peer.is_paused:
+        peer = replace(peer, is_paused=True) if reply.is_paused else _resume(state, peer, out)
     # Resend only if a periodic heartbeat has followed the probe. Every ReadIndex round also causes a
     # response, so under read load a slow follower would otherwise get the same entries once per round.
-    if peer.state == _PROBE and peer.probe_wait == 2:
+    if peer.state == _PROBE and peer.probe_wait == 2 and not peer.is_paused:
         peer = _send_append(state, state.log, replace(peer, probe_wait=0), out)
     state = _with_peer(state, leadership, position, peer)
     if not newer:
@@ -383,6 +385,18 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
     if after is not None and after.lease is not None:
         state = leader_lease.confirmed(state, after, after.lease, reply)
     return read_index.confirm(state, out) if leadership.reads else state
+
+
+def _resume(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
+    """End the pause of a follower, and send it what it lacks. No later proposal may come to do that."""
+    peer = replace(peer, is_paused=False)
+    if peer.state == _REPLICATE and not peer.inflight:
+        return _send_pending(state, peer, out)
+    # The follower has discarded the requests that were in flight when it paused. It would reject a whole
+    # window of later ones.
+    if peer.inflight:
+        peer = peers.rewound(peer, peer.match_index + 1)
+    return _send_append(state, state.log, peer, out)
 
 
 def _report_lost_entry(state: RaftState, peer: Progress, reply: HeartbeatReply, out: EffectsBuilder) -> None:

@@ -78,11 +78,11 @@ def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
     return 0 if best is None else best.node_id
 
 
-def _fitness(peer: Progress) -> tuple[bool, bool, int]:
+def _fitness(peer: Progress) -> tuple[bool, bool, bool, int]:
     # In a rolling restart, the previous leader has just exited. It has the whole log and counts as active for
     # up to an election timeout, but its lost connection has ended the state REPLICATE.
     is_replicating = peer.state == ProgressState.REPLICATE
-    return peer.active, is_replicating, peer.match_index
+    return not peer.is_paused, peer.active, is_replicating, peer.match_index
 
 
 def maybe_send_timeout_now(state: RaftState, out: EffectsBuilder) -> None:

@@ -232,6 +232,7 @@ class HeartbeatReply(_Message, frozen=True, array_like=True, tag="HeartbeatReply
     lacks: Natural = 0  # the heartbeat's ``leader_commit`` if the log lacks that entry, otherwise 0
     session: Natural = 0  # echoed from that heartbeat
     promise_ms: Natural = 0  # for how long the sender will not vote (``leader_lease``); 0: no promise
+    is_paused: bool = False  # set by the driver while it cannot accept entries: send none, and no snapshot
 
 
 class ProposeRequest(_Message, frozen=True, array_like=True, tag="ProposeRequest", kw_only=True):

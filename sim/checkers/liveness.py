@@ -59,7 +59,7 @@ class _Clock:
         self.transfer_began = 0
         #: By peer: the tick of its last response to this leader.
         self.last_response: dict[int, int] = {}
-        #: The peers that have responded to a heartbeat since the last tick.
+        #: The peers that have responded to a heartbeat since the last tick, and accept entries.
         self.responded: set[int] = set()
         #: The peers for which the driver has yet to report the end of a snapshot transfer.
         self.snapshots: set[int] = set()
@@ -69,9 +69,10 @@ class _Clock:
     def on_receive(self, message: Message) -> None:
         """Record a message of the current term."""
         kind = type(message)
-        if kind is HeartbeatReply:
+        if type(message) is HeartbeatReply:
             self.last_response[message.sender] = self.ticks
-            self.responded.add(message.sender)
+            if not message.is_paused:
+                self.responded.add(message.sender)
         elif kind is AppendReply:
             self.last_response[message.sender] = self.ticks
             self.stalled[message.sender] = 0

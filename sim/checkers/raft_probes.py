@@ -341,6 +341,7 @@ class _Moves:
                 lacks=lacks,
                 session=session,
                 promise_ms=self._rng.choice(_PROMISES_MS),
+                is_paused=bool(self._rarely()),
             )
 
     def _requests(self) -> Iterator[Event]:

@@ -15,7 +15,17 @@ from typing import Final
 from tercet.core.raft.progress import Progress, ProgressState
 from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.state import Config, Leadership, RaftState
-from tercet.core.raft.types import Applied, Effects, Entry, HeartbeatRequest, Persisted, Tick, TimeoutNow
+from tercet.core.raft.types import (
+    AppendRequest,
+    Applied,
+    Effects,
+    Entry,
+    HeartbeatRequest,
+    Persisted,
+    SnapshotRequest,
+    Tick,
+    TimeoutNow,
+)
 
 from .invariants import RuleViolation
 
@@ -23,6 +33,7 @@ __all__ = ["check_progress", "is_quorum"]
 
 _PROBE: Final = int(ProgressState.PROBE)
 _REPLICATE: Final = int(ProgressState.REPLICATE)
+_ENTRY_CARRIERS: Final = (AppendRequest, SnapshotRequest)
 _FLOW_CONTROL: Final = "flow control (thesis 10.2.1)"
 
 
@@ -100,13 +111,19 @@ def _check_followers(
         if config.max_inflight_bytes and len(peer.inflight_bytes) != len(peer.inflight):
             text = f"the window of {peer.node_id} has one size per request, not {peer.inflight_bytes}"
             raise RuleViolation(_FLOW_CONTROL, text)
+        if peer.is_paused:
+            receivers = [message.to for message in effects.send if type(message) in _ENTRY_CARRIERS]
+            if peer.node_id in receivers:
+                text = f"a leader sends neither entries nor a snapshot to {peer.node_id} while it is paused"
+                raise RuleViolation(_FLOW_CONTROL, text)
+            continue
         # Heartbeats repeat only a probe that counts as sent. Any other would wait for the next proposal.
         if _is_probe_unsent(peer) and not _is_probe_unsent(earlier) and _may_send(before):
             text = f"a leader that starts to probe {peer.node_id} sends a request, or awaits a heartbeat"
             raise RuleViolation(_FLOW_CONTROL, text)
         if peer.next_index > after.log.last_index or peer.state != _REPLICATE:
             continue
-        has_cause = effects.entries or peer.match_index > earlier.match_index
+        has_cause = effects.entries or peer.match_index > earlier.match_index or earlier.is_paused
         if has_cause and peer.node_id != config.node_id and _has_room(config, peer) and _may_send(before):
             raise RuleViolation(_FLOW_CONTROL, f"a leader sends entries to {peer.node_id} while it has room")
 

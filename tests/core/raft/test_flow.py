@@ -16,6 +16,7 @@ from tercet.core.raft import (
     ProposeConfChange,
     ReadIndex,
     Role,
+    Tick,
     Unreachable,
 )
 
@@ -169,3 +170,27 @@ def test_removal_commits_entries_stored_by_the_smaller_quorum() -> None:
     node.receive(node.ack(2, 3), node.ack(3, 2))
     assert node.state.commit_index == 2
     assert [entry.index for entry in node.apply().committed] == [3]
+
+
+def test_paused_follower_gets_only_heartbeats_and_then_the_entries_that_it_discarded() -> None:
+    node = pipelining()
+    assert to_2(node.do(Propose((b"discarded",)))) == [[2]]
+    paused = HeartbeatReply(sender=2, to=1, term=node.state.current_term, is_paused=True)
+    assert to_2(node.receive(paused)) == []
+    assert to_2(node.do(Propose((b"withheld",)))) == []
+    for _ in range(3):
+        effects = node.do(Tick())
+        assert 2 in [heartbeat.to for heartbeat in sent(effects, HeartbeatRequest)]
+        assert to_2(effects) == []
+        assert to_2(node.receive(paused)) == []
+    assert to_2(node.receive(HeartbeatReply(sender=2, to=1, term=node.state.current_term))) == [[2, 3]]
+
+
+def test_probe_is_not_repeated_while_the_follower_is_paused() -> None:
+    node = leader(voters=(1, 2, 3))
+    node.persist()
+    paused = HeartbeatReply(sender=2, to=1, term=node.state.current_term, is_paused=True)
+    for _ in range(3):
+        node.do(Tick())
+        assert to_2(node.receive(paused)) == []
+    assert to_2(node.receive(HeartbeatReply(sender=2, to=1, term=node.state.current_term))) == [[1]]
