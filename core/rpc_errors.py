@@ -172,7 +172,7 @@ SNAPSHOT_TOO_SLOW = RpcRejected(
     "etcdserver: the snapshot was read too slowly, and the space that it retains would exceed the quota: "
     "use a faster connection, or raise --quota-backend-bytes",
 )
-#: There was no leader before the request's deadline, so the request was never proposed.
+#: There was no leader, or no room in its log, before the request's deadline. The request was never proposed.
 NOT_PROPOSED = RpcRejected(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 #: The member has restarted and has not yet applied everything that it may have acknowledged before.
 NOT_READY = RpcRejected(Status.UNAVAILABLE, "etcdserver: member has not caught up since it started")

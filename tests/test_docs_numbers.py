@@ -44,7 +44,7 @@ from tercet.net.discovery import catalog as dns_catalog
 from tercet.net.discovery import instance, zone
 from tercet.net.discovery import server as dns_server
 from tercet.net.flags import resolve
-from tercet.net.node import persist, proposal_queue, read_index
+from tercet.net.node import backlog, persist, proposal_queue, read_index
 from tercet.net.node.node import Limits
 from tercet.net.peers import pings, snapshot_send, transport
 from tercet.net.peers import server as peer_server
@@ -192,7 +192,6 @@ def limits_phrases() -> list[str]:
         f"ping each peer every {seconds(pings.PING_SECONDS)}",
         f"after {seconds(peer_server.IDLE_SECONDS)} to {seconds(2 * peer_server.IDLE_SECONDS)} of silence",
         f"by adding {size(server_limits._GRPC_OVERHEAD_BYTES)}",
-        f"The default holds {MEMBER.max_uncommitted_bytes // MEMBER.max_request_bytes} requests",
         f"batches are split near {size(peer.BATCH_BYTES)}",
         f"in-flight window of {size(MEMBER.max_inflight_bytes)}",
         f"no progress for {seconds(server_limits.ServerLimits().stall_seconds)}",
@@ -207,6 +206,10 @@ def storage_phrases() -> list[str]:
     reclaimable = size(defrag_schedule._RECLAIMABLE_BYTES_MIN)
     block = changelog._BLOCK_REVISIONS
     return [
+        f"once [{size(backlog.UNSAVED_BYTES_MAX)} are unsaved]",
+        f"keeps a log of up to {size(committer.PAUSE_RETENTION_BYTES)} for it",
+        f"After {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)} (with the default timers)",
+        f"takes more than {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)}, the follower",
         f"the applied state | Every {milliseconds(committer.COMMIT_SECONDS)}",
         f"every {seconds(committer.QUIET_COMMIT_SECONDS)} while writes are few",
         f"Chunks of about {size(chunks.CHUNK_BYTES)}",
@@ -272,7 +275,7 @@ def operations_phrases() -> list[str]:
         f"{size(write_queue.QUEUED_BYTES_MAX)} of writes are waiting",
         f"{size(NODE.waiting_bytes)} of writes from its own clients",
         f"{NODE.apply_gap:,} committed entries left to apply. Up to {2 * NODE.apply_gap:,},",
-        f"{size(MEMBER.max_uncommitted_bytes)} of its proposals are uncommitted",
+        f"more than {size(MEMBER.max_uncommitted_bytes)} uncommitted",
         f"outbound connections | {connection_limits.RESERVED_DESCRIPTORS} |",
         f"to {connection_limits.PEERS_MAX} | | Metrics connections",
         f"to {connection_limits.SCRAPERS_MAX} | | Client connections",

@@ -20,7 +20,10 @@ import msgspec
 
 from .types import Entry
 
-__all__ = ["Log", "empty_log", "log_of"]
+__all__ = ["ENTRY_OVERHEAD_BYTES", "Log", "empty_log", "log_of"]
+
+#: Limits on memory count an entry with its data plus this, for the objects that hold it.
+ENTRY_OVERHEAD_BYTES = 256
 
 _ENTRY_HEADER = Layout(">QQQ")
 _NO_TERM = -1  # returned by term_at outside the log; never equals an entry's term

@@ -20,6 +20,7 @@ from tercet.core.v2.store import UNPUBLISHED_MAX
 from tercet.core.v2.values import Event as V2Event
 
 from ..work_budget import WorkBudget
+from .backlog import UNSAVED_BYTES_MAX
 from .observer import ApplyObserver
 from .pending import PendingProposals
 
@@ -70,8 +71,13 @@ class Applier:
 
     @property
     def has_work(self) -> bool:
-        """Whether committed entries are waiting to be applied, or the events of a large one to be freed."""
-        return bool(self._queue or self._published)
+        """Whether committed entries can be applied, or the events of a large one wait to be freed."""
+        return bool((self._queue and self._may_continue()) or self._published)
+
+    def _may_continue(self) -> bool:
+        """Return False while the next entry has to wait for a backend commit."""
+        # One AppendEntries can hold 1,000 puts with ``ignore_value``, each of which copies a megabyte.
+        return self.machine.counters.unsaved_kept_bytes < UNSAVED_BYTES_MAX or self.is_mid_entry
 
     def enqueue(self, committed: tuple[Entry, ...]) -> None:
         """Queue committed entries, in log order."""
@@ -104,11 +110,14 @@ class Applier:
         begin, pending, member_id = self.machine.begin, self._pending, self._member_id
         events: list[Any] = []
         unpublished = self.machine.v2.unpublished
+        counters = self.machine.counters
         observer = self._observer
         revision = applied = puts = 0
         del self._published[-_FREED_EVENTS:]
         budget.renew()
         while applied < count and not budget.is_spent and len(unpublished) < UNPUBLISHED_MAX // 2:
+            if counters.unsaved_kept_bytes and not self._may_continue():
+                break
             entry = queue[0]
             is_small_put = (
                 entry.data[:1] == _PUT and len(entry.data) <= _SMALL_BYTES and entry.kind == _NORMAL

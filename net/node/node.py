@@ -9,6 +9,8 @@ responds, and flushes each client connection once. Under load, one frame, fsync 
 The loop never waits for the disk. The core receives ``Persisted`` only after fsync has returned, and it hands
 out an entry to apply only once the entry is both committed and durable on this member.
 
+A member that cannot save its entries fast enough accepts no further ones (``net.node.backlog``).
+
 An unexpected exception ends ``run`` and stops the member. Missed ticks (a paused process) are dropped, except
 on a leader that serves lease reads.
 
@@ -32,6 +34,7 @@ from tercet.core.machine import Alarm, ApplyResult, Machine
 from tercet.core.members import MemberCommand, MemberView, conf_change
 from tercet.core.raft.quorum import reached
 from tercet.core.raft.types import (
+    AppendRequest,
     Applied,
     Effects,
     Event,
@@ -57,6 +60,7 @@ from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
 from ..world import World
 from .apply import Applier, Subscriber, V2Subscriber
+from .backlog import Backlog, mark_paused
 from .commit_notify import CommitNotifier
 from .future import wait_applied
 from .interfaces import Outbox, Snapshots
@@ -182,6 +186,7 @@ class Node:
         self._waker = world.new_waker()
         self._persister = Persister(storage, self._waker, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, limits.peer_timeout)
+        self.backlog = Backlog(state, limits.peer_timeout)
         self._installer = SnapshotInstaller(world.clock, self._persister)
 
         self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock
@@ -428,6 +433,14 @@ class Node:
         if self._waker.task is not None:
             self._waker.wake()
 
+    def mark_saved(self, index: int) -> None:
+        """Record that the backend has committed the state after the entry at ``index``."""
+        had_room = self.backlog.has_room
+        self.backlog.mark_saved(index)
+        self._update_backlog()
+        if not had_room or self._applier.has_work:
+            self._waker.wake()
+
     # Main loop.
 
     @trio.lowlevel.enable_ki_protection
@@ -506,11 +519,15 @@ class Node:
             or self._durable
             or self._tick_due
             or self._events
-            or (self.leader_id and self._proposals.ready)
+            or (self._proposals.ready and self._may_propose())
             or (self._reads.has_waiting and self.leader_id)
             or self._applier.has_work
             or self._commit_notifier
         )
+
+    def _may_propose(self) -> bool:
+        """Return whether queued proposals can be forwarded to a leader, or appended to this leader's log."""
+        return self.backlog.has_room if self.role == Role.LEADER else self.leader_id != 0
 
     def _iterate(self) -> None:
         if self._lease and self.role == Role.LEADER:
@@ -525,22 +542,40 @@ class Node:
         if self._inbox:
             inbox, self._inbox = self._inbox, []
             for message in inbox:
-                self._step(Receive(message))
+                if self.backlog.has_room or not self._hold_back(message):
+                    self._step(Receive(message))
         if self._events:
             events, self._events = self._events, []
             for event in events:
                 self._step(event)
                 if type(event) is Receive and not self._installer.pending:
                     self._snapshots.forget()  # Raft ignored the snapshot
-        if self.leader_id and self._proposals.ready:
+        if self._proposals.ready and self._may_propose():
             for event in self._proposals.take():
                 self._step(event)
         if self._reads.has_waiting and self.leader_id:
             self._step(ReadIndex(self._reads.start_round(self._now)))
         self._execute_effects()
 
+    def _hold_back(self, message: Message) -> bool:
+        """Discard or queue a message that would extend a backlog without room. Return False for any other."""
+        if type(message) is AppendRequest:
+            return self.backlog.is_full and bool(message.entries)
+        if type(message) is ProposeRequest and self.role == Role.LEADER:
+            self._proposals.defer(message, self._now)
+            return True
+        return False
+
+    def _update_backlog(self) -> None:
+        backlog = self.backlog
+        was_full = backlog.is_full
+        backlog.update(self._state, self.machine.counters.unsaved_kept_bytes)
+        if backlog.is_full and not was_full:
+            self._world.probe.count("tercet_backlog_full_total")
+
     def _execute_effects(self) -> None:
         """Execute the collected effects: send, start the WAL write, apply, release reads, flush."""
+        self._update_backlog()
         if self._send:
             self._send_now()
         self._persister.start()
@@ -603,6 +638,7 @@ class Node:
     def _collect_effects(self, effects: Effects) -> None:
         if effects.hard_state is not None or effects.entries:
             self._persister.enqueue(effects.hard_state, effects.entries, self._state.current_term)
+            self.backlog.add(effects.entries)
         if effects.send:
             self._send += effects.send
         if effects.send_after_persist:
@@ -619,6 +655,7 @@ class Node:
             self._handle_dropped(effects)
         if effects.install is not None:
             self._applier.clear_queue()  # superseded by the snapshot
+            self.backlog.restart_at(effects.install.index)
             self._installer.schedule(effects.install)
 
     def _handle_dropped(self, effects: Effects) -> None:
@@ -638,6 +675,8 @@ class Node:
         send, self._send = self._commit_notifier.hold(self._send), []
         if any(type(message) is SnapshotRequest for message in send):
             send = self._divert_snapshots(send)
+        if self.backlog.is_paused:
+            send = mark_paused(send)
         for message in self._outbox.send(send):
             if isinstance(message, ProposeRequest):
                 changes = tuple(map(decode_conf_change, message.conf_changes))
@@ -705,6 +744,12 @@ class Node:
             self._tick_due = True
             if self.disk_monitor.tick() and self.role == Role.LEADER:
                 self.post_event(TransferLeader(0))
+            if self.backlog.tick(self._state):
+                self._world.probe.log(
+                    "warn", "transferring leadership because the disk does not keep up with the writes",
+                    unsaved_bytes=self.backlog.size_bytes,
+                )  # fmt: skip
+                self.post_event(TransferLeader(0))
             self._waker.wake()
 
     def _tick_by_clock(self) -> None:
@@ -728,7 +773,7 @@ class Node:
         has_waiters = bool(self._pending) or self._reads.readers > 0
         error = self._timeout_error(now - self.limits.request_timeout) if has_waiters else rpc_errors.TIMEOUT
         proposals = self._proposals
-        if proposals.entries and not self.leader_id:
+        if proposals.entries and not self._may_propose():
             self.failed_proposals += self._pending.expire(
                 now, rpc_errors.NOT_PROPOSED, among=proposals.sequences()
             )

@@ -4,7 +4,8 @@ The core accepts proposals only when it knows a leader, and drops them during a 
 another membership change is pending. A dropped proposal can never commit, so it is safe to retry at the next
 tick or leader change. It is removed once its client has a response, at its deadline at the latest. Dropped
 proposals of other members go to ``ForwardedProposals``. Proposals that exceed the limit on uncommitted
-entries are rejected immediately (``reject``).
+entries are rejected immediately (``reject``). All proposals also wait here while the leader's backlog has no
+room (``net.node.backlog``).
 """
 
 from __future__ import annotations
@@ -13,7 +14,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from tercet.core.command import HEADER
-from tercet.core.raft.types import ConfChange, Event, Propose, ProposeConfChange
+from tercet.core.raft.types import (
+    ConfChange,
+    Event,
+    Propose,
+    ProposeConfChange,
+    ProposeRequest,
+    decode_conf_change,
+)
 from tercet.core.rpc_errors import RpcError
 
 from .pending import PendingProposals
@@ -84,6 +92,14 @@ class ProposalQueue:
         self.changes = [change for change in changes if self._awaited(change.context)] + self.changes
         self._forwarded.keep(entries, changes, now)
 
+    def defer(self, request: ProposeRequest, now: float) -> None:
+        """Queue a follower's request that the core has not received. ``now`` is in monotonic seconds."""
+        changes = [decode_conf_change(data) for data in request.conf_changes]
+        # A former leader may return this member's own proposals.
+        self.entries += filter(self._awaited, request.entries)
+        self.changes += [change for change in changes if self._awaited(change.context)]
+        self._forwarded.keep(request.entries, changes, now)
+
     def reject(self, entries: Sequence[bytes], error: RpcError) -> int:
         """Fail permanently dropped proposals and return the count.
 
@@ -121,13 +137,16 @@ class ProposalQueue:
         return sequence if member == self._member_id else 0
 
 
-# Hold proposals that followers forwarded to this leader during a leadership transfer.
+# Hold proposals that followers forwarded to this leader during a leadership transfer, or while its backlog
+# has no room.
 #
 # The followers keep no copy, so only this member can pass the proposals on to the next leader. Retention is
-# bounded in time and count; a proposal that is dropped times out on its originating member.
+# bounded in time, count and size; a proposal that is dropped times out on its originating member.
 
 RETENTION_TIMEOUTS: Final = 5  # peer timeouts
 PROPOSALS_MAX: Final = 10_000
+#: The last proposal may exceed this.
+FORWARDED_BYTES_MAX: Final = 16 << 20
 
 
 def proposer_of(data: bytes) -> tuple[int, int]:
@@ -146,6 +165,7 @@ class ForwardedProposals:
         self._retention_seconds = retention_seconds
         self.proposals: list[bytes] = []
         self.changes: list[ConfChange] = []
+        self._size_bytes = 0  # of ``proposals``
         self._until = 0.0
 
     def __bool__(self) -> bool:
@@ -156,19 +176,23 @@ class ForwardedProposals:
         if not self:
             self._until = now + self._retention_seconds
         mine = (self._member_id, 0)  # 0: proposed by Raft itself
-        found = [data for data in proposals if proposer_of(data)[0] not in mine]
+        for data in proposals:
+            has_room = len(self.proposals) < PROPOSALS_MAX and self._size_bytes < FORWARDED_BYTES_MAX
+            if has_room and proposer_of(data)[0] not in mine:
+                self.proposals.append(data)
+                self._size_bytes += len(data)
         foreign_changes = [change for change in changes if proposer_of(change.context)[0] not in mine]
-        self.proposals += found[: PROPOSALS_MAX - len(self.proposals)]
         self.changes += foreign_changes[: PROPOSALS_MAX - len(self.changes)]
 
     def sweep(self, now: float) -> None:
         """Discard the proposals if they have expired."""
-        if now > self._until:
-            self.proposals, self.changes = [], []
+        if self and now > self._until:
+            self.take()
 
     def take(self) -> list[Event]:
         """Remove all proposals and return them as core events. Call this once a leader is known."""
         proposals, self.proposals = self.proposals, []
         changes, self.changes = self.changes, []
+        self._size_bytes = 0
         events: list[Event] = [ProposeConfChange(change) for change in changes]
         return [Propose(tuple(proposals)), *events] if proposals else events

@@ -41,6 +41,7 @@ from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
+from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -72,6 +73,8 @@ TAIL_BYTES: Final = 16 << 20
 _LOG_DISK_DIVISOR: Final = 8
 #: Maximum log size retained for followers that are receiving a snapshot.
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
+#: The same for followers that have paused (``net.node.backlog``). It includes the overhead of each entry.
+PAUSE_RETENTION_BYTES: Final = 64 << 20
 #: A commit that is not finished after this time is overdue. This depends only on the disk, not on peers.
 OVERDUE_SECONDS: Final = 0.5
 _POLL_SECONDS: Final = 0.01
@@ -236,7 +239,7 @@ class Committer:
         machine = node.machine
         # A removed member exits only when a voter has saved the removal, and a new one needs a snapshot.
         awaited_index = max(self._awaited_index, node.members_index)
-        if self.is_urgent or awaited_index > self.meta.index:
+        if self.is_urgent or node.backlog.is_full or awaited_index > self.meta.index:
             return False
         if machine.purging or self._compaction_waiters or self._discarded or self._has_storage_work(machine):
             return False
@@ -508,6 +511,7 @@ class Committer:
             if first:
                 await trio.lowlevel.checkpoint()
             machine.store.mark_persisted(records.records[first : first + _SETTLE_BATCH])
+        node.mark_saved(meta.index)
         await self._truncate_log(node)
         self._notify_commit()
 
@@ -531,6 +535,7 @@ class Committer:
         meta, limits, progress = self.meta, self._limits, self._progress
         written = self._storage.written_bytes
         progress.append((meta.index, written))
+        self._retention.note_paused(state)
         passed = meta.index - meta.base_index
         scale = self._log_scale()
         is_disk_full = self.space.room() < 0
@@ -548,9 +553,13 @@ class Committer:
             if written - before <= TAIL_BYTES * scale:
                 break
             base = max(base, index)
-        needed = self._retention.needed_from(state, meta.base_index)
-        if needed is not None and written - progress[0][1] <= SNAPSHOT_RETENTION_BYTES:
-            base = min(base, needed)
+        after_snapshot = self._retention.needed_from(state, meta.base_index, base)
+        after_pause = self._retention.needed_after_pause(state, meta.base_index, base)
+        log_bytes = written - progress[0][1]
+        if after_snapshot is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
+            base = min(base, after_snapshot)
+        if after_pause is not None and log_bytes + passed * ENTRY_OVERHEAD_BYTES <= PAUSE_RETENTION_BYTES:
+            base = min(base, after_pause)
         if base < max(meta.base_index + step, state.log.base_index + 1):
             return meta.base_index, meta.base_term
         while progress and progress[0][0] < base:
@@ -688,16 +697,18 @@ LOADING_SECONDS: Final = 60.0
 
 
 class LogRetention:
-    """Tracks snapshots that are in flight or were sent recently.
+    """Tracks the followers that need more than the tail of the log: after a snapshot, or after a pause.
 
     A large snapshot takes minutes to send and load. If a busy leader truncated its log meanwhile, the
-    follower would need another snapshot and might never catch up.
+    follower would need another snapshot and might never catch up. A follower that pauses while it defragments
+    would need a snapshot of the whole data for the writes of a few seconds.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         #: A follower may be offered more snapshots while it loads one, but it resumes after the first.
         self._tracked: list[_TrackedView] = []
+        self._paused: set[int] = set()  # the followers that have paused, and not reached the tail since
 
     def track(self, member_id: int, index: int, view: BackendView) -> BackendView:
         """Track ``view``, a snapshot at ``index``. Closing the returned view marks the transfer's end."""
@@ -708,23 +719,49 @@ class LogRetention:
         self._tracked.append(tracked)
         return tracked
 
-    def needed_from(self, state: RaftState, base_index: int) -> int | None:
-        """Return the index after which the log must be retained, or None if unneeded or not the leader.
+    def needed_from(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
+        """Return the index after which snapshots need the log, or None if unneeded or not the leader.
 
-        The log starts after ``base_index``; followers that need older entries will get another snapshot.
+        Args:
+            base_index: The log starts after it; followers that need older entries will get another snapshot.
+            tail_index: The log is retained after it in any case.
         """
-        if state.leadership is None:
-            self._tracked.clear()
-        elif self._tracked:
-            matched = {peer.node_id: peer.match_index for peer in state.leadership.progress}
-            now = self._clock.monotonic()
-            self._tracked = [
-                tracked
-                for tracked in self._tracked
-                if tracked.until >= now
-                and tracked.index >= max(base_index, matched.get(tracked.member_id, tracked.index + 1))
-            ]
-        return min((tracked.index for tracked in self._tracked), default=None)
+        matched = _match_indexes(state)
+        now = self._clock.monotonic()
+        needed: dict[_TrackedView, int] = {}
+        for tracked in self._tracked:
+            if tracked.until < now or tracked.member_id not in matched:
+                continue
+            match_index = matched[tracked.member_id]
+            # A follower that has just loaded its snapshot still lacks all that was written meanwhile.
+            has_caught_up = match_index > max(tracked.index, tail_index)
+            index = max(tracked.index, match_index)
+            if index >= base_index and not has_caught_up:
+                needed[tracked] = index
+        self._tracked = list(needed)
+        return min(needed.values(), default=None)
+
+    def note_paused(self, state: RaftState) -> None:
+        """Track the followers that are paused now."""
+        if state.leadership is not None:
+            self._paused.update(peer.node_id for peer in state.leadership.progress if peer.is_paused)
+
+    def needed_after_pause(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
+        """Like ``needed_from``, for the followers that have paused."""
+        needed = {
+            member_id: match_index
+            for member_id, match_index in _match_indexes(state).items()
+            if member_id in self._paused and base_index <= match_index < tail_index
+        }
+        self._paused = set(needed)
+        return min(needed.values(), default=None)
+
+
+def _match_indexes(state: RaftState) -> dict[int, int]:
+    """Return the matchIndex of each member by ID; nothing unless this member is the leader."""
+    if state.leadership is None:
+        return {}
+    return {peer.node_id: peer.match_index for peer in state.leadership.progress}
 
 
 class _TrackedView:

@@ -199,6 +199,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_event_loop_lag_seconds": _histogram("Delay of the heartbeat timer, caused by a busy event loop."),
     "tercet_log_records_dropped_total": _counter("Log records dropped because the output was too slow."),
     "tercet_data_format_version": _gauge("The format version of the data directory."),
+    "tercet_backlog_full_total": _counter("Times that the member stopped accepting entries to save others."),
     "tercet_peer_messages_dropped_total": _counter("Messages dropped because the node was behind."),
     "tercet_machine_calls_total": _counter("State machine calls that this member has run, by method."),
     "tercet_machine_call_errors_total": _counter("State machine calls that were rejected, by method."),

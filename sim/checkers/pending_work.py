@@ -209,7 +209,8 @@ class _Member:
             has_input = (
                 node._inbox or node._durable or node._events or node._tick_due or node._commit_notifier
             )
-            if has_input or (node.leader_id and (node._proposals.ready or node._reads.has_waiting)):
+            can_propose = node._proposals.ready and (node.backlog.has_room or not node.is_leader)
+            if has_input or (node.leader_id and (can_propose or node._reads.has_waiting)):
                 yield "Node sleeps although it has input"
             persister = node._persister
             if persister._next is not None and persister.writing is None and not persister.paused:

@@ -46,8 +46,9 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Node": "_inbox _events _durable _send _soft_state _tick_due _fast_start "
             "machine.store._pins machine.purging",
     "Applier": "_queue _remaining_steps _published rejected",
+    "Backlog": "is_full is_paused",
     "CommitNotifier": "_held",
-    "ForwardedProposals": "proposals changes",
+    "ForwardedProposals": "proposals changes _size_bytes",
     "LeaderChange": "is_in_progress _submitted",
     "PeerCalls": "_forwarded",
     "PendingProposals": "_proposals total_bytes",
@@ -259,6 +260,8 @@ def _leadership(state: RaftState) -> Iterator[tuple[str, object]]:
     for peer in leadership.progress:
         if peer.state != ProgressState.REPLICATE:
             yield f"the state of {peer.node_id}", ProgressState(peer.state).name
+        if peer.is_paused:
+            yield f"the replication to {peer.node_id}", "paused"
         if peer.match_index != state.log.last_index:
             yield f"the match index of {peer.node_id}", f"{peer.match_index} of {state.log.last_index}"
         if peer.inflight or peer.inflight_bytes:

@@ -195,6 +195,9 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.storage.defrag_schedule._DELAY_MS": (20, 200),
     "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": (1, 1_000),
     "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": (0, 5),
+    "net.node.backlog.UNSAVED_BYTES_MAX": (10_000, 50_000),
+    "net.node.proposal_queue.FORWARDED_BYTES_MAX": (5_000,),
+    "net.storage.committer.PAUSE_RETENTION_BYTES": (20_000, 100_000),
     "sim.world.backend.FRAGMENTED_PERCENT": (30, 100),
 })  # fmt: skip
 

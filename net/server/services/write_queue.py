@@ -86,7 +86,9 @@ class WriteQueue:
 
         Under a bulk load, writes wait for most commits, but only briefly. That does not count.
         """
-        return self._committer.unsaved_bytes() >= BACKLOG_BYTES and self._committer.is_overdue()
+        if not self._committer.is_overdue():
+            return False
+        return self._committer.unsaved_bytes() >= BACKLOG_BYTES or self._node.backlog.is_full
 
     def admits(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it."""

@@ -80,6 +80,7 @@ class FakeNode:
         self.on_applied: list[Callable[[], None]] = []
         self.persisted = machine.applied_index
         self.members_index = 0
+        self.backlog = SimpleNamespace(is_full=False)
         self.leadership: SimpleNamespace | None = None
 
     @property
@@ -92,6 +93,9 @@ class FakeNode:
 
     def post_event(self, event: Event) -> None:
         self.events.append(event)
+
+    def mark_saved(self, index: int) -> None:
+        pass
 
     async def append_and_apply(self, index: int) -> None:
         await self.storage.append(HardState(TERM, 0xA1, index - 1), (entry(index),))
@@ -233,7 +237,7 @@ def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
         node, bases = member.node, []
-        behind = SimpleNamespace(node_id=0xB2, match_index=0)
+        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False)
         node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
@@ -248,11 +252,14 @@ def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
                 await world.clock.sleep(5.0)
             elif index == 40:
                 behind.match_index = 30
+            elif index == 44:
+                behind.match_index = 44
         member.close()
         return bases
 
     bases = run_in_world(body)
     assert len(set(bases[20:39])) == 1 and bases[20] <= 12
+    assert bases[42] == 30  # the follower has loaded the snapshot, but still lacks the later entries
     assert bases[-1] > 30
 
 
@@ -262,7 +269,9 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
         node, bases = member.node, []
-        node.leadership = SimpleNamespace(progress=(SimpleNamespace(node_id=0xB2, match_index=0),))
+        node.leadership = SimpleNamespace(
+            progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False),)
+        )
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
             await member.committer.commit()
@@ -281,7 +290,7 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
 def test_retention_expires_if_follower_never_catches_up() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
-        behind = SimpleNamespace(node_id=0xB2, match_index=0)
+        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False)
         member.node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await member.node.append_and_apply(index)

@@ -24,6 +24,7 @@ from tercet.sim.simulation import Simulation
 NOT_PENDING_WORK = {
     # Caches, statistics and settings.
     "Access": "_verified",
+    "Backlog": "_totals has_room",
     "Committer": "_progress",
     "FlightRecorder": "_budget_left _cost _gap _recorded",
     "KeysHandler": "_files _reads",
