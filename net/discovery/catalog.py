@@ -86,13 +86,17 @@ class Catalog:
     async def _list_and_watch(self, db: Client) -> None:
         clock = self._world.clock
         started = clock.monotonic()
-        listing = await db.range(prefix=self._prefix)
+        values: dict[bytes, bytes] = {}
+        revision = 0
+        async for page in db.pages(prefix=self._prefix):  # on a narrow link, one request would time out
+            values.update(page.as_dict())
+            revision = page.revision
         if self._failing or not self.loaded:
-            self._world.probe.log("info", "read the registry", datacenter=self.name, entries=len(listing))
+            self._world.probe.log("info", "read the registry", datacenter=self.name, entries=len(values))
         self._failing = False
-        self.replace(listing.as_dict(), started)
+        self.replace(values, started)
         with clock.timeout(RESYNC_SECONDS):
-            async with db.watch(prefix=self._prefix, since=listing.revision) as changes:
+            async with db.watch(prefix=self._prefix, since=revision) as changes:
                 async for event in changes:
                     self._apply(event.key, event.value)
 

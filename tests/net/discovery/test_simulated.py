@@ -12,6 +12,7 @@ import trio
 from dns.rcode import Rcode
 
 import tercet
+from tercet.net.client.rpc.values import Put
 from tercet.net.dial import Dialer
 from tercet.net.discovery import server
 from tercet.net.http_client import http_request
@@ -146,5 +147,22 @@ def test_tcp_serves_pipelined_queries_and_bounds_connections(monkeypatch: pytest
         assert received[: len(received) // 2] * 2 == received
         assert dns.message.from_wire(received[2 : len(received) // 2]).rcode() == Rcode.NXDOMAIN
         assert 0 < world.now - 1 - server.TCP_IDLE_SECONDS < 1
+
+    tercet.SimulatedWorld(1, members=1).run(test)
+
+
+@pytest.mark.costly
+def test_registry_is_loaded_although_it_takes_longer_than_one_timeout() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect() as db:
+            for start in range(0, 4000, 100):
+                keys = [f"services/other/10.0.0.1:{port + 1}" for port in range(start, start + 100)]
+                await db._client.txn((), [Put(key.encode(), b"") for key in keys])
+            await db.put("services/web/10.9.0.1:80", "")
+        world.host("dns", serve_dns)
+        for link in world._sim.network.links(["n1"], ["dns"]):
+            link.bytes_per_second = 20_000  # the registry takes about 8 s
+        await trio.sleep(20)
+        assert await resolve() == {"10.9.0.1"}
 
     tercet.SimulatedWorld(1, members=1).run(test)
