@@ -262,3 +262,47 @@ def test_console_loads_over_mutual_tls_with_an_imported_certificate(
         browser.open(f"https://{cluster.members[0].endpoint}/ui")
         browser.wait("document.querySelectorAll('.member').length === 2")
         browser.wait("document.getElementById('summary').innerText.startsWith('All voters up')")
+
+
+#: Reads a body of 5 bytes, which arrive ``gap`` ms apart. Long timers run on that virtual time.
+SLOW_BODY = """
+import('/ui/scripts/api.js').then(async (api) => {
+  const real = { fetch, setTimeout, clearTimeout };
+  const timers = new Set();
+  let now = 0;
+  let sent = 0;
+  window.setTimeout = (run, ms) => {
+    if (ms < 10000) return real.setTimeout.call(window, run, ms);
+    const timer = { run, due: now + ms };
+    timers.add(timer);
+    return timer;
+  };
+  window.clearTimeout = (timer) => timers.delete(timer) || real.clearTimeout.call(window, timer);
+  window.fetch = async (path, { signal }) => {
+    if (path !== '/slow') return new Promise(() => {});
+    async function pull(body) {
+      await new Promise((resolve) => setTimeout(resolve, 0));
+      now += gap;
+      for (const timer of timers) if (timer.due <= now) timer.run();
+      if (signal.aborted) body.error(signal.reason);
+      else if (sent++ < 5) body.enqueue(new Uint8Array(1));
+      else body.close();
+    }
+    return new Response(new ReadableStream({ pull }, { highWaterMark: 0 }));
+  };
+  try {
+    return (await api.request('/slow')).blob.size;
+  } catch {
+    return 'failed';
+  } finally {
+    Object.assign(window, real);
+  }
+})
+"""
+
+
+@pytest.mark.parametrize(("gap_ms", "outcome"), [(30_000, 5), (90_000, "failed")])
+def test_response_may_take_any_time_while_it_keeps_arriving(
+    page: Browser, gap_ms: int, outcome: object
+) -> None:
+    assert page.evaluate(f"(gap => {SLOW_BODY.strip()})({gap_ms})") == outcome

@@ -4,7 +4,7 @@ import { endSession, session } from "./session.js";
 
 /** Longer than a member's default request timeout, so that the member's own error usually arrives first. */
 const TIMEOUT_MS = 10_000;
-/** The time for the body of a response, which may be large. */
+/** The longest silence within the body of a response. A body that keeps arriving may take any time. */
 const BODY_TIMEOUT_MS = 60_000;
 
 // gRPC status codes.
@@ -60,17 +60,21 @@ function errorOf(text) {
 /**
  * Send a request and read the whole response. A rejected token ends the session.
  * @param {string} path
- * @param {{body?: string, signal?: AbortSignal, headers?: object, bodyTimeoutMs?: number}} options
+ * @param {{body?: string, signal?: AbortSignal, headers?: object}} options
  *   With a body, the method is POST.
  * @returns {Promise<{status: number, headers: Headers, blob: Blob}>}
  * @throws {RpcError | NoResponse}
  */
-export async function request(path, { body, signal, headers, bodyTimeoutMs = BODY_TIMEOUT_MS } = {}) {
+export async function request(path, { body, signal, headers } = {}) {
   const { token } = session;
   const allHeaders = { "Content-Type": "application/json", "X-Tercet-Console": "1", ...headers };
   if (token && !path.startsWith("/v2/")) allHeaders.Authorization = token;
   const timeout = new AbortController();
   let timer = setTimeout(() => timeout.abort(), TIMEOUT_MS);
+  const expectMore = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => timeout.abort(), BODY_TIMEOUT_MS);
+  };
   let response;
   let blob;
   try {
@@ -81,9 +85,8 @@ export async function request(path, { body, signal, headers, bodyTimeoutMs = BOD
       cache: "no-store",
       signal: AbortSignal.any([timeout.signal, signal ?? timeout.signal]),
     });
-    clearTimeout(timer);
-    timer = setTimeout(() => timeout.abort(), bodyTimeoutMs);
-    blob = await response.blob();
+    expectMore();
+    blob = await readBody(response, expectMore);
   } catch {
     throw new NoResponse();
   } finally {
@@ -93,6 +96,17 @@ export async function request(path, { body, signal, headers, bodyTimeoutMs = BOD
   const error = errorOf(await blob.text());
   if (error.needsLogin && token === session.token) endSession();
   throw error;
+}
+
+/** Like `response.blob()`, but call `onProgress` for each part that arrives. */
+function readBody(response, onProgress) {
+  const observer = new TransformStream({
+    transform(part, output) {
+      onProgress();
+      output.enqueue(part);
+    },
+  });
+  return new Response(response.body?.pipeThrough(observer), { headers: response.headers }).blob();
 }
 
 /** Like `request`, but return the parsed JSON body. */
@@ -113,11 +127,8 @@ export function callWithLeader(method, message, signal) {
 }
 
 /** Yield the results of a streaming method once the stream has ended. Throws the stream's error, if any. */
-export async function* callStreaming(method, message, timeoutMs) {
-  const { blob } = await request(`/v3/${method}`, {
-    body: JSON.stringify(message),
-    bodyTimeoutMs: timeoutMs,
-  });
+export async function* callStreaming(method, message) {
+  const { blob } = await request(`/v3/${method}`, { body: JSON.stringify(message) });
   const reader = blob.stream().pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {

@@ -9,7 +9,6 @@ import { count, decimal, plural, size, timeOfDay } from "./format.js";
 import { loadCharts } from "./load.js";
 import { session } from "./session.js";
 
-const SNAPSHOT_TIMEOUT_MS = 600_000;
 const ALARMS = {
   NOSPACE:
     "This member's database exceeds its quota or nearly fills its disk, so the cluster rejects writes. " +
@@ -122,7 +121,7 @@ function memberCard(member, status) {
 /** Download a snapshot in etcdctl's format. */
 async function saveSnapshot() {
   const parts = [];
-  for await (const { blob } of callStreaming("maintenance/snapshot", {}, SNAPSHOT_TIMEOUT_MS)) {
+  for await (const { blob } of callStreaming("maintenance/snapshot", {})) {
     parts.push(new Blob([arrayOf(bytesOf(blob))]));
   }
   const time = new Date().toISOString().slice(0, 19).replaceAll(":", "");
