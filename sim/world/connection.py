@@ -48,6 +48,11 @@ def is_tls_handshake(data: bytes) -> bool:
     return position == len(data)
 
 
+def _segment_bytes(link: Link) -> int:
+    """Return the size of a segment on a bandwidth-limited link."""
+    return max(_PACKET_BYTES, link.bytes_per_second // _PIECES_PER_SECOND)
+
+
 class Ending(Enum):
     """Why one end of a connection no longer exists."""
 
@@ -151,8 +156,8 @@ class Pipe:
             self._launch_with_fault(now, data, fault)
         elif self.handshake_bytes and self.handshake_bytes == self.outstanding:
             self._launch(now, data, fin)
-        elif rate := self.link.bytes_per_second:  # split, so that early bytes arrive before later ones
-            size = max(_PACKET_BYTES, rate // _PIECES_PER_SECOND)
+        elif link.bytes_per_second:  # split, so that early bytes arrive before later ones
+            size = _segment_bytes(link)
             for start in range(0, len(data) or 1, size):
                 self._launch(now, data[start : start + size], fin and start + size >= len(data))
         elif in_flight and not fin and in_flight[-1].sent == now and not in_flight[-1].fin:
@@ -162,7 +167,9 @@ class Pipe:
 
     def _launch(self, now: int, data: bytes, fin: bool) -> None:
         size = _PACKET_BYTES if self.carries_tls and is_tls_handshake(data) else len(data)
-        arrival = self.link.arrival(size, alone=not self.in_flight)
+        # A stream of heartbeats always has a few in flight. It must not wait for a bulk transfer.
+        is_light = not self.in_flight or self.outstanding <= _segment_bytes(self.link)
+        arrival = self.link.arrival(size, is_light=is_light)
         if arrival < self.last:
             arrival = self.last
         self.last = arrival

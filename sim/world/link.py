@@ -19,7 +19,7 @@ __all__ = ["RTO_MAX", "RTO_MIN", "Link", "LinkClock", "LinkEnd", "MessageFault"]
 RTO_MIN = SECOND // 5
 RTO_MAX = 3 * SECOND
 _LOOPBACK = 20_000
-_QUEUE = SECOND  # maximum queueing delay of a bandwidth-limited link
+_QUEUE = SECOND // 4  # maximum queueing delay of a bandwidth-limited link
 
 
 class LinkClock(Protocol):
@@ -126,11 +126,11 @@ class Link:
         delay = self.latency + self.extra_latency
         return delay + int(self._rng.random() * jitter) if jitter else delay
 
-    def arrival(self, size: int, *, alone: bool = False) -> int:
+    def arrival(self, size: int, *, is_light: bool = False) -> int:
         """Return the arrival time, in virtual ns, of ``size`` bytes sent now.
 
-        ``alone`` means that their connection has nothing else in flight. They then wait only for the link's
-        queue, not for the whole backlog of other connections.
+        ``is_light`` means that their connection has little else in flight. They then wait only for the link's
+        queue, not for the whole backlog of other connections, which is still in their senders' buffers.
         """
         now, stalled = self._engine.now, self.source.stalled_until
         if stalled > now:
@@ -139,7 +139,7 @@ class Link:
         if self.bytes_per_second:
             start = max(now, self.free_at)
             self.free_at = start + size * SECOND // self.bytes_per_second
-            when += self.free_at - start + (min(start - now, _QUEUE) if alone else start - now)
+            when += self.free_at - start + (min(start - now, _QUEUE) if is_light else start - now)
         if self.loss:
             timeout = RTO_MIN
             while self._rng.random() < self.loss and timeout <= RTO_MAX:

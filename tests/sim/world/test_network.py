@@ -181,12 +181,12 @@ def test_bandwidth_spreads_bytes_over_time(writes: list[int]) -> None:
     Pair().run(body)
 
 
-def test_bulk_sender_delays_other_connections_by_at_most_one_second() -> None:
+def test_bulk_sender_delays_other_connections_by_at_most_the_queue_of_the_link() -> None:
     async def body(pair: Pair) -> None:
         (link,) = pair.sim.network.links(["a"], ["b"])
         link.bytes_per_second = 1000
         pair.near.try_send(b"x" * 20_000)
-        assert link.arrival(100, alone=True) / 1e9 - pair.sim.now == pytest.approx(1.101)
+        assert link.arrival(100, is_light=True) / 1e9 - pair.sim.now == pytest.approx(0.351)
         assert link.arrival(100) / 1e9 - pair.sim.now == pytest.approx(20.201)
 
     Pair().run(body)
