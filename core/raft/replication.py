@@ -159,7 +159,7 @@ def heartbeat(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> 
             # The last AppendEntries to 2 is lost and no client writes again. There is no later request for 2
             # to reject, and heartbeats do not reveal the gap, so 2 would never get the entry.
             if peer.match_index < peer.next_index - 1 and peer.tick_match == peer.match_index:
-                peer = _probe_pipeline(state, peer, out)
+                peer = _send_empty_append(state, peer, out)
             if peer.tick_match != peer.match_index:
                 peer = replace(peer, tick_match=peer.match_index)
         elif peer.probe_wait == 1:
@@ -168,7 +168,7 @@ def heartbeat(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> 
     return replace(leadership, progress=tuple(progress))
 
 
-def _probe_pipeline(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
+def _send_empty_append(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     """Send an empty AppendEntries after the in-flight ones. Its response shows whether any was lost."""
     previous = peer.next_index - 1
     if previous < state.log.base_index:
@@ -375,9 +375,9 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
     if reply.is_paused != peer.is_paused:
         peer = replace(peer, is_paused=True) if reply.is_paused else _resume(state, peer, out)
     # Resend only if a periodic heartbeat has followed the probe. Every ReadIndex round also causes a
-    # response, so under read load a slow follower would otherwise get the same entries once per round.
+    # response, so under read load a slow follower would otherwise get one probe per round.
     if peer.state == _PROBE and peer.probe_wait == 2 and not peer.is_paused:
-        peer = _send_append(state, state.log, replace(peer, probe_wait=0), out)
+        peer = _repeat_probe(state, peer, out)
     state = _with_peer(state, leadership, position, peer)
     if not newer:
         return state
@@ -397,6 +397,15 @@ def _resume(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     if peer.inflight:
         peer = peers.rewound(peer, peer.match_index + 1)
     return _send_append(state, state.log, peer, out)
+
+
+def _repeat_probe(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
+    """Send the probe again, without its entries. The response to either copy ends the wait."""
+    # The first copy may not be lost. On a narrow link, heartbeats overtake it for seconds, and a slow disk
+    # delays its response. Its entries, sent again after each heartbeat, would fill the link for good.
+    if not _vote_is_durable(state):
+        return peer
+    return _send_empty_append(state, replace(peer, probe_wait=1), out)
 
 
 def _report_lost_entry(state: RaftState, peer: Progress, reply: HeartbeatReply, out: EffectsBuilder) -> None:

@@ -121,13 +121,14 @@ def test_acknowledging_old_term_entries_keeps_uncommitted_bytes() -> None:
     assert uncommitted(node) == 7
 
 
-def test_probe_is_resent_only_after_another_heartbeat() -> None:
+def test_probe_is_resent_without_its_entries_and_only_after_another_heartbeat() -> None:
     node = leader(voters=(1, 2, 3))
     response = HeartbeatReply(sender=2, to=1, term=1)
     assert to_2(node.receive(response)) == []  # the response to the first probe may be in flight
     node.tick(1)
-    assert to_2(node.receive(response)) == [[1]]
+    assert to_2(node.receive(response)) == [[]]
     assert to_2(node.receive(response)) == []
+    assert to_2(node.receive(node.ack(2, 0))) == [[1]], "the first probe was lost"
 
 
 def test_any_response_marks_the_follower_active() -> None:

@@ -52,7 +52,7 @@ def test_probe_that_no_heartbeat_repeats_breaks_a_rule(monkeypatch: pytest.Monke
 
 
 def test_idle_leader_that_ignores_a_stalled_pipeline_breaks_a_rule(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replication, "_probe_pipeline", lambda state, peer, out: peer)
+    monkeypatch.setattr(replication, "_send_empty_append", lambda state, peer, out: peer)
     with pytest.raises(RuleViolation, match="an idle leader resumes replication"):
         run_probes(1000)
 
