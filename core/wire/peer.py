@@ -6,9 +6,9 @@ then the payload in msgpack. The dialer's first frame is ``Hello``; the acceptor
 ``HelloReject`` before it accepts anything else. An oversized, corrupt or malformed frame raises
 ``PeerProtocolError``: the connection is closed, and Raft retransmits what was lost.
 
-One connection carries the dialer's Raft messages and calls, and the responses to those calls. This layer
-never retransmits a lost batch. A snapshot uses a dedicated connection (``Hello.snapshot``): offer, resume
-position, chunks and their acknowledgments, end, result.
+Each connection has a ``Purpose``. The main and the priority connection carry the dialer's Raft messages and
+calls, and the responses to those calls. This layer never retransmits a lost batch. A snapshot connection
+carries an offer, the resume position, chunks and their acknowledgments, the end, and the result.
 
 A member that cannot reach a peer sends ``ReverseRequest`` on a connection from that peer. The peer opens a
 new connection and sends the magic bytes and a ``Hello`` with ``reverse``. Then the two swap roles: the member
@@ -18,6 +18,7 @@ that accepted the connection is the dialer, and begins with the magic bytes and 
 from __future__ import annotations
 
 import struct
+from enum import IntEnum
 from typing import Final, TypeAlias
 
 import google_crc32c
@@ -44,6 +45,7 @@ __all__ = [
     "PeerProtocolError",
     "Ping",
     "Pong",
+    "Purpose",
     "ReverseRequest",
     "Row",
     "SnapshotAck",
@@ -58,7 +60,7 @@ __all__ = [
 
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect.
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 5
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.
@@ -83,6 +85,14 @@ class PeerProtocolError(Rejected):
     """The received bytes are not a valid frame; the connection must be closed."""
 
 
+class Purpose(IntEnum):
+    """What a peer connection carries."""
+
+    MAIN = 0  # entries and bulk calls; also everything else while there is no priority connection
+    PRIORITY = 1  # all other messages and calls, so that they do not wait behind entries
+    SNAPSHOT = 2  # one snapshot
+
+
 class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):
     pass
 
@@ -95,7 +105,7 @@ class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
     sender: int
     to: int
     peer_urls: tuple[str, ...] = ()  # the sender's URLs; the receiver may not know a new member yet
-    snapshot: bool = False  # the connection carries only one snapshot
+    purpose: Purpose = Purpose.MAIN
     reverse: bool = False  # the response to a ``ReverseRequest``
 
 
@@ -152,9 +162,9 @@ class Pong(_Frame, frozen=True, array_like=True, tag="Pong"):
 
 
 class ReverseRequest(_Frame, frozen=True, array_like=True, tag="ReverseRequest"):
-    """Asks the dialer for a connection on which the acceptor can send. ``snapshot`` is as in ``Hello``."""
+    """Asks the dialer for a connection on which the acceptor can send."""
 
-    snapshot: bool
+    purpose: Purpose
 
 
 #: A backend row: bucket, key, value.

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello
+from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, Purpose
 from tercet.sim.world.link import Link, LinkEnd
 
 from .disk import ProcessDisk
@@ -195,7 +195,7 @@ class _LinkFilter:
         if self.source:
             ends = [self.source], [self.target.name]
             self._links = (*self._network.links(*reversed(ends)), *self._network.links(*ends))
-            self._snapshot = int(data.startswith(_ETCD_SNAPSHOT) or getattr(_hello(data), "snapshot", False))
+            self._snapshot = int(_opens_snapshot(data))
         return bool(self.source)
 
 
@@ -203,6 +203,14 @@ def _hello(data: bytes) -> Hello | None:
     """Parse the handshake of Tercet's peer protocol."""
     frames = FrameDecoder().feed(data.removeprefix(MAGIC)) if data.startswith(MAGIC) else []
     return frames[0] if frames and isinstance(frames[0], Hello) else None
+
+
+def _opens_snapshot(data: bytes) -> bool:
+    """Return whether ``data`` is the first chunk of a snapshot connection of Tercet or etcd."""
+    hello = _hello(data)
+    if hello is None:
+        return data.startswith(_ETCD_SNAPSHOT)
+    return hello.purpose is Purpose.SNAPSHOT
 
 
 def _port_of_sender(data: bytes) -> int:

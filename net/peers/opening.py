@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import trio
 
-from tercet.core.wire.peer import FrameDecoder
+from tercet.core.wire.peer import FrameDecoder, Purpose
 
 from ..world import Connection
 
@@ -17,7 +17,8 @@ __all__ = ["Opening"]
 class Opening:
     """Takes the first connection that completes its handshake: the member's own, or a reverse one."""
 
-    def __init__(self) -> None:
+    def __init__(self, purpose: Purpose) -> None:
+        self.purpose = purpose
         #: That connection and its decoder; None until then.
         self.result: tuple[Connection, FrameDecoder] | None = None
         #: Encloses the member's own attempts to dial, which ``offer`` cancels.

@@ -39,6 +39,7 @@ from tercet.core.wire.peer import (
     HelloReject,
     PeerProtocolError,
     Ping,
+    Purpose,
     ReverseRequest,
     encode,
 )
@@ -50,7 +51,7 @@ from .v2_stats import Traffic
 
 __all__ = ["HELLO_SECONDS", "PeerServer"]
 
-MEMBER_CONNECTIONS_MAX: Final = 4  # active connections per member
+MEMBER_CONNECTIONS_MAX: Final = 8  # active main and priority connections per member
 HELLO_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 10.0  # close a connection that is idle for this long
 ETCD_WARNING_SECONDS: Final = 60.0  # between warnings about etcd members, which redial constantly
@@ -171,8 +172,8 @@ class PeerServer:
         if hello.reverse:
             if self._outgoing is not None:
                 await self._outgoing.use_reverse(hello, connection)
-        elif not hello.snapshot:
-            await self._serve_peer(hello.sender, connection, decoder)
+        elif hello.purpose is not Purpose.SNAPSHOT:
+            await self._serve_peer(hello, connection, decoder)
         elif self._snapshot_handler is not None:
             decoder.bytes_max = FRAME_BYTES_MAX
             await self._snapshot_handler(hello.sender, connection, decoder)
@@ -216,7 +217,8 @@ class PeerServer:
             await connection.send_all(encode(HelloAck(mine.member_id)))
         return hello
 
-    async def _serve_peer(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
+    async def _serve_peer(self, hello: Hello, connection: Connection, decoder: FrameDecoder) -> None:
+        sender = hello.sender
         decoder.bytes_max = FRAME_BYTES_MAX
         channel = Channel(connection, PENDING_BYTES_MAX)
         activity, pongs = _Activity(), Pongs(self._world.clock, channel)
@@ -236,7 +238,7 @@ class PeerServer:
                         self._count_received(sender, frames, decoder.fed_bytes - counted)
                         counted = decoder.fed_bytes
                         for frame in frames:
-                            self._dispatch(frame, sender, channel, pongs, calls)
+                            self._dispatch(frame, hello, channel, pongs, calls)
                         self._mark_active(sender, connection)
                     if pongs.record_read(len(data)):
                         activity.something = True
@@ -275,7 +277,8 @@ class PeerServer:
             if not active:
                 del self._accepted[sender]
 
-    def _dispatch(self, frame: Frame, sender: int, channel: Channel, pongs: Pongs, calls: _Calls) -> None:
+    def _dispatch(self, frame: Frame, hello: Hello, channel: Channel, pongs: Pongs, calls: _Calls) -> None:
+        sender = hello.sender
         if isinstance(frame, Batch):
             me = self._identity.member_id
             for message in frame.messages:
@@ -286,7 +289,8 @@ class PeerServer:
             self._deliver(frame.messages)
         elif isinstance(frame, Ping):
             pongs.on_ping()
-            if self._outgoing is not None:
+            # ``Opening`` measures time in pings, so only one of the two connections may report them.
+            if self._outgoing is not None and hello.purpose is Purpose.MAIN:
                 for request in self._outgoing.on_ping(sender):
                     channel.send(encode(request))
         elif isinstance(frame, Call):

@@ -1,9 +1,14 @@
-"""The peer transport: Raft messages and calls, framed over TCP, with one connection per direction.
+"""The peer transport: Raft messages and calls, framed over TCP, with two connections per direction.
 
-Each member dials every other member and sends on that connection. On accepted connections it only reads and
+Each member dials every other member and sends on those connections. On accepted connections it only reads and
 responds to calls and pings (``net.peers.server``). Sending never blocks: if there is no connection or its
 buffer is full, messages are dropped and Raft retransmits. Both sides close idle connections, so half-open
 ones do not linger.
+
+The main connection carries entries, which can queue for seconds on a narrow link. As in etcd, heartbeats,
+votes and reads therefore have a connection of their own. This priority connection is dialed after the main
+one, which carries everything until then. If either is lost, both are closed, so a peer that cannot receive
+entries receives no heartbeats either.
 
 A member that cannot reach a peer, but receives its pings, asks it for a reverse connection: the peer dials,
 and the two then swap roles. So one working direction is enough, as in etcd, also for snapshots.
@@ -28,7 +33,7 @@ from typing import Final
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.raft.types import AppendRequest, Message
+from tercet.core.raft.types import AppendRequest, Message, ProposeRequest
 from tercet.core.rpc_errors import RpcRejected, RpcUnknown, Status
 from tercet.core.wire.peer import (
     CALLS_MAX,
@@ -43,6 +48,7 @@ from tercet.core.wire.peer import (
     HelloReject,
     PeerProtocolError,
     Pong,
+    Purpose,
     ReverseRequest,
     encode,
     encode_batches,
@@ -58,13 +64,17 @@ from .pings import PING_SECONDS, Pings
 from .server import HELLO_SECONDS, PeerServer
 from .v2_stats import Latency, Traffic
 
-__all__ = ["Peer", "Peers", "peer_samples"]
+__all__ = ["BULK_METHODS", "Peer", "Peers", "peer_samples"]
 
+#: The calls whose requests or responses can have megabytes. They use the main connection.
+BULK_METHODS: Final = frozenset({"console/recording", "machine_calls"})
+#: The messages that carry entries. They use the main connection too.
+_BULK_MESSAGES: Final = frozenset({AppendRequest, ProposeRequest})
 CONNECT_SECONDS: Final = 5.0  # without the lookup, which a slow name server may need longer for
 #: How long a snapshot waits for a reverse connection after its own attempt to dial has failed.
 REVERSE_SECONDS: Final = 5.0
 #: Maximum number of reverse connections to one peer. Those that it has abandoned stay until they time out.
-REVERSE_CONNECTIONS_MAX: Final = 8
+REVERSE_CONNECTIONS_MAX: Final = 16
 IDLE_SECONDS: Final = 3.0  # redial if nothing is received for this long
 #: Maximum number of unknown peers that are dialed back at a time.
 UNKNOWN_PEERS_MAX: Final = 16
@@ -77,21 +87,22 @@ NO_HANDSHAKE: Final = (
 
 
 class Peer:
-    """A dialed member: its connection, if any, and the calls in flight on it."""
+    """A dialed member: its connections, if any, and the calls in flight on them."""
 
     def __init__(self, member_id: int, urls: tuple[str, ...], calls_max: int) -> None:
         self.member_id = member_id
         self.urls = urls
-        self.channel: Channel | None = None
+        self.channel: Channel | None = None  # of the main connection
+        self.priority_channel: Channel | None = None  # None whenever ``channel`` is
         self.connected_since: float | None = None  # monotonic seconds; None if disconnected
         self.scope = trio.CancelScope()  # cancels the dial task
         self.unknown = False  # not in the local membership
         self.advertised_urls: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
         self.other_urls: tuple[str, ...] = ()  # of all members, once one of them has responded in its place
         self.reached_at = ("", 0)  # the URL and the ``lap`` of the last attempt to dial that succeeded
-        self.was_listening = False  # whether the last attempt to dial, other than for a snapshot, succeeded
-        self.openings: dict[bool, Opening] = {}  # by whether the connection is for a snapshot
-        self.reverse_dials: set[bool] = set()  # likewise: the reverse connections that are being dialed
+        self.was_listening = False  # whether the last attempt to dial the main connection succeeded
+        self.openings: dict[Purpose, Opening] = {}
+        self.reverse_dials: set[Purpose] = set()  # the reverse connections that are being dialed
         self.reverse_connections = 0  # dialed at its request, including ``reverse_dials``
         self.sent_bytes = 0  # message bytes since startup
         self.sent_appends = 0  # batches that end with an append
@@ -128,6 +139,12 @@ class Peer:
         if self.other_urls and urls[self._attempt % len(urls)] in self.urls:
             self._attempt %= len(urls)
             self.other_urls = ()
+
+    def channel_for(self, *, is_bulk: bool) -> Channel | None:
+        """Return the channel on which to send, or None if the peer is disconnected."""
+        if is_bulk or self.priority_channel is None:
+            return self.channel
+        return self.priority_channel
 
     def fail_calls(self) -> None:
         """Fail the in-flight calls after a disconnect. Their outcome is unknown."""
@@ -261,19 +278,23 @@ class Peers:
     # Sending.
 
     def send(self, messages: list[Message]) -> list[Message]:
-        """Send messages with one write per peer. Return those that could not be sent."""
-        by_peer: dict[int, list[Message]] = {}
+        """Send messages with one write per connection. Return those that could not be sent.
+
+        A message without entries can overtake one with entries. Each kind stays in order on its connection.
+        """
+        batches: dict[tuple[int, bool], list[Message]] = {}
         for message in messages:
-            to = message.to
-            if to in by_peer:
-                by_peer[to].append(message)
+            destination = (message.to, type(message) in _BULK_MESSAGES)
+            if destination in batches:
+                batches[destination].append(message)
             else:
-                by_peer[to] = [message]
+                batches[destination] = [message]
         unsent: list[Message] = []
-        for to, batch in by_peer.items():
+        for (to, is_bulk), batch in batches.items():
             peer = self.peers.get(to)
-            data = b"" if peer is None or peer.channel is None else encode_batches(batch)
-            if peer is not None and peer.channel is not None and peer.channel.send(data):
+            channel = None if peer is None else peer.channel_for(is_bulk=is_bulk)
+            data = b"" if channel is None else encode_batches(batch)
+            if peer is not None and channel is not None and channel.send(data):
                 peer.sent_bytes += len(data)
                 if type(batch[-1]) is AppendRequest:
                     peer.sent_appends += 1
@@ -314,7 +335,8 @@ class Peers:
         """Send a call that has a slot. Raises NO_LEADER and releases the slot if that is impossible."""
         self._call_number += 1
         number = self._call_number
-        if peer.channel is None or not peer.channel.send(encode(Call(number, method, payload))):
+        channel = peer.channel_for(is_bulk=method in BULK_METHODS)
+        if channel is None or not channel.send(encode(Call(number, method, payload))):
             peer.windows.release(method)
             raise rpc_errors.NO_LEADER.with_traceback(None)
         pending = peer.calls[number] = _PendingCall(method)
@@ -340,16 +362,17 @@ class Peers:
     async def _reconnect_loop(self, peer: Peer) -> None:
         backoff = Backoff(self._world.clock)
         while True:
-            with _opening(peer, snapshot=False) as opening:
+            with _opening(peer, Purpose.MAIN) as opening:
                 with opening.dialing:
                     await self._dial_until_connected(peer, opening, backoff)
                 assert opening.result is not None
                 since = peer.connected_since = self._world.clock.monotonic()
                 try:
-                    await self._run_connection(peer, *opening.result)
+                    await self._run_connections(peer, *opening.result)
                 finally:
                     peer.connected_since = None
                     peer.channel = None
+                    peer.priority_channel = None
                     peer.fail_calls()
                     self._count_lost(peer)
                     self.on_lost(peer.member_id)
@@ -364,7 +387,8 @@ class Peers:
             peer.was_listening = False
             try:
                 with opening.attempt() as attempt:
-                    await self._dial(peer, url, lap, opening, snapshot=False)
+                    await self._dial(peer, url, lap, opening)
+                    peer.mark_reached()
                 if attempt.cancelled_caught:
                     continue  # the peer is running, so there is no reason to back off
                 peer.was_listening = True
@@ -386,15 +410,14 @@ class Peers:
         jitter = 0.5 + self._world.rng.stream("peers").random() / 2
         await self._world.clock.sleep(backoff.next_delay(refused=refused) * jitter)
 
-    async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening, *, snapshot: bool) -> None:
+    async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening) -> None:
         """Make one attempt, and offer the connection. Raises as ``open_for_snapshot`` does."""
         connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
         try:
-            decoder = await self._handshake(peer, connection, snapshot=snapshot)
+            decoder = await self._handshake(peer, connection, opening.purpose)
         except BaseException:
             connection.close()
             raise
-        peer.mark_reached()
         peer.reached_at = url, lap
         opening.offer(connection, decoder)
 
@@ -405,18 +428,18 @@ class Peers:
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
 
-    def _hello(self, peer: Peer, *, snapshot: bool, reverse: bool = False) -> bytes:
+    def _hello(self, peer: Peer, purpose: Purpose, *, reverse: bool = False) -> bytes:
         mine = self._identity
         hello = Hello(
-            FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, snapshot, reverse
+            FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, purpose, reverse
         )
         return MAGIC + encode(hello)
 
-    async def _handshake(self, peer: Peer, connection: Connection, *, snapshot: bool) -> FrameDecoder:
+    async def _handshake(self, peer: Peer, connection: Connection, purpose: Purpose) -> FrameDecoder:
         """Perform the handshake and return the decoder. Raises as ``open_for_snapshot`` does."""
         decoder = FrameDecoder()
         with self._world.clock.timeout(self._hello_seconds) as scope:
-            await connection.send_all(self._hello(peer, snapshot=snapshot))
+            await connection.send_all(self._hello(peer, purpose))
             frames = await read_frames(connection, decoder)
         if scope.cancelled_caught or not frames:
             raise ConnectionAbortedError(NO_HANDSHAKE)
@@ -444,11 +467,12 @@ class Peers:
         peer = self.peers.get(member_id)
         if peer is None:
             raise ConnectionAbortedError(f"member {member_id:x} is not known")
-        with _opening(peer, snapshot=True) as opening:
+        with _opening(peer, Purpose.SNAPSHOT) as opening:
             with opening.dialing:
                 lap = peer.lap
                 try:
-                    await self._dial(peer, peer.next_url(), lap, opening, snapshot=True)
+                    await self._dial(peer, peer.next_url(), lap, opening)
+                    peer.mark_reached()
                 except (OSError, PeerProtocolError):
                     if peer.channel is not None:  # the peer is running, so it may still dial
                         await self._world.clock.sleep(REVERSE_SECONDS)
@@ -465,9 +489,9 @@ class Peers:
         if peer is None:
             return []
         requests = []
-        for snapshot, opening in peer.openings.items():
+        for opening in peer.openings.values():
             if opening.on_ping():
-                requests.append(ReverseRequest(snapshot))
+                requests.append(ReverseRequest(opening.purpose))
         return requests
 
     async def use_reverse(self, hello: Hello, connection: Connection) -> None:
@@ -476,73 +500,98 @@ class Peers:
         Raises as ``open_for_snapshot`` does.
         """
         peer = self.peers.get(hello.sender)
-        opening = None if peer is None else peer.openings.get(hello.snapshot)
+        opening = None if peer is None else peer.openings.get(hello.purpose)
         if peer is None or opening is None or not opening.is_waiting:
             return
-        decoder = await self._handshake(peer, connection, snapshot=hello.snapshot)
+        decoder = await self._handshake(peer, connection, hello.purpose)
         if opening.offer(connection, decoder):
-            self._log("warn", "cannot reach peer; using a connection that it has dialed", peer)
+            if hello.purpose is not Purpose.PRIORITY:  # the main connection has logged the problem
+                self._log("warn", "cannot reach peer; using a connection that it has dialed", peer)
             await opening.closed.wait()
 
-    def _on_reverse_request(self, peer: Peer, snapshot: bool) -> None:
+    def _on_reverse_request(self, peer: Peer, purpose: Purpose) -> None:
         # The peer repeats its request at each ping, also while this member waits for a slow lookup.
-        if snapshot in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
+        if purpose in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
             return
         url, lap = peer.reached_at
         # A host that takes over the address of an http:// peer URL could otherwise send Raft messages.
         if self._requires_certificates and not self._dialer.verifies(url):
             return
         assert self._nursery is not None
-        peer.reverse_dials.add(snapshot)
+        peer.reverse_dials.add(purpose)
         peer.reverse_connections += 1
-        self._nursery.start_soon(self._serve_reverse, peer, url, lap, snapshot)
+        self._nursery.start_soon(self._serve_reverse, peer, url, lap, purpose)
 
-    async def _serve_reverse(self, peer: Peer, url: str, lap: int, snapshot: bool) -> None:
+    async def _serve_reverse(self, peer: Peer, url: str, lap: int, purpose: Purpose) -> None:
         """Dial a reverse connection and serve it. After a failure, the peer asks again."""
         with suppress(OSError, trio.ClosedResourceError):
             try:
                 connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
             finally:
-                peer.reverse_dials.remove(snapshot)
+                peer.reverse_dials.remove(purpose)
             with closing(connection):
-                await connection.send_all(self._hello(peer, snapshot=snapshot, reverse=True))
+                await connection.send_all(self._hello(peer, purpose, reverse=True))
                 await self.serve(connection)
         peer.reverse_connections -= 1
 
     # Established connections.
 
-    async def _run_connection(self, peer: Peer, connection: Connection, decoder: FrameDecoder) -> None:
-        """Run an outgoing connection until it fails or times out."""
-        clock = self._world.clock
-        channel = Channel(connection, PENDING_BYTES_MAX)
-        pings = Pings(clock, channel)
-        peer.channel = channel
+    async def _run_connections(self, peer: Peer, connection: Connection, decoder: FrameDecoder) -> None:
+        """Run a main connection, and a priority connection beside it, until either fails or times out."""
+        peer.channel = Channel(connection, PENDING_BYTES_MAX)
         self._log("info", "established connection to peer", peer)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_priority_connection, peer, nursery.cancel_scope)
+            await self._run_channel(peer, peer.channel, decoder)
+            nursery.cancel_scope.cancel()
+        self._log("warn", "lost connection to peer", peer)
+
+    async def _run_priority_connection(self, peer: Peer, both_connections: trio.CancelScope) -> None:
+        """Open and run the priority connection, and cancel ``both_connections`` when it is lost."""
+        backoff = Backoff(self._world.clock)
+        with _opening(peer, Purpose.PRIORITY) as opening:
+            with opening.dialing:
+                while True:
+                    url, lap = peer.reached_at
+                    # The main connection works, so a failure is no outage, and the peer can dial instead.
+                    with suppress(OSError, trio.ClosedResourceError, PeerProtocolError), opening.attempt():
+                        await self._dial(peer, url, lap, opening)
+                    await self._world.clock.sleep(backoff.next_delay(refused=False))
+            assert opening.result is not None
+            connection, decoder = opening.result
+            peer.priority_channel = Channel(connection, PENDING_BYTES_MAX)
+            await self._run_channel(peer, peer.priority_channel, decoder)
+            both_connections.cancel()
+
+    async def _run_channel(self, peer: Peer, channel: Channel, decoder: FrameDecoder) -> None:
+        """Write, ping and read on an outgoing connection until it fails or times out."""
+        pings = Pings(self._world.clock, channel)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
             nursery.start_soon(self._ping, pings, nursery.cancel_scope)
             try:
-                await self._read_responses(peer, connection, decoder, pings)
+                await self._read_responses(peer, channel, decoder, pings)
             except (OSError, trio.ClosedResourceError):
                 pass
             except PeerProtocolError as error:
                 self._log("warn", "peer protocol violation", peer, error=str(error))
             nursery.cancel_scope.cancel()
-        self._log("warn", "lost connection to peer", peer)
 
     async def _read_responses(
-        self, peer: Peer, connection: Connection, decoder: FrameDecoder, pings: Pings
+        self, peer: Peer, channel: Channel, decoder: FrameDecoder, pings: Pings
     ) -> None:
-        while frames := await read_frames(connection, decoder):
+        while frames := await read_frames(channel.connection, decoder):
             for frame in frames:
                 if isinstance(frame, CallResponse):
                     pings.alive_at = self._world.clock.monotonic()
                     peer.finish_call(frame.number, frame)
                 elif isinstance(frame, Pong):
-                    if (seconds := pings.on_pong(frame)) is not None:
+                    seconds = pings.on_pong(frame)
+                    # The main connection's round trip includes the wait behind entries, as replication does.
+                    if seconds is not None and channel is peer.channel:
                         self._record_round_trip(peer, seconds)
                 elif isinstance(frame, ReverseRequest):
-                    self._on_reverse_request(peer, frame.snapshot)
+                    self._on_reverse_request(peer, frame.purpose)
                 else:
                     raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
 
@@ -562,13 +611,13 @@ class Peers:
 
 
 @contextmanager
-def _opening(peer: Peer, *, snapshot: bool) -> Iterator[Opening]:
+def _opening(peer: Peer, purpose: Purpose) -> Iterator[Opening]:
     """Let the peer's reverse connections compete with the member's own. Closes the winner on exit."""
-    opening = peer.openings[snapshot] = Opening()
+    opening = peer.openings[purpose] = Opening(purpose)
     try:
         yield opening
     finally:
-        del peer.openings[snapshot]
+        del peer.openings[purpose]
         opening.close()
 
 

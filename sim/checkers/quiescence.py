@@ -114,7 +114,8 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
 #: The tasks that may remain besides ``BACKGROUND_TASKS``: those of optional features and of peer connections.
 _OTHER_TASKS: Final = OPTIONAL_TASKS | {
     "ApplyVersionMonitor.run", "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle",
-    "Peers._dial_until_removed", "Peers._ping", "Peers._serve_reverse", "until_error",
+    "Peers._dial_until_removed", "Peers._ping", "Peers._run_priority_connection", "Peers._serve_reverse",
+    "until_error",
 }  # fmt: skip
 _DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
 #: The work that lasts until a physical compaction has ended and no chunk is dirty.
@@ -303,6 +304,8 @@ def _connections(member: Components) -> Iterator[tuple[str, object]]:
         yield f"Peer.calls to {peer.member_id}", len(peer.calls)
         if peer.channel is not None:
             yield f"Channel.pending_bytes to {peer.member_id}", peer.channel.pending_bytes
+            if peer.priority_channel is None and not peer.unknown:
+                yield f"the priority connection to {peer.member_id}", "missing"
         elif not peer.unknown:
             yield f"the connection to {peer.member_id}", "missing"
 

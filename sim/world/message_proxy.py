@@ -17,7 +17,16 @@ from collections import deque
 from functools import partial
 
 from tercet.core.raft.types import Message, ProposeRequest
-from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC, Batch, FrameDecoder, Hello, SnapshotChunk, encode
+from tercet.core.wire.peer import (
+    FRAME_BYTES_MAX,
+    MAGIC,
+    Batch,
+    FrameDecoder,
+    Hello,
+    Purpose,
+    SnapshotChunk,
+    encode,
+)
 
 from ..engine.engine import SECOND, Engine
 from ..engine.seeds import stream
@@ -122,7 +131,7 @@ class _ProxiedPipe(Pipe):
         if isinstance(found, SnapshotChunk) and proxy.snapshot_damage_rate:
             frame = self._damage(found) if self._intact_chunks == 0 else frame
             self._intact_chunks -= 1
-        if self._snapshot or (isinstance(found, Hello) and found.snapshot):
+        if self._snapshot or (isinstance(found, Hello) and found.purpose is Purpose.SNAPSHOT):
             return self._filter_snapshot_frame(frame)
         if isinstance(found, Batch) and not proxy.inactive:
             frame = b"".join([encode(Batch((one,))) for one in found.messages if self._should_forward(one)])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, HelloAck, ReverseRequest, encode
+from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, HelloAck, Purpose, ReverseRequest, encode
 from tercet.net.config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.tls.context import ServerCredentials
@@ -26,14 +26,15 @@ AUTOMATIC = TlsSettings(auto=True)
 
 
 async def accept_hello(listener: Listener) -> tuple[Connection, Hello]:
-    """Return the next connection on which a member sends a hello, skipping its HTTP requests."""
+    """Return the next main connection that a member dials, with its hello."""
     while True:
         connection = await listener.accept()
         data = await connection.receive(4096)
         if data.startswith(MAGIC):
             [hello] = FrameDecoder().feed(data.removeprefix(MAGIC))
             assert isinstance(hello, Hello)
-            return connection, hello
+            if hello.purpose is Purpose.MAIN:
+                return connection, hello
         connection.close()
 
 
@@ -82,7 +83,7 @@ def test_reverse_connection_needs_a_verified_certificate_if_the_peer_port_does(
             with closing(connection), world.clock.timeout(2):
                 await connection.send_all(encode(HelloAck(hello.to)))
                 await connection.receive(4096)  # the first ping
-                await connection.send_all(encode(ReverseRequest(snapshot=False)))
+                await connection.send_all(encode(ReverseRequest(Purpose.MAIN)))
                 _, hello = await accept_hello(listener)
                 hellos.append(hello)
             nursery.cancel_scope.cancel()

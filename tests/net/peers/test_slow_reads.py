@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import pytest
+import trio
 
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.engine import SECOND
 from tercet.sim.world.world import SimWorld
 
 from ...simulated_cluster import in_cluster
-from ..test_membership import url
-from .test_slow_links import leader_and_follower
+from ..test_membership import log_count, url
+from .test_slow_links import LOST, leader_and_follower
+
+NARROW_BYTES_PER_SECOND = 1_000_000
 
 
 def add_latency(sim: SimWorld, cluster: Cluster, one_way_seconds: float) -> None:
@@ -31,3 +34,64 @@ def test_reads_and_renewals_complete_if_each_round_outlasts_its_retry(members: i
         assert cluster.nodes[follower].slow_reads > 0, "a round must have been retried"
 
     in_cluster(test, members=members)
+
+
+async def write_in_bulk(cluster: Cluster, name: str) -> None:
+    """Keep about 2 s of a narrow link's capacity in flight, until cancelled."""
+
+    async def put_repeatedly() -> None:
+        while True:
+            await client.put(b"bulk", bytes(NARROW_BYTES_PER_SECOND // 2))
+
+    async with (
+        cluster.client("writer", (url(name),), request_timeout=7) as client,
+        trio.open_nursery() as nursery,
+    ):
+        for _ in range(4):
+            nursery.start_soon(put_repeatedly)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("writes_through", ["leader", "follower"])
+def test_reads_and_renewals_do_not_wait_behind_entries(writes_through: str) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader, follower = await leader_and_follower(sim, cluster)
+        term = cluster.states[leader].current_term
+        for link in sim.network.links(cluster.names, cluster.names):
+            link.bytes_per_second = NARROW_BYTES_PER_SECOND
+        async with (
+            cluster.client("c1", (url(leader),)) as at_leader,
+            cluster.client("c2", (url(follower),)) as at_follower,
+            trio.open_nursery() as nursery,
+        ):
+            lease = await at_leader.lease_grant(60)
+            writer = leader if writes_through == "leader" else follower
+            nursery.start_soon(write_in_bulk, cluster, writer)
+            for _ in range(5):
+                await sim.sleep(0.7)
+                await at_leader.get(b"key", timeout=0.6)
+                await at_leader.lease_keep_alive_once(lease.id, timeout=0.6)
+                await at_follower.lease_keep_alive_once(lease.id, timeout=0.9)
+            nursery.cancel_scope.cancel()
+        assert cluster.nodes[leader].machine.revision > 4, "the writes must have made progress too"
+        assert cluster.states[leader].current_term == term
+
+    in_cluster(test)
+
+
+@pytest.mark.costly
+def test_members_connect_and_serve_if_a_round_trip_outlasts_the_default_timeouts() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader, follower = await leader_and_follower(sim, cluster)
+        add_latency(sim, cluster, 1.75)
+        sim.kill(follower)
+        sim.restart(follower)
+        await sim.sleep(60)
+        lost_connections = log_count(sim, leader, LOST)
+        async with cluster.client("c1", (url(follower),), request_timeout=60) as client:
+            await client.put(b"key", b"value")
+            assert (await client.get(b"key")).kvs
+        await sim.sleep(30)
+        assert log_count(sim, leader, LOST) == lost_connections
+
+    in_cluster(test, heartbeat_interval_ms=450, election_timeout_ms=4_500)

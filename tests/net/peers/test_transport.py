@@ -33,6 +33,7 @@ from tercet.core.wire.peer import (
     PeerProtocolError,
     Ping,
     Pong,
+    Purpose,
     encode,
     encode_batches,
 )
@@ -105,6 +106,8 @@ class Harness:
                     nursery.start_soon(self.server.serve, connection)
         finally:
             listener.close()
+            for connection in self.connections:  # its task may have been cancelled before it began
+                connection.close()
 
     async def dial(self) -> Connection:
         return await Dialer(self.world).dial(f"http://{self.address}")
@@ -134,7 +137,7 @@ async def connected_peers(one: Harness) -> Any:
     peers = one.peers(Identity(CLUSTER, 1))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers.run)
-        await until(lambda: peers.peers[2].channel is not None)
+        await until(lambda: peers.peers[2].priority_channel is not None)
         yield peers
         nursery.cancel_scope.cancel()
 
@@ -275,11 +278,14 @@ async def test_missing_handshake_response_causes_backoff_and_warnings() -> None:
     assert "matches its TLS settings" in received[0]["error"]
 
 
-async def test_lost_connection_is_redialed() -> None:
+@pytest.mark.parametrize("lost", [Purpose.MAIN, Purpose.PRIORITY])
+async def test_both_connections_are_redialed_if_either_is_lost(lost: Purpose) -> None:
     async with harness() as one, connected_peers(one) as peers:
-        first = peers.peers[2].channel
-        one.connections[-1].close()
-        await until(lambda: peers.peers[2].channel not in (first, None))
+        peer = peers.peers[2]
+        former_channels = (peer.channel, peer.priority_channel, None)
+        one.connections[lost].close()  # they were dialed in this order
+        await until(lambda: peer.channel not in former_channels)
+        await until(lambda: peer.priority_channel not in former_channels)
         peers.send([heartbeat(1, 2)])
         await one.arrived.wait()
 
@@ -314,7 +320,7 @@ async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> No
     [
         (
             Hello(1, CLUSTER, 1, 2),
-            "peer protocol version mismatch: got 1, this is 4; "
+            f"peer protocol version mismatch: got 1, this is {FORMAT_VERSION}; "
             "these builds of Tercet cannot be members of one cluster",
         ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),
@@ -380,7 +386,7 @@ async def test_connection_limit_closes_the_least_recently_active_one() -> None:
         connections = [await active_connection(one) for _ in range(MEMBER_CONNECTIONS_MAX)]
         assert await is_open(connections[0])
         connections.append(await active_connection(one))
-        assert [await is_open(each) for each in connections] == [True, False, True, True, True]
+        assert [each for each in connections if not await is_open(each)] == [connections[1]]
         one.server.disconnect(1)
         assert not any([await is_open(connection) for connection in connections])
         for connection in connections:

@@ -10,7 +10,7 @@ from typing import TypeVar
 import pytest
 import trio
 
-from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, SnapshotChunk, encode
+from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, Purpose, SnapshotChunk, encode
 from tercet.net.channel import read_frames
 from tercet.net.world import Connection, World
 from tercet.sim.engine.engine import SECOND
@@ -339,7 +339,7 @@ def test_throttled_host_is_slower_but_loses_no_wakeup() -> None:
 
 def test_frame_larger_than_window_passes_through_proxy() -> None:
     """The proxy buffers a partial frame, and must open the window so that the sender can complete it."""
-    hello, chunk = Hello(1, 1, 1, 2, (), True), SnapshotChunk(0, (("key", b"k", bytes(1 << 20)),))
+    hello, chunk = Hello(1, 1, 1, 2, (), Purpose.SNAPSHOT), SnapshotChunk(0, (("key", b"k", bytes(1 << 20)),))
 
     async def body(pair: Pair) -> None:
         link = pair.sim.network.links(["a"], ["b"])[0]
