@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -47,6 +47,7 @@ __all__ = [
     "Probe",
     "ReceiveLoop",
     "Rng",
+    "StepGuard",
     "UserCall",
     "UserCode",
     "UserJob",
@@ -328,6 +329,10 @@ class PlainIoWaker(Waker):
 Change: TypeAlias = tuple[str, bytes, "bytes | None"]
 
 
+#: Returns a context within which no commit of a backend runs, such as one that holds the owner's lock.
+StepGuard: TypeAlias = Callable[[], AbstractAsyncContextManager[object]]
+
+
 class BackendView(Protocol):
     """An immutable snapshot of a backend. Close it promptly, because it pins disk space."""
 
@@ -403,11 +408,16 @@ class Backend(Protocol):
     def readers(self) -> int:
         """Return the number of pinned states: the last committed one and every open view."""
 
-    async def defragment(self, *, spare_bytes: int = 0) -> None:
-        """Durably rewrite the file without free space. Must not overlap a commit.
+    async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
+        """Durably rewrite the file without free space, in steps of a few megabytes.
+
+        Commits may run between the steps, and the new file includes them. The number of steps depends only on
+        the size at the start. Cancellation or ``close`` between steps abandons the copy; after ``close``,
+        this raises ``OSError``. Defragmentations must not overlap each other.
 
         Args:
-            spare_bytes: The disk must have this much more free space than the copy needs.
+            spare_bytes: Before each step, the disk must have this much more free space than the copy needs.
+            guard: Entered for each step. An error of the step passes through it.
 
         Raises:
             OSError: There is too little space or no descriptor. Nothing has changed, and no copy remains.

@@ -40,6 +40,7 @@ _EAGER_DEFRAGMENTATION: Final = {
     "net.storage.defrag_schedule._DELAY_MS": 20,
     "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 1,
     "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": 0,
+    "sim.world.backend.DEFRAGMENT_STEP_BYTES": 8_192,
 }
 #: With these knobs, members truncate their logs and rotate their WAL segments several times per second.
 _SHORT_LOG: Final = {"snapshot_count": 5, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}

@@ -16,7 +16,8 @@ import errno
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from struct import Struct as Layout
 from typing import Final, TypeAlias, TypeVar
 
@@ -27,7 +28,7 @@ import trio
 from tercet.core.errors import Corruption
 
 from ..common import portable
-from ..world import Change
+from ..world import Change, StepGuard
 from .thread_pool import DiskThreads
 
 __all__ = ["OnDamage", "RealBackend", "map_bytes"]
@@ -44,6 +45,10 @@ _HEAP_BYTES = 768 << 20
 _FREE_BYTES_MIN = 1 << 20
 #: Free space that a defragmentation leaves for the log.
 _DEFRAGMENT_MARGIN_BYTES = 4 << 20
+#: A step of a defragmentation copies this much, and as much again as the commits since the last step wrote.
+_DEFRAGMENT_STEP_BYTES = 4 << 20
+#: There, a row counts as at least this many bytes, which limits the duration of a step of small rows.
+_ROW_BYTES_MIN = 1 << 10
 _NAME_END = b"\0"
 _AFTER_NAME_END = b"\1"
 #: Called with the bucket and key of a corrupt row.
@@ -84,17 +89,18 @@ def _no_address_space(problem: str, path: str) -> OSError:
     return OSError(errno.ENOMEM, problem, path)
 
 
-def map_bytes(path: str, quota_bytes: int = 0) -> int:
+def map_bytes(path: str, quota_bytes: int = 0, expected_bytes: int = 0) -> int:
     """Return the size of the map for a backend file, which need not exist.
 
     Args:
         quota_bytes: A member's quota; negative if it has none. 0 is for a tool, which needs only one map.
+        expected_bytes: The size that the file is about to reach, even if that exceeds the quota.
 
     Raises:
         OSError: ENOMEM, because the limit on address space is too low for a member with this quota.
     """
     limit = portable.address_space_limit()
-    data_bytes = max(quota_bytes, os.path.getsize(path) if os.path.exists(path) else 0)
+    data_bytes = max(quota_bytes, expected_bytes, os.path.getsize(path) if os.path.exists(path) else 0)
     needed = data_bytes + data_bytes // 4 + _MAP_MARGIN_BYTES
     # A defragmentation and a received snapshot map a second file.
     total = 2 * needed + _HEAP_BYTES
@@ -119,9 +125,9 @@ def _is_full(path: str) -> bool:
 class _Environment:
     """A reference-counted LMDB environment."""
 
-    def __init__(self, path: str, on_damage: OnDamage | None, quota_bytes: int) -> None:
+    def __init__(self, path: str, on_damage: OnDamage | None, map_size: int) -> None:
         self.path = path
-        self.handle = _open(path, map_bytes(path, quota_bytes))
+        self.handle = _open(path, map_size)
         #: The largest file for which the map still has its margins; the inverse of ``map_bytes``.
         self.size_limit = (int(self.handle.info()["map_size"]) - _MAP_MARGIN_BYTES) * 4 // 5
         self.users = 1
@@ -259,6 +265,79 @@ class _View:
             raise OSError(errno.EBADF, "the backend was closed")
 
 
+class _Copy:
+    """A compact copy of an environment, which is written in steps while the original takes commits.
+
+    Each step appends the next rows in key order. It first updates the earlier rows that commits have changed,
+    so after each step the copy equals the original up to ``_last_key``. No read transaction lasts longer than
+    a step, so the original keeps reusing its free pages. Steps and commits must not overlap.
+    """
+
+    def __init__(self, original: _Environment, environment: _Environment) -> None:
+        self.environment = environment
+        self._original = original
+        self._last_key = b""  # the highest key that a step has appended
+        self._stale_keys: set[bytes] = set()  # up to ``_last_key``, and changed since the last step
+        self._added_bytes = 0  # written after ``_last_key`` since the last step
+
+    def track(self, changes: Iterable[Change]) -> Iterator[Change]:
+        """Yield the changes of a commit to the original, and record them for the next step."""
+        for bucket, key, value in changes:
+            full_key = _full_key(bucket, key)
+            if full_key <= self._last_key:
+                self._stale_keys.add(full_key)
+            elif value is not None:
+                self._added_bytes += max(CHECKSUM_BYTES + len(value), _ROW_BYTES_MIN)
+            yield bucket, key, value
+
+    def step(self) -> bool:
+        """Write the next part durably, and return whether the copy is complete.
+
+        Raises:
+            OSError: The disk failed or is full.
+            Corruption: The original is corrupt.
+        """
+        with (
+            _translated(self._original.path),
+            self._original.handle.begin(buffers=True) as source,
+            self.environment.handle.begin(write=True) as target,
+        ):
+            for key in sorted(self._stale_keys):
+                stored = source.get(key)
+                if stored is None:
+                    target.delete(key)
+                else:
+                    target.put(key, stored)
+            self._stale_keys.clear()
+            is_complete = self._append_rows(source, target)
+        if (
+            is_complete
+            and self.environment.handle.stat()["entries"] != self._original.handle.stat()["entries"]
+        ):
+            raise self._disorder()
+        return is_complete
+
+    def _append_rows(self, source: lmdb.Transaction, target: lmdb.Transaction) -> bool:
+        """Append the rows of one step with their stored checksums. Return whether no row is left."""
+        # Without the added bytes, a copy might never reach the end of a file that takes large commits.
+        budget = _DEFRAGMENT_STEP_BYTES + self._added_bytes
+        self._added_bytes = 0
+        with source.cursor() as cursor:
+            has_row = cursor.set_range(self._last_key + b"\0")
+            while has_row and budget > 0:
+                self._last_key = bytes(cursor.key())
+                stored = cursor.value()
+                if not target.put(self._last_key, stored, append=True):
+                    raise self._disorder()
+                budget -= max(len(stored), _ROW_BYTES_MIN)
+                has_row = cursor.next()
+        return not has_row
+
+    def _disorder(self) -> Corruption:
+        """Return the error for a damaged key, after which the copy would silently lack rows."""
+        return Corruption(f"the database {self._original.path} is damaged: its keys are out of order")
+
+
 class RealBackend:
     """An LMDB file; see ``net.world.Backend``.
 
@@ -280,19 +359,24 @@ class RealBackend:
         if not os.path.exists(path):
             _create(path)
         self._on_damage = on_damage
-        self._environment = _Environment(path, on_damage, quota_bytes)
+        self._environment = _Environment(path, on_damage, map_bytes(path, quota_bytes))
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
+        self._copy: _Copy | None = None  # of the defragmentation in progress
 
     async def commit(self, changes: Iterable[Change]) -> None:
-        await self._job(lambda: self._environment.write(changes))
+        await self._job(partial(self._write, changes))
         self._refresh()
 
     def commit_now(self, changes: Iterable[Change]) -> None:
         self._check()
-        self._environment.write(changes)
+        self._write(changes)
         self._refresh()
+
+    def _write(self, changes: Iterable[Change]) -> None:
+        copy = self._copy
+        self._environment.write(changes if copy is None else copy.track(changes))
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         return self._current.get(bucket, key)
@@ -324,12 +408,22 @@ class RealBackend:
     def readers(self) -> int:
         return self._environment.users - 1  # exclude the backend's own reference
 
-    async def defragment(self, *, spare_bytes: int = 0) -> None:
+    async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
         old = self._environment
-        self._environment = await self._job(lambda: self._rewrite(spare_bytes))
-        self._current.close()
-        self._current = _View(self._environment)
-        self._sizes = self._environment.measure()
+        try:
+            while self._environment is old:
+                async with guard():
+                    replacement = await self._job(partial(self._copy_step, spare_bytes))
+                    if replacement is not None:
+                        self._environment = replacement
+                        self._current.close()
+                        self._current = _View(replacement)
+                        self._sizes = replacement.measure()
+        except BaseException:
+            if self._copy is not None:
+                with trio.CancelScope(shield=True):
+                    await self._threads.run(self._discard_copy)
+            raise
         if old.users > 1:  # the last view closes it
             old.release()
             return
@@ -337,38 +431,65 @@ class RealBackend:
         with trio.CancelScope(shield=True):
             await self._threads.run(old.release)
 
-    def _rewrite(self, spare_bytes: int) -> _Environment:
-        """Replace the file with a compact copy, and return its environment.
+    def _copy_step(self, spare_bytes: int) -> _Environment | None:
+        """Continue the copy. If that completes it, replace the file and return the new environment."""
+        self._require_space(spare_bytes)
+        if self._copy is None:
+            self._copy = self._begin_copy()
+        if not self._copy.step():
+            return None
+        environment = self._copy.environment
+        self._replace_file(environment)
+        self._copy = None
+        return environment
+
+    def _require_space(self, spare_bytes: int) -> None:
+        """Raise ENOSPC unless the rest of the copy fits on the disk."""
+        # A copy that fills the disk would make the next write to the log fail, which stops the member.
+        copied_bytes = 0 if self._copy is None else self._copy.environment.measure()[1]
+        needed = max(0, self.size_in_use() - copied_bytes) + _DEFRAGMENT_MARGIN_BYTES + spare_bytes
+        free = shutil.disk_usage(os.path.dirname(self._path) or ".").free
+        if free < needed:
+            text = f"the copy needs {needed >> 20} MiB of free space, but the disk has {free >> 20} MiB"
+            raise OSError(errno.ENOSPC, text, self._path)
+
+    def _begin_copy(self) -> _Copy:
+        path = f"{self._path}.defrag"
+        _remove_copy(self._path)
+        try:
+            map_size = map_bytes(path, self._quota_bytes, self.size_in_use())
+            return _Copy(self._environment, _Environment(path, self._on_damage, map_size))
+        except BaseException:
+            _remove_copy(self._path)
+            raise
+
+    def _replace_file(self, copy: _Environment) -> None:
+        """Durably give the complete copy the name of the backend.
 
         Every step that needs space or a descriptor comes before the rename. If one failed after it, later
         commits would go to a deleted file.
         """
-        path, copy = self._path, f"{self._path}.defrag"
-        directory = os.path.dirname(path) or "."
-        # A copy that fills the disk would make the next write to the log fail, which stops the member.
-        needed = self.size_in_use() + _DEFRAGMENT_MARGIN_BYTES + spare_bytes
-        free = shutil.disk_usage(directory).free
-        if free < needed:
-            text = f"the copy needs {needed >> 20} MiB of free space, but the disk has {free >> 20} MiB"
-            raise OSError(errno.ENOSPC, text, path)
-        with ExitStack() as cleanup, ExitStack() as undo:
-            cleanup.callback(_remove_copy, path)
-            cleanup.callback(os.close, folder := portable.open_file(directory, os.O_RDONLY))
-            cleanup.callback(os.close, file := portable.open_file(copy, os.O_RDWR | os.O_CREAT | os.O_TRUNC))
-            with _translated(path):
-                self._environment.handle.copyfd(file, compact=True)
+        path = self._path
+        with ExitStack() as descriptors:
+            directory = portable.open_file(os.path.dirname(path) or ".", os.O_RDONLY)
+            descriptors.callback(os.close, directory)
+            file = portable.open_file(copy.path, os.O_RDWR)
+            descriptors.callback(os.close, file)
             portable.sync_file(file)
-            environment = _Environment(copy, self._on_damage, self._quota_bytes)
-            undo.callback(environment.release)
-            os.replace(copy, path)
+            os.replace(copy.path, path)
             try:
-                os.replace(f"{copy}-lock", f"{path}-lock")  # open views keep the old lock file
-                portable.sync_file(folder)
+                os.replace(f"{copy.path}-lock", f"{path}-lock")  # open views keep the old lock file
+                portable.sync_file(directory)
             except OSError as error:
                 raise Corruption(f"cannot complete the replacement of {path}: {error.strerror}") from error
-            undo.pop_all()
-        environment.path = path
-        return environment
+        copy.path = path
+
+    def _discard_copy(self) -> None:
+        assert self._copy is not None
+        environment = self._copy.environment
+        self._copy = None
+        environment.release()
+        _remove_copy(self._path)
 
     def close(self) -> None:
         if not self._closed:

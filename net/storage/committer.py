@@ -19,8 +19,8 @@ from __future__ import annotations
 import gc
 import posixpath
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Final
 
@@ -118,9 +118,9 @@ class Committer:
         self._node: Node | None = None
         self._waker = Waker()  # wakes ``run`` when it is idle
         self._quiet_waker = Waker()  # wakes ``run`` while it collects a few small entries
-        self._busy = trio.Lock()  # held during a commit, defragmentation or installation
+        self._busy = trio.Lock()  # held during a commit, an installation or a step of a copy
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
-        self._failure: Exception | None = None  # of a commit or a copy, after which changes are lost
+        self._failure: Exception | None = None  # of a write to the backend, after which changes are lost
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
         self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
         quota_bytes = limits.quota_bytes or DEFAULT_QUOTA_BYTES
@@ -164,7 +164,7 @@ class Committer:
         return self._storage.written_bytes - self._saved_wal_bytes + machine.counters.unsaved_kept_bytes
 
     def is_overdue(self) -> bool:
-        """Return whether a commit has been running, or waiting for a copy, for ``OVERDUE_SECONDS``."""
+        """Return whether a commit has been running, or waiting for the lock, for ``OVERDUE_SECONDS``."""
         began = self._commit_began
         return began is not None and self._world.clock.monotonic() - began >= OVERDUE_SECONDS
 
@@ -281,8 +281,8 @@ class Committer:
     async def defragment(self, *, spare_bytes: int = 0) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.
 
-        The member keeps serving, but commits wait while the file is copied. Like ``commit``, this must not be
-        cancelled. It extends the file by at most a few times ``_REPACK_BYTES_MIN``, unless a view is open.
+        Commits continue between the steps of a copy. Like ``commit``, this must not be cancelled. Repacking
+        extends the file by at most a few times ``_REPACK_BYTES_MIN``, unless a view is open.
 
         Args:
             spare_bytes: See ``Backend.defragment``.
@@ -342,21 +342,37 @@ class Committer:
                 await self._world.clock.sleep(COMMIT_SECONDS)
 
     async def _copy_backend(self, spare_bytes: int) -> None:
-        async with self._busy:
-            await stall(self._world, self._world.probe.point("committer.defragment.before"))
-            self.space.temporary_files.add("copy")
-            try:
-                await self.backend.defragment(spare_bytes=spare_bytes)
-            except Corruption as error:
-                # The copy may have replaced the file. A commit that waits for the lock would then write to
-                # the deleted file, and release the log behind it before the member has stopped.
-                self._failure = error
+        """Copy the backend in steps. The lock is fair, so a commit waits for at most one of them."""
+        await stall(self._world, self._world.probe.point("committer.defragment.before"))
+        backend = self.backend
+        guard = partial(self._exclusive, fatal=Corruption)
+        self.space.temporary_files.add("copy")
+        try:
+            await backend.defragment(spare_bytes=spare_bytes, guard=guard)
+        except OSError:
+            if self.backend is backend:  # otherwise a received snapshot has replaced it between two steps
                 raise
-            finally:
-                self.space.temporary_files.discard("copy")
-            await stall(self._world, self._world.probe.point("committer.defragment.after"))
+        finally:
+            self.space.temporary_files.discard("copy")
+        await stall(self._world, self._world.probe.point("committer.defragment.after"))
         await self.space.measure()  # the operator may disarm the alarm and write immediately
         self._notify_commit()
+
+    @asynccontextmanager
+    async def _exclusive(self, *, fatal: type[Exception]) -> AsyncIterator[None]:
+        """Hold the lock for work that may replace the file. After a ``fatal`` error, all later work fails.
+
+        Another task can get the lock before the member has stopped. A commit would then write to the deleted
+        file and release the log behind it, and a copy would overwrite a received snapshot.
+        """
+        async with self._busy:
+            if self._failure is not None:
+                raise self._failure
+            try:
+                yield
+            except fatal as error:
+                self._failure = error
+                raise
 
     def when_compacted(self, done: Callable[[None], None]) -> None:
         """Call ``done`` when pending compactions finish: immediately, or later from the committer's task."""
@@ -440,7 +456,7 @@ class Committer:
             loaded = await self._world.compute.run(partial(load_machine, received))
         await stall(self._world, self._world.probe.point("committer.install.staged"))
         disk = self._world.disk
-        async with self._busy:
+        async with self._exclusive(fatal=Exception):
             received.close()
             old = self.backend  # the current state machine still reads from it
             await disk.offload(partial(disk.rename, f"{self._path}.new", self._path))

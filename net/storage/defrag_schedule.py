@@ -19,7 +19,7 @@ _RECLAIMABLE_BYTES_MIN: Final = 16 << 20
 _RECLAIMABLE_PERCENT_MIN: Final = 40
 #: It starts after 1 to 2 times this delay, so that members that apply one compaction do not start together.
 _DELAY_MS: Final = 2_000
-#: Backend commits wait during a copy. The pause after a defragmentation is this multiple of its duration.
+#: A copy competes with commits for the disk. The pause after one is this multiple of its duration.
 _PAUSE_FACTOR: Final = 10
 #: The minimum pause after a failure, such as a disk without room for the copy, as a multiple of the delay.
 _RETRY_FACTOR: Final = 15

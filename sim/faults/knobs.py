@@ -150,6 +150,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "limits.peer_calls": (8,),
     "net.server.services.renewals._FEW_KEYS": (0, 1),
     "sim.world.backend.THREAD_DELAY_MS": (5, 20),
+    "sim.world.backend.DEFRAGMENT_STEP_BYTES": (4_096, 16_384),
     # Runs with the fault stalled-readers have much smaller values: ``slow_work.SMALL_RESPONSE_MEMORY``.
     "net.response_memory.CONNECTION_BYTES": (4 << 20,),
     "net.response_memory.MEMBER_BYTES": (8 << 20,),

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from typing import Final
 from zlib import crc32
 
-from tercet.net.world import Change
+from tercet.net.world import Change, StepGuard
 
 from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State, bytes_in_use
 from .disk import SimDisk
@@ -37,6 +37,10 @@ THREAD_DELAY_MS: Final = 0
 #: consecutive pages for a value, so a file with values of mixed sizes grows to 2 or 3 times the size in use.
 FRAGMENTED_PERCENT: Final = 0
 _FRAGMENTED_FACTOR_MAX: Final = 3
+#: A knob: the bytes that one step of a defragmentation copies. Commits may run between the steps.
+DEFRAGMENT_STEP_BYTES: Final = 4 << 20
+#: A slow copy (``SimDisk.copy_ns``) stands for a large file, so it has steps of at most this duration.
+_DEFRAGMENT_STEP_NS: Final = 100_000_000
 #: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
 VIEWS_MAX: Final = 120
 _FILE_BYTES_MAX: Final = 1 << 40  # a simulated process has no limit on address space
@@ -95,7 +99,7 @@ class SimBackend:
         self._inode = inode  # has the newest commit, even if its caller has not resumed
         self._closed = False  # ``close`` was called
         self._has_failed = False  # a commit has raised ``OSError``
-        self._is_writing = False  # a commit or a defragmentation is in progress
+        self._is_writing = False  # a commit or a step of a defragmentation is in progress
         self._views: dict[_View, None] = {}  # the open results of ``view``, oldest first
         self._borrowed: dict[tuple[str, bytes], bytearray] = {}  # copies of rows, by bucket and key
         self._current = _View(inode.state, process, {})  # the last commit that has returned
@@ -150,7 +154,7 @@ class SimBackend:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Enforce the rule that commits and defragmentations do not overlap."""
+        """Enforce the rule that commits and the steps of a defragmentation do not overlap."""
         self._process.check()
         assert not self._is_writing, "a commit or a defragmentation of this backend is already in progress"
         self._is_writing = True
@@ -244,14 +248,26 @@ class SimBackend:
     def readers(self) -> int:
         return 1 + len(self._views)
 
-    async def defragment(self, *, spare_bytes: int = 0) -> None:
+    async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
+        copy_ns = self._disk.copy_ns
+        steps = 1 + max(self._inode.in_use() // DEFRAGMENT_STEP_BYTES, copy_ns // _DEFRAGMENT_STEP_NS)
+        for _ in range(steps - 1):
+            async with guard():
+                await self._copy_step(copy_ns // steps, spare_bytes)
+        async with guard():
+            await self._copy_step(copy_ns // steps, spare_bytes)
+            self._inode = self._disk.replace_backend(self._inode, self._process)
+            self._views = {}  # the open ones keep the replaced file
+            self._refresh()
+
+    async def _copy_step(self, duration_ns: int, spare_bytes: int) -> None:
+        """Take the time of one step, and fail unless the disk has room for the whole copy."""
         await self._disk.start_job()
         with self._writing():
+            if duration_ns:
+                await self._disk.keep_busy(self._process, duration_ns)
             state, _, checksum = self._with_changes(())
-            await self._write(state, self._inode.in_use() + spare_bytes, checksum)  # the copy needs space too
-        self._inode = self._disk.replace_backend(self._inode, self._process)
-        self._views = {}  # the open ones keep the replaced file
-        self._refresh()
+            await self._write(state, self._inode.in_use() + spare_bytes, checksum)
 
     def close(self) -> None:
         assert not (self._is_writing and self._process.alive), "the backend was closed during a commit"

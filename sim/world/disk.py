@@ -99,6 +99,7 @@ class SimDisk:
         self.rng = stream(engine.seed, "disk", host.name)
         self.sync_latency_ns = 200_000 + self.rng.randrange(800_000)
         self.slow_factor = 1
+        self.copy_ns = 0  # how long the copy of a backend takes, in addition to its sync
         self.error_rate = 0.0
         self.capacity: int | None = None
         #: ``space`` ignores ``capacity``, as it would a user's disk quota, so a member gets no warning.
@@ -429,7 +430,11 @@ class SimDisk:
         """Wait for a handoff to or from a disk thread: a random time, by default up to 1/8 of an fsync."""
         process.check()
         limit_ns = limit_ns or self.sync_latency_ns * self.slow_factor >> 3
-        due = self.program_now() + self.rng.randint(0, limit_ns)
+        await self.keep_busy(process, self.rng.randint(0, limit_ns))
+
+    async def keep_busy(self, process: Process, duration_ns: int) -> None:
+        """Wait for work in a disk thread, which cannot be cancelled."""
+        due = self.program_now() + duration_ns
         self.busy_until = max(self.busy_until, due)
         waiter = Waiter(process)
         self.engine.at(due, lambda _: waiter.fire())

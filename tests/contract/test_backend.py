@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, nullcontext
 
 import pytest
 import trio
@@ -81,6 +83,80 @@ def test_view_is_isolated_from_later_commits(machine: Machine) -> None:
         with pytest.raises(OSError, match="closed"):
             view.get("rows", b"0000")
         backend.close()
+
+    machine.run(body)
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.net.real.backend._DEFRAGMENT_STEP_BYTES", 20_000)
+    monkeypatch.setattr("tercet.sim.world.backend.DEFRAGMENT_STEP_BYTES", 20_000)
+
+
+@pytest.mark.usefixtures("small_steps")
+def test_defragment_includes_the_commits_between_its_steps_and_outruns_them(machine: Machine) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/backend"
+        backend = world.disk.open_backend(path)
+        rng = random.Random(1)
+        expected = {b"%04d" % number: rng.randbytes(2000) for number in range(0, 200, 2)}
+        await backend.commit([("rows", key, value) for key, value in expected.items()])
+        steps = 0
+
+        @asynccontextmanager
+        async def commit_first() -> AsyncIterator[None]:
+            nonlocal steps
+            steps += 1
+            assert steps < 30
+            deleted = rng.sample(sorted(expected), 5)
+            written = {b"%04d" % rng.randrange(200): rng.randbytes(2000) for _ in range(5)}
+            written[b"last%02d" % steps] = bytes(50_000)  # more than one step copies
+            await backend.commit([("rows", key, None) for key in deleted])
+            backend.commit_now([("rows", key, value) for key, value in written.items()])
+            for key in deleted:
+                del expected[key]
+            expected.update(written)
+            yield
+
+        await backend.defragment(guard=commit_first)
+        assert steps > 5
+        assert dict(backend.scan("rows")) == expected
+        backend.close()
+        with closing(world.disk.open_backend(path)) as reopened:
+            assert dict(reopened.scan("rows")) == expected
+
+    machine.run(body)
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("interruption", ["cancel", "close"])
+def test_defragment_that_is_interrupted_between_steps_changes_nothing(
+    machine: Machine, interruption: str
+) -> None:
+    async def body(world: World) -> None:
+        path = f"{machine.folder}/backend"
+        backend = world.disk.open_backend(path)
+        await backend.commit([("rows", b"%04d" % number, bytes(2000)) for number in range(100)])
+        await backend.commit([("rows", b"%04d" % number, None) for number in range(50)])
+        size = backend.size()
+        files = world.disk.list(machine.folder)
+        scope = trio.CancelScope()
+
+        @asynccontextmanager
+        async def interrupt_afterward() -> AsyncIterator[None]:
+            yield
+            if interruption == "cancel":
+                scope.cancel()
+            else:
+                backend.close()
+
+        with scope, pytest.raises(OSError, match="closed") if interruption == "close" else nullcontext():
+            await backend.defragment(guard=interrupt_afterward)
+        backend.close()
+        assert world.disk.list(machine.folder) == files
+        with closing(world.disk.open_backend(path)) as reopened:
+            assert reopened.size() == size
+            assert len(list(reopened.scan("rows"))) == 50
 
     machine.run(body)
 

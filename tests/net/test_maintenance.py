@@ -54,7 +54,7 @@ def test_abandoned_call_loses_no_write(method: str) -> None:
     (errno.EIO, Status.UNKNOWN),
 ])  # fmt: skip
 def test_failed_defragmentation_returns_its_cause(number: int, code: Status) -> None:
-    async def fail(*, spare_bytes: int) -> None:
+    async def fail(**options: object) -> None:
         await trio.lowlevel.checkpoint()
         raise OSError(number, "the cause")
 

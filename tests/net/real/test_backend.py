@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tercet.core.errors import Corruption
 from tercet.net.real.backend import RealBackend, _Environment
 from tercet.net.real.thread_pool import DiskThreads
 
@@ -133,6 +134,24 @@ async def test_defragment_on_a_full_disk_changes_nothing(
         await backend.defragment()
     assert failed.value.errno == errno.ENOSPC
     await _assert_usable(backend, tmp_path / "backend")
+
+
+@pytest.mark.parametrize("step_bytes", [1, 1 << 20])
+async def test_defragment_does_not_drop_the_rows_after_a_damaged_key(
+    step_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.net.real.backend._DEFRAGMENT_STEP_BYTES", step_bytes)
+    path = tmp_path / "backend"
+    backend = RealBackend(str(path), DiskThreads(1))
+    await backend.commit([("b", b"key%d" % number, b"value") for number in range(9)])
+    backend.close()
+    damaged = path.read_bytes().replace(b"key1", b"key7")
+    path.write_bytes(damaged)
+    backend = RealBackend(str(path), DiskThreads(1))
+    with pytest.raises(Corruption, match="out of order"):
+        await backend.defragment()
+    backend.close()
+    assert path.read_bytes() == damaged
 
 
 def test_interrupted_creation_leaves_no_damaged_backend(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import ClassVar
@@ -420,6 +420,41 @@ class Receiver(CrashRun):
             self.acknowledged = index
             await member.committer.commit()
         member.close()
+
+
+@pytest.mark.parametrize("does_install_fail", [False, True])
+def test_copy_never_overwrites_a_snapshot_that_arrives_between_its_steps(
+    does_install_fail: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.sim.world.backend.DEFRAGMENT_STEP_BYTES", 100)
+    SnapshotSource.prepare()
+
+    async def fail(*arguments: object) -> None:
+        raise StorageFailed("the disk has failed")
+
+    async def body(world: World) -> None:
+        member = await OpenMember.open(world)
+        committer = member.committer
+        await member.node.append_and_apply(1)
+        await committer.commit()
+        staging = await committer.receive()
+        await staging.commit(SnapshotSource.rows)
+        if does_install_fail:
+            monkeypatch.setattr(member.storage, "restart_at", fail)
+
+        async def defragment() -> None:
+            with pytest.raises(StorageFailed) if does_install_fail else nullcontext():
+                await committer.defragment()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(defragment)
+            with suppress(StorageFailed):
+                member.node.machine = await committer.install(staging, HardState(TERM, 0xA1, ENTRIES - 8))
+                member.node.persisted = ENTRIES - 8
+        member.close()
+        assert (await OpenMember.open(world)).committer.meta.index == ENTRIES - 8
+
+    run_in_world(body)
 
 
 class SnapshotSource:

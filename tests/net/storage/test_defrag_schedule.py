@@ -64,6 +64,23 @@ def test_members_shrink_their_files_if_much_is_free(deleted: int, is_enabled: bo
     in_cluster(test, auto_defrag=is_enabled)
 
 
+@pytest.mark.costly
+def test_sole_member_accepts_writes_throughout_a_slow_copy() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        sim.host("n1").disk.copy_ns = 6_000_000_000
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            await free(client, 30)
+            for number in range(24):
+                await client.put(b"new%d" % number, bytes(2_000), timeout=1)
+                await sim.sleep(0.5)
+        assert logged(sim, "starting defragment") == 1
+        assert file_bytes(cluster) < _FULL_BYTES
+
+    with override_knobs({"net.server.services.write_queue.BACKLOG_BYTES": 4_000}):
+        in_cluster(test, members=1)
+
+
 def test_obsolete_records_in_live_chunks_count_as_reclaimable() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:

@@ -252,4 +252,4 @@ async def test_defragmentation_of_a_file_without_free_pages_hardly_extends_it(tm
         await committer.defragment()
         assert max(sizes) < before + (1 << 20)
         assert backend.size() < before - 500_000
-        assert committer.reclaimable_bytes() == 0
+        assert committer.reclaimable_bytes() < 64 << 10  # the pages that the last steps of the copy freed
