@@ -38,7 +38,7 @@ from .node.node import Limits, Node
 from .node.peer_calls import PeerCalls
 from .node.startup_gate import StartupGate
 from .parts import MemberParts
-from .peers.server import HELLO_SECONDS, PeerServer
+from .peers.server import HELLO_TIMEOUTS, PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
 from .server.console.handler import Console
@@ -164,16 +164,21 @@ class _Member:
         self._ready = trio.Event()
         self._failed = False
         # The time for a peer's greeting. The check of a client certificate's names waits for the name server.
-        self._hello_seconds = (
-            HANDSHAKE_SECONDS if config.peer_tls.wants_client_certificates else HELLO_SECONDS
-        )
+        self._hello_seconds = HELLO_TIMEOUTS * config.peer_timeout
+        if config.peer_tls.wants_client_certificates:
+            self._hello_seconds = max(self._hello_seconds, HANDSHAKE_SECONDS)
         identity = Identity(start.identity.cluster_id, start.identity.member_id)
         flusher = Flusher()
 
         self._peers = self._create_peers(identity)
         # The node and the snapshot driver need each other, so the driver looks the node up when it is called.
         self._snapshots = SnapshotDriver(
-            world, identity.member_id, lambda event: self.node.post_event(event), self._peers, self._committer
+            world,
+            identity.member_id,
+            lambda event: self.node.post_event(event),
+            self._peers,
+            self._committer,
+            config.peer_timeout,
         )
         self.node: Node = Node(
             world,
@@ -219,6 +224,7 @@ class _Member:
             dialer,
             config.shared_limits.peer_calls,
             self._hello_seconds,
+            peer_timeout=config.peer_timeout,
             requires_certificates=is_tls_only and config.peer_tls.wants_client_certificates,
         )
 
@@ -254,6 +260,7 @@ class _Member:
             snapshot_handler=self._snapshots.serve,
             outgoing=self._peers,
             hello_seconds=self._hello_seconds,
+            peer_timeout=config.peer_timeout,
         )
         self._peers.serve = self._peer_server.serve
 

@@ -190,7 +190,7 @@ def limits_phrases() -> list[str]:
         f"watchers, at most {watch._MAX_WATCHES:,}",
         f"the first is {transport.BACKOFF_INITIAL} |",
         f"ping each peer every {seconds(pings.PING_SECONDS)}",
-        f"after {seconds(peer_server.IDLE_SECONDS)} to {seconds(2 * peer_server.IDLE_SECONDS)} of silence",
+        f"after {peer_server.IDLE_TIMEOUTS} to {2 * peer_server.IDLE_TIMEOUTS} peer timeouts of silence",
         f"by adding {size(server_limits._GRPC_OVERHEAD_BYTES)}",
         f"batches are split near {size(peer.BATCH_BYTES)}",
         f"in-flight window of {size(MEMBER.max_inflight_bytes)}",

@@ -20,7 +20,7 @@ from ..world import Clock
 
 __all__ = ["PING_SECONDS", "Pings", "Pongs"]
 
-PING_SECONDS: Final = 1.0
+PING_SECONDS: Final = 1.0  # Fixed: a ping is sent without waiting for the previous pong
 #: Maximum number of unacknowledged pings per connection.
 PINGS_MAX: Final = 64
 #: Send an unsolicited pong after both this much time and this much data; a trickle does not prove liveness.

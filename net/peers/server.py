@@ -49,12 +49,13 @@ from ..world import Connection, World
 from .pings import Pongs
 from .v2_stats import Traffic
 
-__all__ = ["HELLO_SECONDS", "PeerServer"]
+__all__ = ["HELLO_TIMEOUTS", "PeerServer"]
 
 MEMBER_CONNECTIONS_MAX: Final = 8  # active main and priority connections per member
-HELLO_SECONDS: Final = 5.0
-IDLE_SECONDS: Final = 10.0  # close a connection that is idle for this long
-ETCD_WARNING_SECONDS: Final = 60.0  # between warnings about etcd members, which redial constantly
+HELLO_TIMEOUTS: Final = 5  # peer timeouts for the other side's part of the handshake
+IDLE_TIMEOUTS: Final = 10  # close a connection that is idle for this many peer timeouts
+#: Between warnings about etcd members, which redial constantly. Fixed: affects only the log.
+ETCD_WARNING_SECONDS: Final = 60.0
 
 _ETCD_REQUESTS: Final = (b"GET /raft/", b"POST /raft")
 _ETCD_PEER: Final = "the peer uses etcd's Raft protocol; Tercet and etcd members cannot share a cluster"
@@ -86,6 +87,7 @@ class PeerServer:
     """Serves incoming peer connections: ``deliver`` receives messages and ``call_handler`` handles calls.
 
     ``hello_seconds`` limits the time until the hello has arrived, including the TLS handshake.
+    ``peer_timeout`` is as in ``MemberConfig``.
     """
 
     def __init__(
@@ -99,10 +101,12 @@ class PeerServer:
         http_handler: HttpHandler | None = None,
         snapshot_handler: SnapshotHandler | None = None,
         outgoing: Outgoing | None = None,
-        hello_seconds: float = HELLO_SECONDS,
+        hello_seconds: float = HELLO_TIMEOUTS,
+        peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
     ) -> None:
         self._outgoing = outgoing
         self._hello_seconds = hello_seconds
+        self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
         self._world = world
         self._identity = identity
         self._admission = admit
@@ -301,7 +305,7 @@ class PeerServer:
     async def _close_when_idle(self, activity: _Activity, scope: trio.CancelScope) -> None:
         while True:
             activity.something = False
-            await self._world.clock.sleep(IDLE_SECONDS)
+            await self._world.clock.sleep(self._idle_seconds)
             if not activity.something:
                 scope.cancel()
                 return

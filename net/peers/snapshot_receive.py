@@ -36,10 +36,10 @@ from ..world import Backend, Connection, World
 
 __all__ = ["SnapshotReceiver"]
 
-#: Idle timeout for the sender.
-IDLE_SECONDS: Final = 10.0
+#: Peer timeouts for which the sender may be silent.
+IDLE_TIMEOUTS: Final = 10
 #: Interval of keepalive acknowledgments, which continue while the disk is slow.
-ACK_SECONDS: Final = 1.0
+ACK_SECONDS: Final = 1.0  # Fixed: the receiver sends them without waiting for a response
 #: Chunks written per commit.
 COMMIT_CHUNKS: Final = 8
 
@@ -91,6 +91,7 @@ class SnapshotReceiver:
         discard: Deletes a staging backend.
         deliver: Called with the request when the snapshot is complete. ``take`` or ``forget`` must follow.
         require_space: Raises ``OSError`` if the disk has no room for this many more bytes.
+        peer_timeout: Seconds; see ``MemberConfig.peer_timeout``.
     """
 
     def __init__(
@@ -101,8 +102,10 @@ class SnapshotReceiver:
         discard: Callable[[Backend], None],
         deliver: Callable[[SnapshotRequest], None],
         require_space: Callable[[int], Awaitable[None]],
+        peer_timeout: float,
     ) -> None:
         self._world = world
+        self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
         self._member_id = member_id
         self._create = create
         self._discard = discard
@@ -201,7 +204,7 @@ class SnapshotReceiver:
         """Return the next frames, however slowly they arrive, or [] on EOF or idle timeout."""
         while True:
             data = b""
-            with self._world.clock.timeout(IDLE_SECONDS):
+            with self._world.clock.timeout(self._idle_seconds):
                 data = await connection.receive(RECEIVE_BYTES)
             frames = decoder.feed(data)
             if frames or not data:

@@ -46,10 +46,11 @@ TRANSFERS_MAX: Final = 2
 BYTES_PER_SECOND: Final = 64 << 20
 #: Give up after this many consecutive connections without progress.
 ATTEMPTS_MAX: Final = 5
-RETRY_SECONDS: Final = 0.2
-#: Idle timeout for the receiver, which acknowledges every second even if its disk is slow.
-IDLE_SECONDS: Final = 5.0
-#: Timeout for a receiver that acknowledges but makes no progress.
+RETRY_SECONDS: Final = 0.2  # Fixed: a pause between attempts, which limits none of them
+#: Peer timeouts for which the receiver may be silent. It acknowledges every second even if its disk is slow.
+IDLE_TIMEOUTS: Final = 5
+#: Timeout for a receiver that acknowledges but makes no progress. Fixed: it limits one chunk, not the
+#: transfer, so a link needs about 2 kB/s.
 PROGRESS_SECONDS: Final = 120.0
 
 #: Errors that end a connection but not the transfer.
@@ -78,11 +79,18 @@ class SnapshotSender:
     Args:
         open_view: Opens the newest durable state for the given member.
         report: Called when a transfer ends.
+        peer_timeout: Seconds; see ``MemberConfig.peer_timeout``.
     """
 
     def __init__(
-        self, world: World, peers: PeerDialer, open_view: OpenView, report: Callable[[SnapshotSent], None]
+        self,
+        world: World,
+        peers: PeerDialer,
+        open_view: OpenView,
+        report: Callable[[SnapshotSent], None],
+        peer_timeout: float,
     ) -> None:
+        self._peer_timeout = peer_timeout
         self._world = world
         self._peers = peers
         self._open_view = open_view
@@ -136,7 +144,8 @@ class SnapshotSender:
 
     def _begin(self, request: SnapshotRequest) -> _Transfer:
         probe, number = self._world.probe, self._ids.getrandbits(63)
-        transfer = _Transfer(self._world, self._peers, request, self._open_view(request.to), number)
+        source = self._open_view(request.to)
+        transfer = _Transfer(self._world, self._peers, request, source, number, self._peer_timeout)
         index = transfer.offer.request.meta.index
         probe.log("info", "sending database snapshot", to=f"{request.to:x}", index=index)
         probe.point("snapshot.send.begun")
@@ -153,7 +162,9 @@ class _Transfer:
         request: SnapshotRequest,
         source: tuple[SnapshotMeta, BackendView],
         snapshot_id: int,
+        peer_timeout: float,
     ) -> None:
+        self._peer_timeout = peer_timeout
         meta, self._view = source
         self._clock = world.clock
         self._probe = world.probe
@@ -298,7 +309,7 @@ class _Transfer:
     ) -> SnapshotAck | SnapshotResult:
         """Return the receiver's newest frame. Raises on EOF or idle timeout."""
         frames = []
-        with self._clock.timeout(IDLE_SECONDS):
+        with self._clock.timeout(IDLE_TIMEOUTS * self._peer_timeout):
             frames = await read_frames(connection, decoder)
         if not frames:
             raise ConnectionAbortedError("the receiver timed out or closed the connection")

@@ -39,6 +39,7 @@ class SnapshotDriver:
     Args:
         post_event: Posts an event to the member's core.
         connections: Opens connections to other members.
+        peer_timeout: Seconds; see ``MemberConfig.peer_timeout``.
     """
 
     def __init__(
@@ -48,10 +49,11 @@ class SnapshotDriver:
         post_event: Callable[[Event], None],
         connections: PeerDialer,
         committer: _Committer,
+        peer_timeout: float,
     ) -> None:
         self._probe = world.probe
         self._committer = committer
-        self._sender = SnapshotSender(world, connections, committer.view_for_peer, post_event)
+        self._sender = SnapshotSender(world, connections, committer.view_for_peer, post_event, peer_timeout)
         self._receiver = SnapshotReceiver(
             world,
             member_id,
@@ -59,6 +61,7 @@ class SnapshotDriver:
             committer.discard,
             lambda request: post_event(Receive(request)),
             committer.require_space,
+            peer_timeout,
         )
         #: Serves an incoming snapshot connection.
         self.serve: Callable[[int, Connection, FrameDecoder], Awaitable[None]] = self._receiver.serve

@@ -61,7 +61,7 @@ from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
 from .opening import Opening
 from .pings import PING_SECONDS, Pings
-from .server import HELLO_SECONDS, PeerServer
+from .server import HELLO_TIMEOUTS, PeerServer
 from .v2_stats import Latency, Traffic
 
 __all__ = ["BULK_METHODS", "Peer", "Peers", "peer_samples"]
@@ -70,12 +70,14 @@ __all__ = ["BULK_METHODS", "Peer", "Peers", "peer_samples"]
 BULK_METHODS: Final = frozenset({"console/recording", "machine_calls"})
 #: The messages that carry entries. They use the main connection too.
 _BULK_MESSAGES: Final = frozenset({AppendRequest, ProposeRequest})
-CONNECT_SECONDS: Final = 5.0  # without the lookup, which a slow name server may need longer for
-#: How long a snapshot waits for a reverse connection after its own attempt to dial has failed.
-REVERSE_SECONDS: Final = 5.0
+#: Peer timeouts for connecting. They exclude the lookup, which a slow name server may need longer for.
+CONNECT_TIMEOUTS: Final = 5
+#: Peer timeouts for which a snapshot waits for a reverse connection after its own attempt to dial has failed.
+REVERSE_TIMEOUTS: Final = 5
 #: Maximum number of reverse connections to one peer. Those that it has abandoned stay until they time out.
 REVERSE_CONNECTIONS_MAX: Final = 16
-IDLE_SECONDS: Final = 3.0  # redial if nothing is received for this long
+#: Redial if nothing is received for this many peer timeouts.
+IDLE_TIMEOUTS: Final = 3
 #: Maximum number of unknown peers that are dialed back at a time.
 UNKNOWN_PEERS_MAX: Final = 16
 #: Size limit of the advertised URLs in a hello.
@@ -192,6 +194,7 @@ class Peers:
         dialer: Connects to a URL. The default presents no client certificate.
         calls_max: The calls of one method that may be in flight to one peer; capped at ``CALLS_MAX``.
         hello_seconds: The time that a peer has for its part of the handshake.
+        peer_timeout: Seconds; see ``MemberConfig.peer_timeout``. The other timeouts are multiples of it.
         requires_certificates: Whether the peer port admits only peers with a verified certificate. Then
             only such peers get a reverse connection.
     """
@@ -204,12 +207,16 @@ class Peers:
         own_urls: tuple[str, ...] = (),
         dialer: Dialer | None = None,
         calls_max: int = CALLS_MAX,
-        hello_seconds: float = HELLO_SECONDS,
+        hello_seconds: float = HELLO_TIMEOUTS,
         *,
+        peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
         requires_certificates: bool = False,
     ) -> None:
         self._requires_certificates = requires_certificates  # of a peer that requests a reverse connection
         self._hello_seconds = hello_seconds
+        self._connect_seconds = CONNECT_TIMEOUTS * peer_timeout
+        self._reverse_seconds = REVERSE_TIMEOUTS * peer_timeout
+        self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
         self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
         self._dialer = dialer or Dialer(world)
@@ -412,7 +419,7 @@ class Peers:
 
     async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening) -> None:
         """Make one attempt, and offer the connection. Raises as ``open_for_snapshot`` does."""
-        connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
+        connection = await self._dialer.dial(url, first_address=lap, timeout=self._connect_seconds)
         try:
             decoder = await self._handshake(peer, connection, opening.purpose)
         except BaseException:
@@ -475,7 +482,7 @@ class Peers:
                     peer.mark_reached()
                 except (OSError, PeerProtocolError):
                     if peer.channel is not None:  # the peer is running, so it may still dial
-                        await self._world.clock.sleep(REVERSE_SECONDS)
+                        await self._world.clock.sleep(self._reverse_seconds)
                     if opening.result is None:
                         raise
             assert opening.result is not None
@@ -526,7 +533,7 @@ class Peers:
         """Dial a reverse connection and serve it. After a failure, the peer asks again."""
         with suppress(OSError, trio.ClosedResourceError):
             try:
-                connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
+                connection = await self._dialer.dial(url, first_address=lap, timeout=self._connect_seconds)
             finally:
                 peer.reverse_dials.remove(purpose)
             with closing(connection):
@@ -605,7 +612,7 @@ class Peers:
         while True:
             pings.send()
             await clock.sleep(PING_SECONDS)
-            if clock.monotonic() - pings.alive_at > IDLE_SECONDS:
+            if clock.monotonic() - pings.alive_at > self._idle_seconds:
                 scope.cancel()
                 return
 
@@ -622,12 +629,12 @@ def _opening(peer: Peer, purpose: Purpose) -> Iterator[Opening]:
 
 
 #: Initial and maximum retry delay in seconds. The delay doubles after each failure.
-BACKOFF_INITIAL: Final = 0.05
-BACKOFF_MAX: Final = 1.0
+BACKOFF_INITIAL: Final = 0.05  # Fixed: a pause between attempts, which limits none of them
+BACKOFF_MAX: Final = 1.0  # Fixed: likewise
 #: Warn after an outage of this many seconds and each time it doubles; members rarely start simultaneously.
-WARN_SECONDS: Final = 5.0
+WARN_SECONDS: Final = 5.0  # Fixed: affects only the log
 #: A shorter connection does not reset the backoff, so a peer that hangs up is not redialed in a tight loop.
-STEADY_SECONDS: Final = 1.0
+STEADY_SECONDS: Final = 1.0  # Fixed: affects only the pause before the next attempt
 
 
 class Backoff:

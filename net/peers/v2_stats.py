@@ -11,7 +11,7 @@ __all__ = ["Latency", "Traffic"]
 #: Rates are computed over this many recent batches.
 _RECENT: Final = 200
 #: Rates drop to 0 after this much idle time.
-_QUIET_SECONDS: Final = 1.0
+_QUIET_SECONDS: Final = 1.0  # Fixed: affects only the reported rates
 
 
 class Traffic:

@@ -30,7 +30,7 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.connection_limits import ConnectionLimiter
 from tercet.net.node.node import Node
 from tercet.net.peers import snapshot_send, transport
-from tercet.net.peers.server import HELLO_SECONDS, PeerServer, _Calls
+from tercet.net.peers.server import HELLO_TIMEOUTS, PeerServer, _Calls
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.request_memory import RequestMemory
 from tercet.net.response_memory import ResponseMemory
@@ -335,7 +335,11 @@ class _Member:
             yield _Wait("a received snapshot is neither installed nor discarded", received, seconds=1.0)
         sender = self._components[snapshot_send.SnapshotSender]
         if sender._sending and (positions := _transfer_positions(sender)):
-            yield _Wait("a snapshot transfer neither advances nor fails", positions, _attempt_seconds())
+            yield _Wait(
+                "a snapshot transfer neither advances nor fails",
+                positions,
+                _attempt_seconds(node.limits.peer_timeout),
+            )
         if node.state.leadership is not None:
             for peer in node.state.leadership.progress:
                 if peer.state == ProgressState.SNAPSHOT and peer.node_id not in sender._sending:
@@ -468,9 +472,10 @@ def _transfer_positions(sender: snapshot_send.SnapshotSender) -> set[tuple[objec
     return {(transfer, transfer.attempts, transfer._next - len(transfer._window)) for transfer in transfers}
 
 
-def _attempt_seconds() -> float:
+def _attempt_seconds(peer_timeout: float) -> float:
     """Return the longest time for which an attempt to send a snapshot can continue without progress."""
-    connecting = LOOKUP_SECONDS_MAX + transport.CONNECT_SECONDS + HELLO_SECONDS + transport.REVERSE_SECONDS
+    timeouts = transport.CONNECT_TIMEOUTS + HELLO_TIMEOUTS + transport.REVERSE_TIMEOUTS
+    connecting = LOOKUP_SECONDS_MAX + timeouts * peer_timeout
     # One idle timeout may pass before the first acknowledgment, and one after the last.
-    waiting = snapshot_send.PROGRESS_SECONDS + 2 * snapshot_send.IDLE_SECONDS
+    waiting = snapshot_send.PROGRESS_SECONDS + 2 * snapshot_send.IDLE_TIMEOUTS * peer_timeout
     return connecting + waiting + snapshot_send.RETRY_SECONDS * snapshot_send.ATTEMPTS_MAX + _DEADLINE_SECONDS

@@ -80,18 +80,27 @@ def test_reads_and_renewals_do_not_wait_behind_entries(writes_through: str) -> N
 
 
 @pytest.mark.costly
-def test_members_connect_and_serve_if_a_round_trip_outlasts_the_default_timeouts() -> None:
+def test_member_connects_and_receives_a_snapshot_if_a_round_trip_takes_12_seconds() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
+        for name in cluster.names:
+            sim.kill(name)
+            cluster.reconfigure(name, heartbeat_interval_ms=6_000, election_timeout_ms=60_000)
+        cluster.states.clear()
+        cluster.start()
+        await sim.sleep(130)
         leader, follower = await leader_and_follower(sim, cluster)
-        add_latency(sim, cluster, 1.75)
         sim.kill(follower)
-        sim.restart(follower)
-        await sim.sleep(60)
+        async with cluster.client("c1", (url(leader),)) as client:
+            for number in range(30):
+                await client.put(b"key", b"%d" % number)
+                await sim.sleep(0.2)
+        add_latency(sim, cluster, 6)
         lost_connections = log_count(sim, leader, LOST)
-        async with cluster.client("c1", (url(follower),), request_timeout=60) as client:
-            await client.put(b"key", b"value")
-            assert (await client.get(b"key")).kvs
-        await sim.sleep(30)
+        sim.restart(follower)
+        await sim.sleep(240)
+        assert log_count(sim, follower, "applied snapshot") == 1
+        async with cluster.client("c2", (url(follower),), request_timeout=60) as client:
+            assert (await client.get(b"key")).kvs[0].value == b"29"
         assert log_count(sim, leader, LOST) == lost_connections
 
-    in_cluster(test, heartbeat_interval_ms=450, election_timeout_ms=4_500)
+    in_cluster(test, snapshot_count=5, snapshot_catchup_entries=2)

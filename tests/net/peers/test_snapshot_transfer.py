@@ -76,7 +76,7 @@ class TransferHarness:
         #: Hooks awaited before each dial (with the member ID) and before each commit on the receiver.
         self.before_dial: Callable[[int], Awaitable[None]] | None = None
         self.before_commit: Callable[[], Awaitable[None]] | None = None
-        self.sender = SnapshotSender(self.here, self, self._open, self.reports.append)
+        self.sender = SnapshotSender(self.here, self, self._open, self.reports.append, peer_timeout=1)
         self.start_receiver()
         self.nursery = nursery
         nursery.start_soon(self.sender.run)
@@ -85,7 +85,13 @@ class TransferHarness:
     def start_receiver(self) -> None:
         """Start a new receiver, losing any partial snapshot."""
         self.receiver = SnapshotReceiver(
-            self.there, 2, self._create, self._discard, self.delivered.append, self._require_space
+            self.there,
+            2,
+            self._create,
+            self._discard,
+            self.delivered.append,
+            self._require_space,
+            peer_timeout=1,
         )
 
     async def _require_space(self, size: int) -> None:
