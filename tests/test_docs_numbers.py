@@ -73,7 +73,7 @@ from tercet.net.server.services import (
 )
 from tercet.net.server.traffic import keys, monitor, sampler, summary
 from tercet.net.server.v2 import watch as v2_watch
-from tercet.net.startup import auto_promote, peer_members
+from tercet.net.startup import auto_promote, peer_members, replay
 from tercet.net.statemachine import (
     attempts,
     clock,
@@ -206,6 +206,8 @@ def storage_phrases() -> list[str]:
     reclaimable = size(defrag_schedule._RECLAIMABLE_BYTES_MIN)
     block = changelog._BLOCK_REVISIONS
     return [
+        f"the newest {replay.REPLAY_BYTES >> 20} to {size(2 * replay.REPLAY_BYTES)} of committed entries",
+        f"in batches of {size(replay.REPLAY_BYTES)}",
         f"once [{size(backlog.UNSAVED_BYTES_MAX)} are unsaved]",
         f"keeps a log of up to {size(committer.PAUSE_RETENTION_BYTES)} for it",
         f"After {seconds(persist.STALL_TIMEOUTS * MEMBER.peer_timeout)} (with the default timers)",

@@ -19,14 +19,18 @@ Old segments are deleted when their entries are no longer needed, so the WAL may
 number. The caller checks that the remaining entries reach back to the state machine's index. A new leader may
 overwrite entries from deleted segments, so a record may start before all remaining entries. A record with a
 base marks an installed snapshot and invalidates everything before it.
+
+To bound its memory, recovery can omit the oldest entries. It omits only those that a hard state has reported
+as committed, because no later record replaces them. A caller that needs them reads the segments again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from ..raft.log import ENTRY_OVERHEAD_BYTES
 from ..raft.types import Entry, HardState
 from .format import (
     HEADER_BYTES,
@@ -67,19 +71,33 @@ class Recovery:
     ``feed`` may raise ``Corruption`` or ``WrongDirectory``. The object must not be used after that.
     """
 
-    def __init__(self, identity: Identity | None) -> None:
-        """Start empty. If ``identity`` is None, accept any owner (for read-only tools)."""
+    def __init__(self, identity: Identity | None, window_bytes: int | None = None) -> None:
+        """Start empty.
+
+        Args:
+            identity: None accepts any owner (for read-only tools).
+            window_bytes: Whenever ``entries`` exceeds twice this size, the oldest committed ones are omitted
+                until this much remains. None keeps all entries.
+        """
         self.hard_state = HardState()
         self.entries: list[Entry] = []
+        self.omitted = 0  # the number of entries that directly precede ``entries`` in the segments
         self.base: tuple[int, int] | None = None  # index and term of the last installed snapshot
         self.next_index = 1  # index of the next entry; earlier ones may be in deleted segments
         self.records = 0
         self.highest: list[int] = []  # the highest entry index in each segment; 0 if it has none
         self.tail: Tail | None = None
         self._identity = identity
+        self._window_bytes = window_bytes
+        self._size_bytes = 0  # of ``entries``
 
     def feed(self, name: str, data: bytes, *, last: bool) -> None:
         """Read one segment. ``last`` must be true for the final one."""
+        for _ in self.feed_in_steps(name, data, last=last):
+            pass
+
+    def feed_in_steps(self, name: str, data: bytes, *, last: bool) -> Iterator[list[Entry]]:
+        """Like ``feed``, but yield the entries as they are omitted. The caller must exhaust the iterator."""
         header = decode_header(name, data)
         self._check_header(name, header, len(data))
         if self.tail is None:
@@ -96,10 +114,26 @@ class Recovery:
             record_start = position.offset
             self._merge(name, record_start, record[0])
             position = record[1]
+            if self._window_bytes is not None and self._size_bytes > 2 * self._window_bytes:
+                yield self._omit_oldest(self._window_bytes)
         # A segment is deleted only after a later one has a record, which repeats the hard state.
         if last and not self.records and header.previous_crc:
             raise corrupt(name, 0, "it is empty, and the segment with the term and the vote is missing")
         self.tail = Tail(name, header, position, torn, data[record_start : position.offset])
+
+    def _omit_oldest(self, window_bytes: int) -> list[Entry]:
+        """Remove and return the committed entries that precede the newest ``window_bytes``."""
+        count = 0
+        for entry in self.entries:
+            remaining_bytes = self._size_bytes - _size_of((entry,))
+            if entry.index > self.hard_state.commit_index or remaining_bytes <= window_bytes:
+                break
+            self._size_bytes = remaining_bytes
+            count += 1
+        oldest = self.entries[:count]
+        del self.entries[:count]
+        self.omitted += count
+        return oldest
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:
         owner, expected_owner = header.identity, self._identity
@@ -127,6 +161,8 @@ class Recovery:
             self.base = record.base
             self.next_index = record.base[0] + 1
             entries.clear()
+            self.omitted = 0
+            self._size_bytes = 0
         if not record.entries:
             return
         self.highest[-1] = max(self.highest[-1], record.entries[-1].index)
@@ -138,13 +174,22 @@ class Recovery:
             highest = first if self.base is None else lowest
         if not lowest <= first <= highest:
             raise corrupt(name, offset, f"entry {first} does not follow entry {highest - 1}")
+        if self.omitted and first < entries[0].index:
+            raise corrupt(name, offset, f"entry {first} replaces a committed entry")
         if entries:  # entries before ``first`` may have been in a deleted segment
-            del entries[max(0, first - entries[0].index) :]
+            kept_count = max(0, first - entries[0].index)
+            self._size_bytes -= _size_of(entries[kept_count:])
+            del entries[kept_count:]
         for expected, entry in enumerate(record.entries, first):
             if entry.index != expected:
                 raise corrupt(name, offset, f"found entry {entry.index}, expected {expected}")
         entries.extend(record.entries)
+        self._size_bytes += _size_of(record.entries)
         self.next_index = entries[-1].index + 1
+
+
+def _size_of(entries: Iterable[Entry]) -> int:
+    return sum([len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in entries])
 
 
 def recover(segments: Iterable[tuple[str, bytes]], identity: Identity | None) -> Recovery:

@@ -1,8 +1,9 @@
 """Recover the Raft state and the state machine from disk at startup.
 
-The WAL holds the persisted Raft state and the backend the applied state; ``match_log`` reconciles them. A new
-member's log starts with the bootstrap entries. ``--force-new-cluster`` appends entries that remove all other
-members. The incarnation number is incremented last, before anything uses it.
+The WAL holds the persisted Raft state and the backend the applied state; ``match_log`` reconciles them. Raft
+starts with the newest entries, and ``net.startup.replay`` applies earlier ones. A new member's log starts
+with the bootstrap entries. ``--force-new-cluster`` appends entries that remove all other members. The
+incarnation number is incremented last, before anything uses it.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
 from .bootstrap import BootstrapResult, save_token
+from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
 
 __all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
@@ -62,6 +64,7 @@ async def recover(
         start.identity,
         directory=config.wal_directory,
         segment_bytes=config.wal_segment_bytes,
+        window_bytes=REPLAY_BYTES,
     )
     resources.callback(storage.close)
     mark_directory(world.disk, config.data_dir)
@@ -75,6 +78,9 @@ async def recover(
 
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
+    if entries and entries[0].index > committer.meta.index + 1:
+        world.probe.log("info", "replaying the WAL", entries=entries[0].index - committer.meta.index - 1)
+        await replay_omitted(storage, committer)
     # The membership in the backend, or None if it has applied no entry yet.
     applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
@@ -200,14 +206,15 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
         raise Corruption(
             f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
         )
+    first_index = entries[0].index - log.omitted if entries else log.next_index
     # The old log begins at or before the snapshot. One that begins later is the new log, which has lost the
     # segment with its base and may hold acknowledged entries.
-    is_new_log = base is None and (entries[0].index if entries else log.next_index) > meta.index
+    is_new_log = base is None and first_index > meta.index
     if meta.installed and base != (meta.index, meta.term) and not is_new_log:
         return True
-    if entries and entries[0].index > meta.base_index + 1:
+    if entries and first_index > meta.base_index + 1:
         raise Corruption(
-            f"the log begins with entry {entries[0].index}, but the backend expects it to start after "
+            f"the log begins with entry {first_index}, but the backend expects it to start after "
             f"entry {meta.base_index}"
         )
     if entries and entries[-1].index < meta.index:
@@ -228,8 +235,8 @@ async def match_log(
     """Check the WAL against the backend and finish an interrupted snapshot installation.
 
     Returns:
-        Raft's initial hard state, the untruncated entries, and the term of the entry before them (0 if
-            unknown).
+        Raft's initial hard state, the untruncated entries that were not omitted, and the term of the entry
+            before them (0 if unknown).
 
     Raises:
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import gc
 import posixpath
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Final
@@ -38,11 +38,12 @@ from tercet.core.backend_schema import (
 )
 from tercet.core.errors import Corruption
 from tercet.core.machine import Machine
-from tercet.core.mvcc.incremental import Steps
+from tercet.core.mvcc.incremental import Steps, finish
 from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
 from tercet.core.raft.membership import meta_of
+from tercet.core.raft.quorum import Configuration
 from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
@@ -278,6 +279,26 @@ class Committer:
                     self._failure = error
                     raise
 
+    async def commit_replayed(self, configuration: Configuration) -> None:
+        """Commit the entries that were applied to ``machine`` at startup, before there is a node.
+
+        Args:
+            configuration: The cluster configuration after the last of them.
+
+        Raises:
+            StorageFailed: The disk failed. The member must stop.
+        """
+        machine = self.machine
+        changes = machine.take_rows()
+        meta = _meta_of(machine, configuration, self.meta.base_index, self.meta.base_term)
+        records = ChunkCommit(self.backend, self._chunks, machine.store)
+        finish(records.prepare(clean=False))
+        await self._write(records, changes, meta)
+        self.meta = meta
+        self._loaded_index = meta.index
+        machine.counters.unsaved_kept_bytes = 0
+        machine.store.mark_persisted(records.records)
+
     async def defragment(self, *, spare_bytes: int = 0) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.
 
@@ -505,20 +526,10 @@ class Committer:
         await _run_in_steps(
             records.prepare(clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes)
         )
-
-        def rows() -> Iterator[Change]:
-            yield from records.rows()
-            yield from changes
-            yield META_BUCKET, META_KEY, encode_meta(meta)
-
         clock = self._world.clock
         started = clock.monotonic()
         await stall(self._world, self._world.probe.point("committer.commit.before"))
-        try:
-            await self.backend.commit(rows())
-        except OSError as problem:
-            raise failure("write", self._path, problem) from problem
-        records.done()
+        await self._write(records, changes, meta)
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
         self.meta, self._saved_wal_bytes = meta, wal_bytes
@@ -531,20 +542,25 @@ class Committer:
         await self._truncate_log(node)
         self._notify_commit()
 
+    async def _write(self, records: ChunkCommit, changes: Iterable[Change], meta: Meta) -> None:
+        """Write prepared records, the other changed rows and ``meta`` in one transaction."""
+
+        def rows() -> Iterator[Change]:
+            yield from records.rows()
+            yield from changes
+            yield META_BUCKET, META_KEY, encode_meta(meta)
+
+        try:
+            await self.backend.commit(rows())
+        except OSError as problem:
+            raise failure("write", self._path, problem) from problem
+        records.done()
+
     # ---- log truncation
 
     def _next_meta(self, machine: Machine, state: RaftState) -> Meta:
         base_index, base_term = self._next_base(state)
-        index, term = machine.applied_index, machine.applied_term
-        return Meta(
-            index,
-            term,
-            machine.store.revision,
-            machine.store.compacted,
-            meta_of(state.configuration, index, term),
-            base_index,
-            base_term,
-        )
+        return _meta_of(machine, state.configuration, base_index, base_term)
 
     def _next_base(self, state: RaftState) -> tuple[int, int]:
         """Return the next log base (index, term): the backend's index minus the retained tail."""
@@ -626,6 +642,21 @@ class Committer:
     def _remove(self, path: str) -> None:
         if self._world.disk.exists(path):
             self._world.disk.remove(path)
+
+
+def _meta_of(machine: Machine, configuration: Configuration, base_index: int, base_term: int) -> Meta:
+    """Return the meta row for the applied state, with a log that starts after ``base_index``."""
+    index = machine.applied_index
+    term = machine.applied_term
+    return Meta(
+        index,
+        term,
+        machine.store.revision,
+        machine.store.compacted,
+        meta_of(configuration, index, term),
+        base_index,
+        base_term,
+    )
 
 
 async def _run_in_steps(steps: Steps[None]) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import msgspec
@@ -77,6 +77,7 @@ class Recovered(msgspec.Struct, frozen=True):
     torn_bytes: int  # removed from the tail; 0 after a clean shutdown
     base: tuple[int, int] | None = None  # (index, term) of the snapshot that replaced the log
     next_index: int = 1  # index of the next entry to append
+    omitted: int = 0  # the number of committed entries before ``entries``; see ``Storage.read_omitted``
 
 
 class Storage:
@@ -103,6 +104,7 @@ class Storage:
         self.written_bytes = 0  # since startup
         self._failure: StorageFailed | None = None
         self._appending = False
+        self._window_bytes: int | None = None  # as passed to ``open``
         self._write_seconds = histogram_of(world.probe, "etcd_disk_wal_write_duration_seconds")
         self._fsync_seconds = histogram_of(world.probe, "etcd_disk_wal_fsync_duration_seconds")
 
@@ -115,6 +117,7 @@ class Storage:
         *,
         directory: str = "",
         segment_bytes: int = SEGMENT_BYTES,
+        window_bytes: int | None = None,
     ) -> tuple[Storage, Recovered]:
         """Open or create the WAL, recover it, and remove a torn tail.
 
@@ -124,6 +127,7 @@ class Storage:
             identity: The expected cluster and member IDs.
             directory: The WAL directory, or "" for the default inside ``data_dir``.
             segment_bytes: Capacity of new segments, at least 4096. They are smaller on a nearly full disk.
+            window_bytes: Limits the committed entries that are returned, as in ``Recovery``. None: no limit.
 
         Raises:
             DirectoryLocked: Another process holds the directory.
@@ -152,6 +156,7 @@ class Storage:
 
         # From here on, ``storage`` owns the lock, so every failure must close it.
         storage = cls(world, directory, lock, identity, segment_bytes)
+        storage._window_bytes = window_bytes
         try:
             # The previous process may have been killed before it synced these directories.
             for path in directories:
@@ -169,6 +174,23 @@ class Storage:
     def directory(self) -> str:
         """The directory of the segments."""
         return self._directory
+
+    def read_omitted(self) -> Iterator[Entry]:
+        """Read the segments again, and yield the entries that ``open`` has omitted. Call it before any write.
+
+        Entries from before an installed snapshot come first, if their segments still exist.
+
+        Raises:
+            Corruption: The log is corrupt or the disk failed.
+        """
+        recovery = Recovery(self._identity, self._window_bytes)
+        names = [posixpath.basename(path) for path, _ in self._segments]
+        try:
+            for name in names:
+                for entries in recovery.feed_in_steps(name, self._read(name), last=name == names[-1]):
+                    yield from entries
+        except OSError as problem:
+            raise failure("recover", self._directory, problem) from problem
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         """Persist a hard state and entries with one write and one fsync, in a thread.
@@ -399,7 +421,7 @@ class Storage:
         if not names:
             await self._rotate(0)
             return Recovered(HardState(), (), fresh=True, torn_bytes=0)
-        recovery = Recovery(self._identity)
+        recovery = Recovery(self._identity, self._window_bytes)
         for name in names:
             recovery.feed(name, self._read(name), last=name == names[-1])
         tail = recovery.tail
@@ -412,8 +434,15 @@ class Storage:
         self._segments = list(zip(paths, recovery.highest, strict=True))
         self._highest = recovery.highest[-1]
         torn_bytes = 0 if tail.torn is None else tail.torn.end - tail.torn.offset
-        entries = tuple(recovery.entries)
-        return Recovered(recovery.hard_state, entries, False, torn_bytes, recovery.base, recovery.next_index)
+        return Recovered(
+            recovery.hard_state,
+            tuple(recovery.entries),
+            fresh=False,
+            torn_bytes=torn_bytes,
+            base=recovery.base,
+            next_index=recovery.next_index,
+            omitted=recovery.omitted,
+        )
 
     def _read(self, name: str) -> bytes:
         file = self._world.disk.open(posixpath.join(self._directory, name))

@@ -198,6 +198,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": (0, 5),
     "net.node.backlog.UNSAVED_BYTES_MAX": (10_000, 50_000),
     "net.node.proposal_queue.FORWARDED_BYTES_MAX": (5_000,),
+    "net.startup.replay.REPLAY_BYTES": (3_000,),
     "net.storage.committer.PAUSE_RETENTION_BYTES": (20_000, 100_000),
     "sim.world.backend.FRAGMENTED_PERCENT": (30, 100),
 })  # fmt: skip
@@ -215,6 +216,7 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
     "limits.watcher_events": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
+    "net.startup.replay.REPLAY_BYTES": 0.3,
     "net.statemachine.evaluator.ENTRY_BYTES": 0.5,
     # A member defragments by itself in a short run only if these are small together.
     "net.storage.defrag_schedule._DELAY_MS": 0.7,

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tercet.core.errors import Corruption
+from tercet.core.raft.log import ENTRY_OVERHEAD_BYTES
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import (
     HEADER_BYTES,
@@ -315,3 +316,22 @@ def test_other_owner_is_rejected_with_both_ids() -> None:
 def test_foreign_file_is_rejected() -> None:
     with pytest.raises(Corruption, match="not a Tercet WAL segment"):
         read(b"\x04\0\0\0\0\0\0\x84" + bytes(CAPACITY))
+
+
+def test_recovery_with_a_window_omits_only_committed_entries() -> None:
+    log = Log()
+    for index in range(1, 21):
+        log.add(HardState(1, 0, min(index - 1, 8)), Entry(1, index))
+    for index in range(9, 31):  # a new leader replaces the uncommitted entries
+        log.add(HardState(2, 0, index - 1), Entry(2, index))
+    recovery = Recovery(OWNER, window_bytes=2 * ENTRY_OVERHEAD_BYTES)
+    omitted = [entry for step in recovery.feed_in_steps(log.name, log.file, last=True) for entry in step]
+    assert omitted + recovery.entries == read(log.file).entries
+    assert recovery.omitted == len(omitted)
+    assert 2 <= len(recovery.entries) <= 4
+
+
+def test_replacing_an_omitted_entry_is_corruption() -> None:
+    log = Log().add(HardState(1, 0, 9), *(Entry(1, index) for index in range(1, 10))).add(None, Entry(2, 2))
+    with pytest.raises(Corruption, match="entry 2 replaces a committed entry"):
+        Recovery(OWNER, window_bytes=ENTRY_OVERHEAD_BYTES).feed(log.name, log.file, last=True)
