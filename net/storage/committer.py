@@ -590,7 +590,8 @@ class Committer:
         log_bytes = written - progress[0][1]
         if after_snapshot is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
             base = min(base, after_snapshot)
-        if after_pause is not None and log_bytes + passed * ENTRY_OVERHEAD_BYTES <= PAUSE_RETENTION_BYTES:
+        has_room = log_bytes + passed * ENTRY_OVERHEAD_BYTES <= PAUSE_RETENTION_BYTES * scale
+        if after_pause is not None and has_room and not is_disk_full:
             base = min(base, after_pause)
         if base < max(meta.base_index + step, state.log.base_index + 1):
             return meta.base_index, meta.base_term
