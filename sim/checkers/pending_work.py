@@ -63,7 +63,7 @@ BACKGROUND_TASKS: Final = frozenset({
     "CorruptionCheck.run", "Fanout.run", "Flusher.run", "Leader.run", "LeaderCalls.run", "LeaseExpirer.run",
     "LeaseService.run", "MachineService.run", "MaintenanceService.run", "Node._ticks", "Node.run",
     "Peers.run", "Persister.run", "PlainIoWaker._persist_each",
-    "Queries.run", "ReadScheduler.run", "RequestMemory.run",
+    "Queries.run", "ReadScheduler.run", "RequestMemory.run", "SpaceAlarm.run",
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
