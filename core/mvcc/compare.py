@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
 from ..wire.proto import rpc_pb2 as rpc
 from .counters import Counters
-from .incremental import Pace, Steps
+from .incremental import Pace, Steps, groups_of
 from .pagination import Pageable, encoded_values_in_pages, select_in_pages, span_of
 from .ranges import range_end_of
 from .record import Record, value_of
@@ -39,13 +39,14 @@ class Put(msgspec.Struct, gc=False):
 
 
 class Branch(msgspec.Struct):
-    """The operations that a transaction executes, in order. A nested transaction is a ``Branch`` too.
-
-    None stands for an operation without a request, which validation keeps out of the log.
-    """
+    """The operations that a transaction executes, in order. A nested transaction is a ``Branch`` too."""
 
     succeeded: bool
-    operations: list[Branch | Put | rpc.RangeRequest | rpc.DeleteRangeRequest | None]
+    operations: list[Operation]
+
+
+#: None stands for an operation without a request, which validation keeps out of the log.
+Operation: TypeAlias = Branch | Put | rpc.RangeRequest | rpc.DeleteRangeRequest | None
 
 
 def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, pace: Pace) -> Steps[Branch]:
@@ -64,21 +65,22 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
             yield
         if not succeeded:
             break
-    branch = Branch(succeeded, [])
-    for operation in (request.success if succeeded else request.failure)[:]:
-        kind = operation.WhichOneof("request")
-        if kind == "request_put":
-            put = operation.request_put
-            branch.operations.append(
-                Put(put.key, put.value, put.lease, put.prev_kv, put.ignore_value, put.ignore_lease)
-            )
-        elif kind == "request_txn":
-            branch.operations.append((yield from select_branch(view, operation.request_txn, counters, pace)))
-        else:
-            branch.operations.append(getattr(operation, kind) if kind else None)
-        if pace.add():
+    selected: list[Operation] = []
+    for group in groups_of(request.success if succeeded else request.failure):
+        for operation in group:
+            kind = operation.WhichOneof("request")
+            if kind == "request_put":
+                put = operation.request_put
+                selected.append(
+                    Put(put.key, put.value, put.lease, put.prev_kv, put.ignore_value, put.ignore_lease)
+                )
+            elif kind == "request_txn":
+                selected.append((yield from select_branch(view, operation.request_txn, counters, pace)))
+            else:
+                selected.append(getattr(operation, kind) if kind else None)
+        if pace.add(len(group)):
             yield
-    return branch
+    return Branch(succeeded, selected)
 
 
 def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:

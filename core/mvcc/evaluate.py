@@ -18,7 +18,7 @@ from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
 from .compare import Branch, Put, select_branch
 from .counters import Counters
-from .incremental import Pace, Steps
+from .incremental import Pace, Steps, groups_of
 from .pagination import span_of
 from .ranges import Readable, range_end_of
 from .record import Delta, Event, Record, make_record, value_of
@@ -141,22 +141,23 @@ def _check_operations(
     Args:
         kept: Receives the records whose values the puts keep.
     """
-    for operation in branch.operations:
-        if type(operation) is Put:
-            if operation.lease and operation.lease not in leases:
-                raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
-            if operation.ignore_value or operation.ignore_lease:
-                counters.ranges += 1
-                previous = view.latest(operation.key)
-                if previous is None:
-                    raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
-                if operation.ignore_value:
-                    kept.append(previous)
-        elif type(operation) is rpc.RangeRequest:
-            check_revision(operation.revision, view)
-        elif type(operation) is Branch:
-            yield from _check_operations(operation, view, leases, counters, pace, kept)
-        if pace.add():
+    for group in groups_of(branch.operations):
+        for operation in group:
+            if type(operation) is Put:
+                if operation.lease and operation.lease not in leases:
+                    raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
+                if operation.ignore_value or operation.ignore_lease:
+                    counters.ranges += 1
+                    previous = view.latest(operation.key)
+                    if previous is None:
+                        raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
+                    if operation.ignore_value:
+                        kept.append(previous)
+            elif type(operation) is rpc.RangeRequest:
+                check_revision(operation.revision, view)
+            elif type(operation) is Branch:
+                yield from _check_operations(operation, view, leases, counters, pace, kept)
+        if pace.add(len(group)):
             yield
 
 

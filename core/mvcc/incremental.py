@@ -7,7 +7,7 @@ step. Most finish in their first step, which ``run_first_step`` detects.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
@@ -20,6 +20,7 @@ __all__ = [
     "Steps",
     "clear_in_pages",
     "finish",
+    "groups_of",
     "next_batch",
     "run_first_step",
     "sorted_in_pages",
@@ -37,6 +38,8 @@ PAGE_KEYS: Final = 1_000
 PAGE_BYTES: Final = 256 << 10
 #: The size of the first batch of records. Later batches are sized by the bytes in the previous one.
 FIRST_BATCH: Final = 4
+#: Far less than a page, because each level of a nested transaction can have a group that is not counted yet.
+_GROUP_ITEMS: Final = 32
 
 
 class Pace:
@@ -76,6 +79,16 @@ def run_first_step(steps: Steps[T]) -> T | Steps[T]:
         result: T = end.value
         return result
     return steps
+
+
+def groups_of(items: Sequence[T]) -> Iterable[Sequence[T]]:
+    """Split items into small slices, so that a loop over cheap items calls ``Pace.add`` once per slice.
+
+    The slices of a repeated protobuf field are lists, over which iteration is several times faster.
+    """
+    if len(items) <= _GROUP_ITEMS:
+        return (items[:],)
+    return (items[first : first + _GROUP_ITEMS] for first in range(0, len(items), _GROUP_ITEMS))
 
 
 def clear_in_pages(items: list[T]) -> Steps[None]:

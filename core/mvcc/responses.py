@@ -21,7 +21,7 @@ from ..wire.proto import rpc_pb2 as rpc
 from ..wire.varint import encode_varint
 from .compare import Branch, Put
 from .counters import Counters
-from .incremental import PAGE_BYTES, PAGE_KEYS, Pace, Steps
+from .incremental import PAGE_BYTES, PAGE_KEYS, Pace, Steps, groups_of
 from .pagination import encoded_values_in_pages, range_is_long, serve_range_in_pages, span_of
 from .ranges import serve_range
 from .record import Delta
@@ -119,12 +119,12 @@ class _Encoder:
         parts: list[bytes] = []
         part = bytearray(SUCCEEDED if branch.succeeded else b"")
         empty_put = _empty_put_element(self._references.base_revision + 1)
-        for operation in branch.operations:
-            if type(operation) is Put and not operation.prev_kv:
-                self._position += 1
-                part += empty_put
-                size = 0
-            else:
+        for group in groups_of(branch.operations):
+            for operation in group:
+                if type(operation) is Put and not operation.prev_kv:
+                    self._position += 1
+                    part += empty_put
+                    continue
                 response_parts = yield from self._op_response(operation)
                 size = sum(map(len, response_parts))
                 part += b"\x1a" + encode_varint(size)
@@ -133,10 +133,12 @@ class _Encoder:
                 else:
                     parts += (bytes(part), *response_parts)
                     part.clear()
-            if len(part) >= PAGE_BYTES:
-                parts.append(bytes(part))
-                part.clear()
-            if self._pace.add(size=size):
+                if len(part) >= PAGE_BYTES:
+                    parts.append(bytes(part))
+                    part.clear()
+                if self._pace.add(keys=0, size=size):
+                    yield
+            if self._pace.add(len(group)):
                 yield
         return [*parts, bytes(part)]
 

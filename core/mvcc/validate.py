@@ -14,7 +14,7 @@ import msgspec
 from .. import rpc_errors
 from ..rpc_errors import RpcError
 from ..wire.proto import rpc_pb2 as rpc
-from .incremental import Pace, Steps
+from .incremental import Pace, Steps, groups_of
 
 __all__ = ["TxnSummary", "check_compaction", "check_delete", "check_put", "check_range", "check_txn"]
 
@@ -97,17 +97,19 @@ def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> 
             raise rpc_errors.EMPTY_KEY.with_traceback(None)
         if pace.add():
             yield
+    nested_max = max_operations - size
     branches = []
     for operations in filter(None, (success, failure)):
         writes = _Writes()
         branches.append(writes)
-        for operation in operations[:]:
-            kind = operation.WhichOneof("request")
-            if kind == "request_txn":
-                writes.nest((yield from _read_branches(operation.request_txn, max_operations - size, pace)))
-            elif error := writes.add(kind, operation):
-                raise error.with_traceback(None)
-            if pace.add():
+        for group in groups_of(operations):
+            for operation in group:
+                kind = operation.WhichOneof("request")
+                if kind == "request_txn":
+                    writes.nest((yield from _read_branches(operation.request_txn, nested_max, pace)))
+                elif error := writes.add(kind, operation):
+                    raise error.with_traceback(None)
+            if pace.add(len(group)):
                 yield
     return branches
 
