@@ -91,7 +91,7 @@ from tercet.net.statemachine import (
     subscriptions,
     timers,
 )
-from tercet.net.storage import committer, defrag_schedule, disk_space, quota, record_chunks
+from tercet.net.storage import committer, defrag_schedule, defrag_turns, disk_space, quota, record_chunks
 from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
 from tercet.net.tls import commands as certs
 from tercet.reports.lab import grader, parts
@@ -232,7 +232,9 @@ def storage_phrases() -> list[str]:
         f"up to {seconds(SHARED.watch_retention_ms / 1000)} in all",
         f"at least {defrag_schedule._RECLAIMABLE_PERCENT_MIN}% of its file and at least {reclaimable}",
         f"the live data plus {reclaimable}",
-        f"starts {delay:g} to {seconds(2 * delay)} after",
+        f"{delay:g} to {seconds(2 * delay)} after the condition",
+        f"every {delay:g} to {seconds(2 * delay)}, while",
+        f"half of the request timeout ({seconds(MEMBER.request_timeout * defrag_turns._QUERY_SHARE)} by",
         f"in steps of {size(backend._DEFRAGMENT_STEP_BYTES)}",
         f"pauses for {defrag_schedule._PAUSE_FACTOR} times as long",
         f"size in use plus {size(MEMBER.wal_segment_bytes + backend._DEFRAGMENT_MARGIN_BYTES)}",

@@ -34,7 +34,7 @@ AREAS: Final[Mapping[str, str]] = {
         "*:wal.* *:start.* *crash power-* torn-write disk-* rot cut-tail trusted-page-cache unsynced-* "
         "monotonic-reads append"
     ),
-    "*/committer.py */record_chunks.py */defrag_schedule.py core/backend_schema.py": (
+    "*/committer.py */record_chunks.py */defrag_*.py core/backend_schema.py": (
         "*:committer.* crash-at-commit compacting defragment disk-* mix"
     ),
     "core/mvcc/* */kv.py */range_stream.py */read_scheduler.py": "mix txn large-range compacting compact",

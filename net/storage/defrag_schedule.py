@@ -2,7 +2,7 @@
 
 A defragmentation is due when much of the file is *reclaimable*: free pages and obsolete records. It leaves
 almost nothing reclaimable, so its cost is proportional to the writes since the previous one. Each member
-decides for itself; the replicated state does not change.
+decides for itself, and then waits for its turn (``defrag_turns``). The replicated state does not change.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ __all__ = ["DefragSchedule"]
 #: A defragmentation needs at least this many reclaimable bytes, and at least this share of the file.
 _RECLAIMABLE_BYTES_MIN: Final = 16 << 20
 _RECLAIMABLE_PERCENT_MIN: Final = 40
-#: It starts after 1 to 2 times this delay, so that members that apply one compaction do not start together.
+#: Once they are reached, both limits are divided by this until the defragmentation. Writes reuse free pages
+#: while a member waits for its turn, so the last member would otherwise often keep its large file.
+_WAITING_DIVISOR: Final = 2
+#: A member requests its turn after 1 to 2 times this delay, and again at that interval. It is only the
+#: interval of a poll, and lets the other members finish the same compaction.
 _DELAY_MS: Final = 2_000
 #: A copy competes with commits for the disk. The pause after one is this multiple of its duration.
 _PAUSE_FACTOR: Final = 10
@@ -37,25 +41,37 @@ class DefragSchedule:
         self._committer = committer  # owns the backend
         self._is_enabled = is_enabled  # ``--auto-defrag``
         self._paused_until = 0.0  # no automatic defragmentation starts before this monotonic time
+        self._is_waiting = False  # the limits were reached, and the defragmentation is still worthwhile
         #: The monotonic time at which to call ``take``, or None if too little is reclaimable.
         self.due: float | None = None
 
     def update(self) -> bool:
         """Set ``due`` if it is None and enough is reclaimable. Return whether it was set."""
-        if self.due is not None or not self._is_worthwhile():
+        self._is_waiting = self._is_worthwhile()
+        if self.due is not None or not self._is_waiting:
             return False
         delay = self._world.rng.stream("defragment").uniform(1, 2) * _DELAY_MS / 1000
         self.due = max(self._world.clock.monotonic(), self._paused_until) + delay
         return True
 
     def take(self) -> bool:
-        """Clear ``due``, and return whether to defragment now."""
+        """Clear ``due``, and return whether to request a turn now."""
         self.due = None
+        return self.is_ready()
+
+    def is_ready(self) -> bool:
+        """Return whether only the other members could keep this one from defragmenting."""
+        if not self._is_worthwhile() or self.is_paused():
+            return False
         # An open snapshot would keep the replaced file on disk, so the copy would only take more space.
         if self._committer.backend.readers() > 1:
             return False
         # A defragmentation would finish the compaction without the pauses that protect other requests.
-        return not self._committer.is_compacting() and self._is_worthwhile()
+        return not self._committer.is_compacting()
+
+    def is_paused(self) -> bool:
+        """Return whether the pause after the last defragmentation still lasts."""
+        return self._world.clock.monotonic() < self._paused_until
 
     def record(self, seconds: float, *, has_failed: bool) -> None:
         """Start the pause after a defragmentation, automatic or requested, that took ``seconds``."""
@@ -63,12 +79,15 @@ class DefragSchedule:
         if has_failed:
             pause = max(pause, _RETRY_FACTOR * _DELAY_MS / 1000)
         self._paused_until = self._world.clock.monotonic() + pause
+        self._is_waiting = False
         self.due = None
 
     def _is_worthwhile(self) -> bool:
         if not self._is_enabled:
             return False
         reclaimable = self._committer.reclaimable_bytes()
+        if self._is_waiting:
+            reclaimable *= _WAITING_DIVISOR
         if reclaimable < _RECLAIMABLE_BYTES_MIN:
             return False
         return 100 * reclaimable >= _RECLAIMABLE_PERCENT_MIN * self._committer.backend.size()

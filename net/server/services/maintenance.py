@@ -7,6 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+import trio
+
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_admin
 from tercet.core.machine import Command, Machine
@@ -21,6 +23,7 @@ from tercet.net.parts import MemberParts
 
 from ...config import MemberConfig
 from ...storage.defrag_schedule import DefragSchedule
+from ...storage.defrag_turns import DefragTurns
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 from ...world import World
 from .caller import Caller, Reply
@@ -55,6 +58,8 @@ class MaintenanceService:
         self._defragmented: Future[None] | None = None  # the calls that the next defragmentation serves
         self._waker = Waker()  # wakes ``run``
         self._schedule = DefragSchedule(world, parts.committer, is_enabled=config.auto_defrag)
+        self._turns = DefragTurns(world.clock, parts.node, parts.peer_calls, self._schedule)
+        self._turn_request = trio.CancelScope()  # of the latest request for a turn
         parts.committer.on_commit.append(self._update_schedule)
 
     @unary(_SERVICE + "Status", access=Access.USER_SINCE_3_5, on_learner=True)
@@ -96,6 +101,7 @@ class MaintenanceService:
     async def defragment(self, request: rpc.DefragmentRequest, caller: Caller) -> Reply:
         """Reclaim free space in this member's database without blocking reads or writes."""
         self._defragmented = finished = self._defragmented or Future()
+        self._turn_request.cancel()  # it takes seconds while a member is down
         self._waker.wake()
         await finished.wait()
         return Reply(None)
@@ -110,8 +116,7 @@ class MaintenanceService:
                 finished = self._defragmented
                 self._defragmented = None
                 finished.set(await self._defragment_on_request())
-            elif await self._wait_until_due():
-                # The members do this at about the same time, so their health checks must keep passing.
+            elif await self._wait_until_due() and await self._request_turn():
                 await self._defragment(is_automatic=True)
 
     def _update_schedule(self) -> None:
@@ -119,7 +124,7 @@ class MaintenanceService:
             self._waker.wake()
 
     async def _wait_until_due(self) -> bool:
-        """Sleep until the next event, and return whether an automatic defragmentation should start."""
+        """Sleep until the next event, and return whether to request a turn for a defragmentation."""
         clock = self._world.clock
         self._schedule.update()
         if self._schedule.due is None:
@@ -128,6 +133,15 @@ class MaintenanceService:
         with clock.timeout(max(0.0, self._schedule.due - clock.monotonic())) as timer:
             await self._waker.sleep()
         return timer.cancelled_caught and self._schedule.take()
+
+    async def _request_turn(self) -> bool:
+        """Return whether an automatic defragmentation may start. A requested one takes precedence."""
+        if self._defragmented is not None:
+            return False
+        self._turn_request = trio.CancelScope()
+        with self._turn_request:
+            return await self._turns.is_next()
+        return False
 
     async def _defragment_on_request(self) -> RpcError | None:
         self._on_defragment(True)
@@ -145,7 +159,8 @@ class MaintenanceService:
         # The log grows during the copy, and a full disk stops the member. An operator may take that risk.
         spare_bytes = self._config.wal_segment_bytes + size_in_use // 2 if is_automatic else 0
         try:
-            await self._parts.committer.defragment(spare_bytes=spare_bytes)
+            with self._turns.busy():
+                await self._parts.committer.defragment(spare_bytes=spare_bytes)
         except OSError as error:
             self._schedule.record(clock.monotonic() - started, has_failed=True)
             probe.log("warn", "failed to defragment", error=str(error))

@@ -1,0 +1,153 @@
+"""Mutual exclusion for automatic defragmentations: one member at a time, and the leader last.
+
+A copy competes with the WAL for the disk, so members that copy together slow down every write.
+
+A member that is due requests a *survey* from the leader, which queries the state of all members. If none is
+busy and this member is the first of those that wait, it becomes busy and requests a second survey. It starts
+if it is still the only busy member. Of two members that both become busy, at least one sees the other.
+
+Only the member itself records that it is busy. A new leader therefore has nothing to recover, and a crash
+leaves nothing to release. The surveys go through the leader because it reaches every member that replicates.
+A member that it cannot reach is ignored: that member is no part of the quorum, and may never return.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.rpc_errors import RpcError
+
+from ..node.future import wait_for
+from ..node.node import Node
+from ..node.peer_calls import PeerCalls
+from ..world import Clock
+from .defrag_schedule import DefragSchedule
+
+__all__ = ["DefragTurns"]
+
+_SURVEY_METHOD: Final = "defragment/survey"
+#: The request is the leader's commit index in 8 bytes, and the response is one of the states below.
+_STATE_METHOD: Final = "defragment/state"
+_IDLE: Final = b"idle"
+_WAITING: Final = b"waiting"
+_BUSY: Final = b"busy"
+#: The share of the request timeout for which the leader tries to reach a member.
+_QUERY_SHARE: Final = 0.5
+#: The share of the request timeout for which a member may try to catch up before it responds.
+_CATCH_UP_SHARE: Final = 0.25
+_POLL_SECONDS: Final = 0.05  # Fixed: only the interval of a poll.
+
+
+class _Survey(msgspec.Struct, frozen=True):
+    """The IDs of the members that the leader has reached, by state."""
+
+    busy: list[int]  # they defragment, are about to, or have yet to catch up afterward
+    waiting: list[int]  # in the order of their turns
+
+
+class DefragTurns:
+    """One member's part in the mutual exclusion. It responds to peers even if its schedule is disabled."""
+
+    def __init__(self, clock: Clock, node: Node, peer_calls: PeerCalls, schedule: DefragSchedule) -> None:
+        self._clock = clock
+        self._node = node
+        self._peer_calls = peer_calls
+        self._schedule = schedule
+        self._is_busy = False
+        self._has_failed_survey = False  # the last survey failed, and no other has begun
+        peer_calls.register(_SURVEY_METHOD, self._serve_survey)
+        peer_calls.register(_STATE_METHOD, self._serve_state)
+
+    async def is_next(self) -> bool:
+        """Return whether it is this member's turn. If so, enter ``busy`` before the next checkpoint.
+
+        The result is False without a leader that has a quorum. This takes at most two request timeouts.
+        """
+        only_this_member = [self._node.member_id]
+        survey = await self._request_survey()
+        if survey is None or survey.busy or survey.waiting[:1] != only_this_member:
+            return False
+        # Another member may have received the same result, for example from the previous leader.
+        with self.busy():
+            survey = await self._request_survey()
+        return survey is not None and survey.busy == only_this_member
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Keep the other members from starting an automatic defragmentation."""
+        self._is_busy = True
+        try:
+            yield
+        finally:
+            self._is_busy = False
+
+    async def _request_survey(self) -> _Survey | None:
+        """Return a survey that began after this call, or None if that failed."""
+        self._has_failed_survey = False
+        try:
+            response = await self._peer_calls.call_leader(_SURVEY_METHOD, b"")
+            return msgspec.msgpack.decode(response, type=_Survey)
+        except (RpcError, msgspec.DecodeError):
+            self._has_failed_survey = True
+            return None
+
+    async def _serve_survey(self, payload: bytes) -> bytes:
+        node = self._node
+        request = node.commit_index.to_bytes(8, "big")
+        states: dict[int, bytes] = {}
+
+        async def query(member_id: int) -> None:
+            states[member_id] = await self._query_state(member_id, request)
+
+        async with trio.open_nursery() as nursery:
+            for member in node.machine.members.all():
+                nursery.start_soon(query, member.id)
+        # A leader that has lost its quorum would ignore the very members that now form one.
+        await wait_for(node.confirm_leadership)
+        if not node.is_leader:
+            raise rpc_errors.NOT_LEADER.with_traceback(None)
+        order = sorted(states, key=lambda member_id: (member_id == node.member_id, member_id))
+        survey = _Survey(
+            busy=[member_id for member_id in order if states[member_id] == _BUSY],
+            waiting=[member_id for member_id in order if states[member_id] == _WAITING],
+        )
+        return msgspec.msgpack.encode(survey)
+
+    async def _query_state(self, member_id: int, request: bytes) -> bytes:
+        """Return a member's state, or ``_IDLE`` if it is unreachable."""
+        if member_id == self._node.member_id:
+            return await self._serve_state(request)
+        timeout = self._node.limits.request_timeout * _QUERY_SHARE
+        with self._clock.timeout(timeout):
+            while True:  # a busy member must not lose its turn because one connection was reset
+                with suppress(RpcError):
+                    return await self._peer_calls.call_member(member_id, _STATE_METHOD, request, timeout)
+                await self._clock.sleep(_POLL_SECONDS)
+        return _IDLE
+
+    async def _serve_state(self, payload: bytes) -> bytes:
+        # A member that still lags after its pause does so for another reason, which may last forever.
+        is_recovering = self._schedule.is_paused() and not self._is_busy
+        if is_recovering and not await self._catches_up(int.from_bytes(payload, "big")):
+            return _BUSY
+        if self._is_busy:
+            return _BUSY
+        # A member whose own calls fail cannot take its turn, so the others must not wait for it.
+        if self._schedule.is_ready() and not self._has_failed_survey:
+            return _WAITING
+        return _IDLE
+
+    async def _catches_up(self, index: int) -> bool:
+        """Return whether this member soon has applied the entry at ``index`` and accepts writes."""
+        node = self._node
+        with self._clock.timeout(node.limits.request_timeout * _CATCH_UP_SHARE):
+            while node.applied_index < index or node.holds_back_writes():
+                await self._clock.sleep(_POLL_SECONDS)
+            return True
+        return False
