@@ -256,6 +256,7 @@ def operations_phrases() -> list[str]:
     election = MEMBER.election_timeout_ms / 1000
     checkpoint_minutes = f"{MEMBER.lease_checkpoint_interval / 60:g} minutes"
     return [
+        f"commit that has already taken {milliseconds(committer.OVERDUE_SECONDS)}",
         f"connected for {seconds(cluster.HEALTHY_SECONDS)}",
         f"once it has {cluster.READY_FRACTION:.0%} of the leader's log",
         f"healthy for {auto_promote.HEALTHY_ELECTION_TIMEOUTS} election timeouts "

@@ -25,11 +25,12 @@ from ...node.startup_gate import StartupGate
 
 __all__ = ["ALARM_NAMES", "CHECKS", "HealthChecks", "health_body"]
 
+_BACKLOG_REASON: Final = "writes wait for an overdue backend commit; check this member's disk"
 ALARM_NAMES: Final = {1: "NOSPACE", 2: "CORRUPT"}
-#: The checks of each endpoint, in etcd's order.
+#: The checks of each endpoint, in etcd's order. etcd has no ``write_backlog``.
 CHECKS: Final = {
     "livez": ("serializable_read",),
-    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner"),
+    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner", "write_backlog"),
 }
 
 
@@ -71,6 +72,8 @@ class HealthChecks:
             return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms() else ""
         if name == "non_learner":
             return "not supported for learner" if self._node.is_learner else ""
+        if name == "write_backlog":
+            return _BACKLOG_REASON if self._node.holds_back_writes() else ""
         if endpoint == "readyz" and self._gate is not None and not self._gate.is_open:
             return NOT_READY.message
         return ""  # serializable_read: passes whenever the event loop is running

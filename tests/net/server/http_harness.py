@@ -73,6 +73,7 @@ class Node:
     failed_reads: int = 0
     unavailable_machines: dict[str, str] = field(default_factory=dict)
     unreadable_machines: Any = dict
+    holds_back_writes: Any = bool
     committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
     machine: Machine = field(default_factory=Machine)
     limits: Any = field(default_factory=lambda: SimpleNamespace(peer_timeout=1.0))

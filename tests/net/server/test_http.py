@@ -66,7 +66,9 @@ async def test_version_and_unknown_paths() -> None:
     (Node(), "/readyz/nope", 404, b"404 page not found\n"),
     (Node(machine=Machine(alarms=(Alarm(1, 2),))), "/readyz", 503,
      b"[-]data_corruption failed: alarm activated: CORRUPT\n"
-     b"[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n\n"),
+     b"[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n[+]write_backlog ok\n\n"),
+    (Node(holds_back_writes=lambda: True), "/livez", 200, b"ok\n"),
+    (Node(holds_back_writes=lambda: True), "/readyz?exclude=write_backlog", 200, b"ok\n"),
     (Node(read_error=TIMEOUT), "/readyz?exclude=linearizable_read", 200, b"ok\n"),
 ])  # fmt: skip
 async def test_health(node: Node, path: str, status: int, body: bytes) -> None:

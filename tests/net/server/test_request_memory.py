@@ -23,7 +23,10 @@ from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import request_memory
 from tercet.net.client.rpc import Put, RpcClient, open_client
+from tercet.net.client.rpc.errors import RequestTimedOut
 from tercet.net.client.rpc.framing import ClientFraming
+from tercet.net.dial import Dialer
+from tercet.net.http_client import http_request
 from tercet.net.request_memory import RequestAccount, RequestMemory, Upload
 from tercet.net.response_memory import STALL_SECONDS
 from tercet.net.server.grpc.large_requests import LargeRequests
@@ -385,6 +388,27 @@ def test_commands_wait_while_the_backend_of_the_leader_is_behind(members: int) -
         in_cluster(main, members=members, machines=(definition_of(Pages),))
 
 
+def test_readyz_fails_while_a_write_would_wait_for_the_disk() -> None:
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
+        async def readyz() -> tuple[int, bytes]:
+            response = await http_request(Dialer(sim.world_for("c1")), cluster.client_url("n1"), "/readyz")
+            return response.status, response.body
+
+        async with cluster.client("c1") as client:
+            async with cluster.parts["n1"].committer._busy:  # as during a slow commit
+                await client.put(b"k", bytes(BACKLOG))
+                with pytest.raises(RequestTimedOut):
+                    await client.put(b"k", bytes(2_000), timeout=2)
+                status, body = await readyz()
+                assert status == 503
+                assert body.count(b"[-]") == body.count(b"[-]write_backlog failed") == 1
+            await client.put(b"k", bytes(2_000))
+            assert await readyz() == (200, b"ok\n")
+
+    with patch.object(write_queue, "BACKLOG_BYTES", BACKLOG):
+        in_cluster(main, members=1)
+
+
 def test_member_holds_back_writes_only_with_a_backlog_and_an_overdue_commit() -> None:
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         parts = cluster.parts["n1"]
@@ -392,7 +416,7 @@ def test_member_holds_back_writes_only_with_a_backlog_and_an_overdue_commit() ->
             await client.put(b"k", bytes(BACKLOG))
             assert not parts.node.holds_back_writes()  # the commit is not overdue
             await sim.sleep(2)
-            async with parts.committer._busy:  # as during a defragmentation
+            async with parts.committer._busy:  # as during a slow commit
                 await client.put(b"k", b"small")
                 await sim.sleep(2)
                 assert not parts.node.holds_back_writes()  # further writes would not wait
@@ -409,7 +433,7 @@ def test_waiting_writes_delay_no_tiny_write_and_time_out_without_an_effect() -> 
     async def test(member: Member) -> None:
         connection = await member.client.connection()
         errors = []
-        async with member.committer._busy:  # as during a defragmentation
+        async with member.committer._busy:  # as during a slow commit
             calls = [connection.start(PUT) for _ in range(20)]
             for call in calls:
                 call.send(rpc.PutRequest(key=b"many", value=bytes(900)).SerializeToString(), end=True)
