@@ -12,6 +12,8 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -200,8 +202,9 @@ def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
         assert count(member) == 19
 
 
-@pytest.mark.costly
-def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> None:
+@contextmanager
+def on_tmpfs(tmp_path: Path, options: str) -> Iterator[Cluster]:
+    """Run one member on a new tmpfs. If it exits, start it again with 1,000 inodes."""
     directory = tmp_path / "disk"
     directory.mkdir()
     mount = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", str(directory)]
@@ -214,8 +217,8 @@ def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> Non
     command = " ".join([sys.executable, "-m", "tercet", *member.arguments])
     # By default, a remount repeats the option uid=N of an ordinary user, whose ID the namespace does not map.
     script = (
-        f"mount -t tmpfs -o size=100m tmpfs {directory} || exit 9\n{command}\necho ended with $?\n"
-        f"mount --options-mode=ignore -o remount,size=300m {directory}\nexec {command}\n"
+        f"mount -t tmpfs -o {options} tmpfs {directory} || exit 9\n{command}\necho ended with $?\n"
+        f"mount --options-mode=ignore -o remount,nr_inodes=1000 {directory}\nexec {command}\n"
     )
     with open(member.log_path, "wb") as log:
         member.process = subprocess.Popen(
@@ -224,18 +227,51 @@ def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> Non
         )  # fmt: skip
     try:
         cluster.wait_healthy()
-        value = b"x" * 1_000_000
-        acknowledged = 0
-        while acknowledged < 200 and put(member, f"key{acknowledged}", value):
-            acknowledged += 1
-        assert 30 < acknowledged < 200
+        yield cluster
+    finally:
+        cluster.kill_all()
+
+
+def put_until_rejected(member: Member) -> int:
+    """Write values of 1 MB until one fails, and return the number that succeeded."""
+    value = b"x" * 1_000_000
+    acknowledged = 0
+    while acknowledged < 200 and put(member, f"key{acknowledged}", value):
+        acknowledged += 1
+    assert 10 < acknowledged < 200
+    return acknowledged
+
+
+@pytest.mark.costly
+def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> None:
+    """The disk runs out of inodes, which the member does not see in the free space."""
+    with on_tmpfs(tmp_path, "size=300m,nr_inodes=50") as cluster:
+        member = cluster.members[0]
+        assert member.process is not None
+        with pytest.raises(OSError, match="No space"):
+            for number in range(50):
+                Path(f"/proc/{member.process.pid}/root{cluster.directory}/{number}").touch()
+        acknowledged = put_until_rejected(member)
         wait_until("the member exits", lambda: "ended with 1" in member.log)
         assert "no space left" in member.log
         assert "Traceback" not in member.log
         cluster.wait_healthy()
         assert count(member) >= acknowledged
-    finally:
-        cluster.kill_all()
+
+
+@pytest.mark.costly
+def test_small_disk_raises_nospace_and_a_deletion_makes_room(tmp_path: Path) -> None:
+    with on_tmpfs(tmp_path, "size=100m") as cluster:
+        member = cluster.members[0]
+        assert "the disk is too small for the quota" in member.log
+        put_until_rejected(member)
+        [alarm] = member.http("/v3/maintenance/alarm", {})["alarms"]
+        assert alarm["alarm"] == "NOSPACE"
+        deleted = member.http("/v3/kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+        assert member.http("/v3/kv/compaction", {"revision": deleted["header"]["revision"], "physical": True})
+        assert member.http("/v3/maintenance/alarm", {"action": "DEACTIVATE", **alarm})
+        assert put(member, "key", b"value")
+        assert "ended with" not in member.log
 
 
 def test_garbage_on_client_and_peer_ports_is_harmless(tmp_path: Path) -> None:

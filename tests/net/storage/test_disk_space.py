@@ -9,12 +9,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from tercet.core.errors import OutcomeUnknown
+from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.net.client.rpc import RpcClient
+from tercet.net.client.state_machines import call_machine
+from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.declare import command
+from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.table import Table
 from tercet.net.storage.disk_space import disk_room
 from tercet.net.storage.views import ViewRevoked
 from tercet.net.world import DiskSpace
@@ -29,6 +34,14 @@ _DISK_BYTES = 2_000_000
 _VALUE = bytes(40_000)
 _SEGMENT_BYTES = 65_536
 _TOO_SMALL = "the disk is too small for the quota"
+
+
+class Files(StateMachine):
+    contents: Table[int, bytes]
+
+    @command
+    def write(self, number: int, data: bytes) -> None:
+        self.contents[number] = data
 
 
 @pytest.fixture
@@ -177,6 +190,21 @@ def test_v2_writes_stop_when_a_follower_is_full() -> None:
             assert (await client.request("DELETE", "/k0")).status == 200
 
     in_cluster(test, enable_v2=True, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_state_machine_writes_stop_when_a_follower_is_full() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        follower, leader = a_follower(cluster)
+        await shrink_disk(sim, follower)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            with pytest.raises(TercetError, match="space exceeded"):
+                for number in range(_DISK_BYTES // len(_VALUE)):
+                    await call_machine(client, Files.write, (number, _VALUE), {})
+                    await sim.sleep(0.1)
+        assert has_alarm(cluster, follower)
+
+    in_cluster(test, machines=(definition_of(Files),), wal_segment_bytes=_SEGMENT_BYTES)
 
 
 def test_alarm_follows_the_space_that_another_program_takes_and_returns() -> None:
