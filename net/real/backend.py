@@ -447,7 +447,9 @@ class RealBackend:
         """Raise ENOSPC unless the rest of the copy fits on the disk."""
         # A copy that fills the disk would make the next write to the log fail, which stops the member.
         copied_bytes = 0 if self._copy is None else self._copy.environment.measure()[1]
-        needed = max(0, self.size_in_use() - copied_bytes) + _DEFRAGMENT_MARGIN_BYTES + spare_bytes
+        # A small copy ends before the log has grown much, and may be the only way to free a full disk.
+        margin_bytes = min(_DEFRAGMENT_MARGIN_BYTES, self.size_in_use())
+        needed = max(0, self.size_in_use() - copied_bytes) + margin_bytes + spare_bytes
         free = shutil.disk_usage(os.path.dirname(self._path) or ".").free
         if free < needed:
             text = f"the copy needs {needed >> 20} MiB of free space, but the disk has {free >> 20} MiB"
