@@ -116,6 +116,8 @@ def chunk_difference(name: str, live: Committer, recovered: Committer) -> str:
 
     Each member has its own layout, so the replay cannot check it. No commit may be in progress.
     """
+    if recovered.meta.index > live.meta.index:
+        return ""  # its recovery has replayed the WAL into further chunks
     directories = {name: live._chunks._chunks, "its disk": recovered._chunks._chunks}
     # The disk does not reflect a dirty chunk yet.
     dirty = {first for chunks in directories.values() for first, info in chunks.items() if info.dirty}
