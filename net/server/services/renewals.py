@@ -150,7 +150,8 @@ class Renewals:
                 self._fail(progress, positions[number:], error)
                 break
             permitted.append(position)
-            lease = machine.lessor.get(lease_id)
+            # A snapshot may have replaced and closed ``machine`` between the steps of that check.
+            lease = self._node.machine.lessor.get(lease_id)
             work += 1 + (0 if lease is None else len(lease.keys))
             if work >= PAGE_KEYS:
                 self._enqueue(progress, permitted)

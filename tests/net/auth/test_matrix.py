@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from copy import copy
+from typing import Any
 
 import msgspec
 import pytest
@@ -10,6 +12,7 @@ import trio
 from google.protobuf.json_format import MessageToJson
 from google.protobuf.message import Message
 
+from tercet.core.auth.authorize import require_leases
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -18,6 +21,7 @@ from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.calls import LineWriter
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
+from tercet.net.server.services import renewals
 
 from ..server.services.test_lease import start_renewals
 from .harness import PASSWORDS, AuthHarness, with_auth_harness
@@ -205,6 +209,26 @@ def test_batch_of_renewals_ends_at_a_foreign_lease_and_does_not_renew_it(
         assert [rpc.LeaseKeepAliveResponse.FromString(one).TTL for one in batch.responses] == [100_000, 0]
         assert batch.error is not None and batch.error.message == "etcdserver: permission denied"
         assert 9 not in forwarded
+
+    with_auth_harness(test)
+
+
+def test_renewal_succeeds_if_a_snapshot_is_installed_during_its_permission_check(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(harness: AuthHarness, _: trio.Nursery) -> None:
+        def check_and_install(*arguments: Any) -> Iterator[None]:
+            yield from require_leases(*arguments)
+            old = harness.member.machine
+            harness.member.machine = copy(old)
+            old.close()
+
+        await _add_foreign_lease(harness)
+        monkeypatch.setattr(renewals, "require_leases", check_and_install)
+        batch = start_renewals(harness, 5, token=harness.tokens["alice"])
+        await harness.world.clock.sleep(0.01)
+        assert batch.error is None
+        assert rpc.LeaseKeepAliveResponse.FromString(batch.responses[0]).TTL == 100_000
 
     with_auth_harness(test)
 
