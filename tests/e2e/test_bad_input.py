@@ -229,6 +229,7 @@ def on_tmpfs(tmp_path: Path, options: str) -> Iterator[Cluster]:
         cluster.wait_healthy()
         yield cluster
     finally:
+        os.killpg(member.process.pid, signal.SIGKILL)  # the member can be a child of the shell
         cluster.kill_all()
 
 
