@@ -585,9 +585,11 @@ class Committer:
             if written - before <= TAIL_BYTES * scale:
                 break
             base = max(base, index)
+        log_bytes = written - progress[0][1]
+        if log_bytes <= SNAPSHOT_RETENTION_BYTES * scale and not is_disk_full:
+            self._retention.extend_for_responsive(state)
         after_snapshot = self._retention.needed_from(state, meta.base_index, base)
         after_pause = self._retention.needed_after_pause(state, meta.base_index, base)
-        log_bytes = written - progress[0][1]
         if after_snapshot is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
             base = min(base, after_snapshot)
         has_room = log_bytes + passed * ENTRY_OVERHEAD_BYTES <= PAUSE_RETENTION_BYTES * scale
@@ -741,6 +743,7 @@ def gc_paused() -> Iterator[None]:
 
 
 #: How long the log is retained after a transfer, while the follower loads the snapshot.
+#: Fixed: it starts again while the follower responds.
 LOADING_SECONDS: Final = 60.0
 
 
@@ -766,6 +769,15 @@ class LogRetention:
         tracked = _TrackedView(member_id, view, index, self._clock)
         self._tracked.append(tracked)
         return tracked
+
+    def extend_for_responsive(self, state: RaftState) -> None:
+        """Restart the period of each follower that still responds. A slow disk may take any time to load."""
+        if state.leadership is None:
+            return
+        until = self._clock.monotonic() + LOADING_SECONDS
+        for tracked in self._tracked:
+            if any(peer.node_id == tracked.member_id and peer.active for peer in state.leadership.progress):
+                tracked.until = max(tracked.until, until)
 
     def needed_from(self, state: RaftState, base_index: int, tail_index: int) -> int | None:
         """Return the index after which snapshots need the log, or None if unneeded or not the leader.

@@ -237,7 +237,7 @@ def test_log_is_retained_until_snapshot_receiver_catches_up() -> None:
     async def body(world: World) -> list[int]:
         member = await OpenMember.open(world)
         node, bases = member.node, []
-        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False)
+        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
         node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
@@ -270,7 +270,7 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
         member = await OpenMember.open(world)
         node, bases = member.node, []
         node.leadership = SimpleNamespace(
-            progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False),)
+            progress=(SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False),)
         )
         for index in range(1, ENTRIES + 1):
             await node.append_and_apply(index)
@@ -290,7 +290,7 @@ def test_retention_ends_when_byte_limit_is_exceeded(monkeypatch: pytest.MonkeyPa
 def test_retention_expires_if_follower_never_catches_up() -> None:
     async def body(world: World) -> int:
         member = await OpenMember.open(world)
-        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False)
+        behind = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=False)
         member.node.leadership = SimpleNamespace(progress=(behind,))
         for index in range(1, ENTRIES + 1):
             await member.node.append_and_apply(index)
@@ -302,6 +302,23 @@ def test_retention_expires_if_follower_never_catches_up() -> None:
         return member.committer.meta.base_index
 
     assert run_in_world(body) > 30
+
+
+def test_retention_lasts_while_a_follower_that_loads_slowly_responds() -> None:
+    async def body(world: World) -> int:
+        member = await OpenMember.open(world)
+        loading = SimpleNamespace(node_id=0xB2, match_index=0, is_paused=False, active=True)
+        member.node.leadership = SimpleNamespace(progress=(loading,))
+        for index in range(1, ENTRIES + 1):
+            await member.node.append_and_apply(index)
+            await member.committer.commit()
+            if index == 12:
+                member.committer.view_for_peer(0xB2)[1].close()
+            await world.clock.sleep(LOADING_SECONDS / 4)
+        member.close()
+        return member.committer.meta.base_index
+
+    assert run_in_world(body) <= 12
 
 
 async def test_leader_commits_after_more_snapshot_transfers_than_lmdb_has_readers(tmp_path: Path) -> None:
