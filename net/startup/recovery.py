@@ -35,7 +35,7 @@ from .vote_promise import read_promise, write_promise
 
 __all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
 
-ELECTION_TICKS_MIN: Final = 2
+ELECTION_TICKS_MIN: Final = 2  # Fixed: a lower bound of the timers themselves.
 
 
 @dataclass(frozen=True, slots=True)

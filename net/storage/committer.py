@@ -59,11 +59,11 @@ from .wal import Storage, failure
 __all__ = ["COMMIT_SECONDS", "QUIET_COMMIT_SECONDS", "Committer", "CommitterConfig"]
 
 #: Interval between backend commits.
-COMMIT_SECONDS: Final = 0.1
+COMMIT_SECONDS: Final = 0.1  # Fixed: only schedules background work.
 #: The interval while writes wait for the next commit.
-_URGENT_SECONDS: Final = 0.02
+_URGENT_SECONDS: Final = 0.02  # Fixed: only schedules background work.
 #: The interval while only a few small entries are unsaved.
-QUIET_COMMIT_SECONDS: Final = 1.0
+QUIET_COMMIT_SECONDS: Final = 1.0  # Fixed: only schedules background work.
 #: Entries are few below ``snapshot_count`` divided by this. The log is truncated only at a commit.
 _QUIET_ENTRIES_DIVISOR: Final = 50
 _QUIET_BYTES: Final = 256 << 10
@@ -77,8 +77,8 @@ SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
 #: The same for followers that have paused (``net.node.backlog``). It includes the overhead of each entry.
 PAUSE_RETENTION_BYTES: Final = 64 << 20
 #: A commit that is not finished after this time is overdue. This depends only on the disk, not on peers.
-OVERDUE_SECONDS: Final = 0.5
-_POLL_SECONDS: Final = 0.01
+OVERDUE_SECONDS: Final = 0.5  # Fixed: it ends no wait.
+_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
 #: A commit repacks at least this much, even if the file has no free pages.
 _REPACK_BYTES_MIN: Final = 96 << 10
@@ -93,7 +93,7 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_count: int = 10_000  # entries
     catchup_entries: int = 5_000  # retained after truncation
     purge_records: int = 1_000  # dropped per compaction step
-    purge_seconds: float = 0.01  # between steps
+    purge_seconds: float = 0.01  # between steps. Fixed: only schedules background work.
     value_cache_bytes: int = VALUE_CACHE_BYTES  # size of the in-memory value cache
     quota_bytes: int = 0  # as in ``Quota``; limits the space that views may retain
 

@@ -22,7 +22,7 @@ _RECLAIMABLE_PERCENT_MIN: Final = 40
 _WAITING_DIVISOR: Final = 2
 #: A member requests its turn after 1 to 2 times this delay, and again at that interval. It is only the
 #: interval of a poll, and lets the other members finish the same compaction.
-_DELAY_MS: Final = 2_000
+_DELAY_MS: Final = 2_000  # Fixed: it ends no wait.
 #: A copy competes with commits for the disk. The pause after one is this multiple of its duration.
 _PAUSE_FACTOR: Final = 10
 #: The minimum pause after a failure, such as a disk without room for the copy, as a multiple of the delay.

@@ -31,9 +31,9 @@ _RESERVE_DIVISOR: Final = 8
 #: The backend's disk also keeps the size in use divided by this. A deletion first adds a tombstone per key.
 _CLEANUP_DIVISOR: Final = 4
 #: The interval between measurements. It only has to follow other programs, so it depends on no timer.
-_POLL_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0  # Fixed: only the interval of a poll.
 #: The interval while the room is below ``_NEAR_FULL_BYTES``.
-_NEAR_FULL_POLL_SECONDS: Final = 0.1
+_NEAR_FULL_POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 _NEAR_FULL_BYTES: Final = 512 << 20
 
 

@@ -46,7 +46,7 @@ __all__ = ["DirectoryLocked", "Recovered", "Storage", "StorageFailed", "failure"
 _ZERO_AHEAD = 64 << 10
 _SMALL_RECORD = 16 << 10
 #: Slower fsyncs are logged, as in etcd.
-SLOW_SYNC_SECONDS = 1.0
+SLOW_SYNC_SECONDS = 1.0  # Fixed: only decides what is logged.
 #: Maximum size that a hard state adds to a record.
 _HARD_STATE_BYTES = 64
 #: A new segment takes at most the free space divided by this, unless its first record is larger.
