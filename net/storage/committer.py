@@ -128,7 +128,7 @@ class Committer:
         #: The free space on the disks. ``SpaceAlarm`` keeps it up to date.
         self.space = SpaceMonitor(world, self._directory, storage.directory, self.sizes, quota_bytes)
         self._views = OpenViews(world.probe, self.sizes, quota_bytes, self.space.has_room_for_views)
-        #: Called after each commit, when the sizes may have changed.
+        #: Called after each commit or copy, when the sizes may have changed and no commit is in progress.
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
         self.is_urgent = False
@@ -377,7 +377,8 @@ class Committer:
             self.space.temporary_files.discard("copy")
         await stall(self._world, self._world.probe.point("committer.defragment.after"))
         await self.space.measure()  # the operator may disarm the alarm and write immediately
-        self._notify_commit()
+        async with self._busy:  # a commit may have begun after the last step
+            self._notify_commit()
 
     @asynccontextmanager
     async def _exclusive(self, *, fatal: type[Exception]) -> AsyncIterator[None]:

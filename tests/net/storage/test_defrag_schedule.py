@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+import trio
 
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -79,6 +80,23 @@ def test_sole_member_accepts_writes_throughout_a_slow_copy() -> None:
 
     with override_knobs({"net.server.services.write_queue.BACKLOG_BYTES": 4_000}):
         in_cluster(test, members=1)
+
+
+def test_listeners_of_commits_never_run_during_a_commit_that_follows_a_copy() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        committer = cluster.parts["n1"].committer
+        is_writing: list[bool] = []
+        committer.on_commit.append(lambda: is_writing.append(committer.backend._is_writing))
+        sim.host("n1").disk.copy_ns = 90_000_000
+        sim.host("n1").disk.slow_factor = 10
+        async with cluster.client("c1") as client, trio.open_nursery() as nursery:
+            await client.put(b"key", b"value")
+            nursery.start_soon(committer.defragment)
+            await sim.sleep(0.01)
+            nursery.start_soon(committer.commit)  # waits for the last step of the copy
+        assert is_writing and not any(is_writing)
+
+    in_cluster(test, members=1)
 
 
 def test_obsolete_records_in_live_chunks_count_as_reclaimable() -> None:
