@@ -141,6 +141,7 @@ class Committer:
         self._repack_file_bytes = 0  # the file size when the last defragmentation began to copy
         self._announced = 0  # the last log base reported to Raft and the WAL
         self._loaded_index = 0  # the backend's index at startup, or that of the last installed snapshot
+        self.meta: Meta  # of the last commit
         self._remove_leftovers()
         self.backend: Backend = self._open_backend(self._path)
         try:

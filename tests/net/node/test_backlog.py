@@ -32,8 +32,6 @@ LIMIT = 10_000
 VALUE = 2_000
 #: The limit, and the entries of the iteration that reaches it.
 BOUND = LIMIT + 2 * (VALUE + ENTRY_OVERHEAD_BYTES)
-#: A log that is truncated all the time.
-SHORT_LOG = {"snapshot_count": 5, "snapshot_catchup_entries": 3}
 
 
 @pytest.fixture(autouse=True)
@@ -105,7 +103,7 @@ def test_follower_with_a_stalled_backend_pauses_and_catches_up(retention_bytes: 
         assert cluster.nodes[slow].term == term
 
     with override_knobs({"net.storage.committer.PAUSE_RETENTION_BYTES": retention_bytes}):
-        in_cluster(test, **SHORT_LOG, limits={"max_append_bytes": VALUE})
+        in_cluster(test, snapshot_count=5, snapshot_catchup_entries=3, limits={"max_append_bytes": VALUE})
 
 
 @pytest.mark.costly
@@ -180,7 +178,7 @@ async def is_paused(bench: Bench) -> bool:
     bench.receive(HeartbeatRequest(sender=2, to=1, term=bench.node.term, leader_commit=0))
     await bench.settle()
     (reply,) = bench.sent.take(HeartbeatReply)
-    return reply.is_paused
+    return bool(reply.is_paused)
 
 
 def test_follower_with_a_stalled_wal_pauses() -> None:
