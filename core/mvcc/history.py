@@ -45,7 +45,7 @@ def extended(history: History, record: Record) -> History:
         history.append(record)
         return history
     if len(history) < LONG:
-        return (*history, record)
+        return history + (record,)  # type: ignore[operator]  # noqa: RUF005 - unpacking builds a list first
     return [*history, record]
 
 

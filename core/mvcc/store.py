@@ -506,10 +506,11 @@ class Store:
                 histories[key] = (record,)
                 self._keys.add(key, live=bool(record.version))
                 continue
-            was_live = history[-1].version
+            was_live = history[-1].version > 0
+            is_live = record.version > 0
             histories[key] = extended(history, record)
-            if bool(was_live) != bool(record.version):
-                self._keys.move(key, live=not was_live)
+            if is_live != was_live:
+                self._keys.move(key, live=is_live)
 
     def _finish_revision(self, records: list[Record], keys: tuple[bytes, ...]) -> None:
         if len(records) > len(self.fresh):  # copy the shorter list
