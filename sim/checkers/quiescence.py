@@ -56,6 +56,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "ReadIndexQueue": "_waiting _requested _rounds _confirmed _unconfirmed _held",
     # Storage and snapshots.
     "Committer": "_busy _staging _discarded _compaction_waiters _chunks._dirty _chunks.repacking",
+    "DefragTurns": "_is_busy",
     "DiskMonitor": "stalled_seconds",
     "OpenViews": "_limits",
     "Persister": "_next writing paused",
@@ -63,6 +64,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "SnapshotInstaller": "_pending",
     "SnapshotReceiver": "_partial _busy",
     "SnapshotSender": "_sending _limit",
+    "SpaceAlarm": "_is_proposing",
     "Storage": "_appending",
     # Connections and memory.
     "ClientServer": "_connections _awaiting_bytes _draining",
@@ -77,6 +79,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "_Member": "_failed",
     "_Pool": "total line _oldest _newest",
     # Services.
+    "AutoPromoter": "_is_promoting",
     "Dispatcher": "_calls _request_bytes",
     "Fanout": "_queue",
     "Gateway": "_parsing _slots",
@@ -121,7 +124,7 @@ _DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
 #: The work that lasts until a physical compaction has ended and no chunk is dirty.
 _AWAITS_COMPACTION: Final = (
     _DIRTY_CHUNKS, "Committer._busy", "Committer._chunks.repacking", "Committer._compaction_waiters",
-    "Node.machine.purging",
+    "DefragTurns._is_busy", "Node.machine.purging",
 )  # fmt: skip
 _LISTED_MAX: Final = 8  # items in the detail of a violation
 _TICKS_LATE_MAX: Final = 5

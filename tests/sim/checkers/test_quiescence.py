@@ -24,6 +24,7 @@ from tercet.sim.simulation import Simulation
 NOT_PENDING_WORK = {
     # Caches, statistics and settings.
     "Access": "_verified",
+    "AutoPromoter": "_commits",
     "Backlog": "_totals has_room",
     "Committer": "_progress",
     "FlightRecorder": "_budget_left _cost _gap _recorded",
@@ -34,6 +35,7 @@ NOT_PENDING_WORK = {
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
     "TrafficMonitor": "_samples",
     # The next request resets these.
+    "DefragTurns": "_has_failed_survey",
     "Fanout": "_budget",
     "Leader": "_is_suspect_queued",
     "Queries": "_is_closed",
