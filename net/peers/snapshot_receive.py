@@ -37,7 +37,7 @@ from ..world import Backend, Connection, World
 __all__ = ["SnapshotReceiver"]
 
 #: Peer timeouts for which the sender may be silent.
-IDLE_TIMEOUTS: Final = 10
+SENDER_IDLE_TIMEOUTS: Final = 10
 #: Interval of keepalive acknowledgments, which continue while the disk is slow.
 ACK_SECONDS: Final = 1.0  # Fixed: the receiver sends them without waiting for a response
 #: Chunks written per commit.
@@ -105,7 +105,7 @@ class SnapshotReceiver:
         peer_timeout: float,
     ) -> None:
         self._world = world
-        self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
+        self._idle_seconds = SENDER_IDLE_TIMEOUTS * peer_timeout
         self._member_id = member_id
         self._create = create
         self._discard = discard

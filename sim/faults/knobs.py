@@ -107,7 +107,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.channel.PENDING_BYTES_MAX": (50_000,),
     "net.channel.RECEIVE_BYTES": (200, 1_500),
     "net.peers.snapshot_receive.COMMIT_CHUNKS": (1, 2),
-    "net.peers.snapshot_receive.IDLE_TIMEOUTS": (1, 3),
+    "net.peers.snapshot_receive.SENDER_IDLE_TIMEOUTS": (1, 3),
     "net.peers.snapshot_send.ATTEMPTS_MAX": (1, 2),
     "net.peers.snapshot_send.CHUNK_BYTES": (500, 3_000),
     "net.peers.snapshot_send.TRANSFERS_MAX": (1,),
