@@ -676,6 +676,32 @@ def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     return _noop if count else None
 
 
+@fault_kind(
+    "wan-bandwidth", "narrow", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="kB/s", amounts=(10, 500)
+)
+def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Limit the bandwidth of each link between members, but not to clients."""
+    links = context.sim.network.links(context.nodes, context.nodes)
+    return _set_on_links(context, links, "bytes_per_second", max(1, fault.amount) * 1000)
+
+
+@fault_kind(
+    "slow-copy", "copy", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="ms", amounts=(100, 5000)
+)
+def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Make the copy of a backend in a defragmentation take time, on every member."""
+    disks = [context.sim.host(name).disk for name in context.nodes]
+    return _all([context.overrides.put(disk, "copy_ns", fault.amount * _MS, 0) for disk in disks])
+
+
+@fault_kind(
+    "slow-backend", "copy", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, unit="ms", amounts=(100, 5000)
+)
+def _slow_backend(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Make each backend commit take time, but not the writes to the WAL."""
+    return context.overrides.put(context.sim.host(targets[0]).disk, "commit_ns", fault.amount * _MS, 0)
+
+
 @fault_kind("cut-link", "link", "pair", Trait.TESTBED)
 def _cut_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Drop traffic between two hosts, in both directions."""
@@ -872,11 +898,13 @@ def _add_latency(links: list[Link], fault: Fault) -> Heal:
 
 def _set_on_links(context: FaultContext[Hosts], links: list[Link], field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
-    heals = [context.overrides.put(link, field, value, 0) for link in links]
+    return _all([context.overrides.put(link, field, value, 0) for link in links])
 
+
+def _all(heals: list[Heal]) -> Heal:
     def heal() -> None:
-        for one in heals:
-            one()
+        for part in heals:
+            part()
 
     return heal
 

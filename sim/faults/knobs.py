@@ -201,6 +201,8 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.startup.replay.REPLAY_BYTES": (3_000,),
     "net.storage.committer.PAUSE_RETENTION_BYTES": (20_000, 100_000),
     "sim.world.backend.FRAGMENTED_PERCENT": (30, 100),
+    "net.storage.committer._QUIET_BYTES": (1_000,),
+    "net.storage.committer.SNAPSHOT_RETENTION_BYTES": (1 << 20,),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or

@@ -220,10 +220,17 @@ class Nemesis:
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
         return None if self._operator is None else self._operator(job, fault, targets)
 
+    def _has_small_disk(self, name: str) -> bool:
+        """Return whether a host reports that its space is limited, so that a full disk excuses no exit."""
+        return any(
+            event.fault == "small-disk" and name in event.targets for event, _ in self._active.values()
+        )
+
     def _crashed_at_point(self, name: str, operation: str) -> None:
         if operation in DISK_FAILURES:
             self.sim.host(name).disarm(operation)
-            self._disk_failed.append(self.sim.host(name).process)
+            if operation != "disk-full" or not self._has_small_disk(name):
+                self._disk_failed.append(self.sim.host(name).process)
         event = self._armed.pop((name, operation), None)
         if event is None:
             return

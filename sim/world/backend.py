@@ -28,7 +28,7 @@ from .backend_inode import PAGE_BYTES, BackendInode, Bucket, State, bytes_in_use
 from .disk import SimDisk
 from .host import Process, Waiter
 
-__all__ = ["SimBackend"]
+__all__ = ["DEFRAGMENT_STEP_NS", "SimBackend"]
 
 #: A knob: the most ms for which a commit's thread stops while it reads the changes, and for which its task
 #: then waits to resume. The event loop runs meanwhile. With 0, only the fsync takes time.
@@ -40,7 +40,7 @@ _FRAGMENTED_FACTOR_MAX: Final = 3
 #: A knob: the bytes that one step of a defragmentation copies. Commits may run between the steps.
 DEFRAGMENT_STEP_BYTES: Final = 4 << 20
 #: A slow copy (``SimDisk.copy_ns``) stands for a large file, so it has steps of at most this duration.
-_DEFRAGMENT_STEP_NS: Final = 100_000_000
+DEFRAGMENT_STEP_NS: Final = 100_000_000
 #: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
 VIEWS_MAX: Final = 120
 _FILE_BYTES_MAX: Final = 1 << 40  # a simulated process has no limit on address space
@@ -249,8 +249,15 @@ class SimBackend:
         return 1 + len(self._views)
 
     async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
+        self._disk.copies += 1
+        try:
+            await self._copy(spare_bytes, guard)
+        finally:
+            self._disk.copies -= 1
+
+    async def _copy(self, spare_bytes: int, guard: StepGuard) -> None:
         copy_ns = self._disk.copy_ns
-        steps = 1 + max(self._inode.in_use() // DEFRAGMENT_STEP_BYTES, copy_ns // _DEFRAGMENT_STEP_NS)
+        steps = 1 + max(self._inode.in_use() // DEFRAGMENT_STEP_BYTES, copy_ns // DEFRAGMENT_STEP_NS)
         for _ in range(steps - 1):
             async with guard():
                 await self._copy_step(copy_ns // steps, spare_bytes)

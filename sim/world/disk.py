@@ -100,6 +100,8 @@ class SimDisk:
         self.sync_latency_ns = 200_000 + self.rng.randrange(800_000)
         self.slow_factor = 1
         self.copy_ns = 0  # how long the copy of a backend takes, in addition to its sync
+        self.copies = 0  # the number of such copies in progress
+        self.commit_ns = 0  # how long a backend commit takes, in addition to its sync
         self.error_rate = 0.0
         self.capacity: int | None = None
         #: ``space`` ignores ``capacity``, as it would a user's disk quota, so a member gets no warning.
@@ -467,7 +469,9 @@ class SimDisk:
         """Wait for a backend commit, which becomes durable at a random time before it returns."""
         self.check_error()
         self.check_space(job.growth)
-        start, delay = self.program_now(), self.sync_delay()
+        start = self.program_now()
+        delay = self.sync_delay() + self.commit_ns
+        self.busy_until = max(self.busy_until, start + delay)
         if self.host.is_due("sync"):
             self._crash_later(start + self.rng.randrange(delay + 1))
         self.engine.at(start + self.rng.randrange(delay + 1), job.settle)

@@ -81,7 +81,7 @@ class Snapshot:
                 host.up, host.paused, host.step_ns, host.refuses,
                 host.incarnations, sim.running(name), host.clock.rate_ppm,
                 offset, host.disk.slow_factor, host.disk.capacity, host.disk.error_rate, host.disk.lying,
-                tuple(host.stalls.items()), host.record,
+                tuple(host.stalls.items()), host.record, host.disk.copy_ns, host.disk.commit_ns,
             )  # fmt: skip
         return cls(values)
 
