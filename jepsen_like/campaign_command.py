@@ -20,7 +20,7 @@ from tercet.sim.output_files import OutputFile
 from .campaign.branch_coverage import BranchTracer, write_coverage
 from .campaign.changed import changed_files, focus_for
 from .campaign.dedupe import group_by_cause
-from .campaign.design import Design
+from .campaign.design import Design, with_lasting_faults
 from .campaign.guided import GuidedSearch
 from .campaign.plan import Plan, RunResult, mutation_named, resolve_plan, run_plan
 from .campaign.pool import NoWorkers
@@ -118,6 +118,9 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 require_supported(self.plan(0))
             if self.faults.startswith("scenarios"):
                 scenarios_named(self.faults)
+            elif self.faults.startswith("lasting"):
+                for seed in range(len(_nodes(self.nodes))):  # one for each cluster size
+                    resolve_plan(self.plan(seed))
             else:
                 require_campaign_kinds(parse_kinds(self.faults))
             if self.workload.endswith(".py"):
@@ -155,6 +158,8 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 _focus(self.changed) if self.changed else (),
             )
             plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds, focus=focus).plan
+            if not self.workload and self.seconds is None:  # a lasting fault determines both
+                plan_of = with_lasting_faults(plan_of, self.plan(0), sizes)
         if self.guided and self.faults == "all" and not (self.against or self.endpoints):
             return GuidedSearch(plan_of, seeds)
         return map(plan_of, seeds)
@@ -211,7 +216,8 @@ def _nodes(text: str) -> list[int]:
               help="Duration of faults: virtual time, or wall time for real processes. Default: as long as "
               "the run needs in the simulator with --faults all, otherwise 8.")  # fmt: skip
 @click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
-              help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
+              help="all, none, scenarios[:NAME], lasting[:NAME], "
+              "or kinds and families, which '?' lists.")  # fmt: skip
 @click.option("--workload", metavar="NAME,...|FILE.py", default="",
               help=f"One main workload ({', '.join(workload_names(features=False))}, any) and any number of "
               f"feature workloads ({', '.join(workload_names(features=True))}, all), or your own file. "

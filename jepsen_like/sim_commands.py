@@ -35,7 +35,8 @@ explore = explore_command(lambda name: resolve_mutation(name).apply())
 @click.option("--seed", type=int, help="Default: a random seed, which is printed.")
 @click.option("--seeds", help="An inclusive range of seeds, N..M.")
 @click.option("--faults", default="all", show_default=True, callback=list_faults_callback,
-              help="all, none, scenarios, scenarios:NAME, or kinds, families; '?' lists them.")  # fmt: skip
+              help="all, none, scenarios[:NAME], lasting[:NAME], "
+              "or kinds and families, which '?' lists.")  # fmt: skip
 @click.option("--schedule", "schedule_file", type=click.Path(path_type=Path, exists=True),
               help="Read the fault schedule from a JSON file instead of generating it.")  # fmt: skip
 @click.option("--write-schedule", "written", type=OutputFile(), metavar="FILE",

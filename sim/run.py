@@ -25,8 +25,10 @@ from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.node.node import Node
 from tercet.net.world import World
 
+from .checkers.buffers import BufferChecker
 from .checkers.change_log import ChangeLog
 from .checkers.convergence import ConvergenceChecker
+from .checkers.defragmentation import DefragmentationChecker
 from .checkers.quiescence import QuiescenceChecker
 from .checkers.raft_probes import ProbeStep
 from .cluster import Cluster, StepListener
@@ -220,6 +222,7 @@ def run_simulation(
     until: float | None = None,
     has_failed: Callable[[], bool] | None = None,
     hypothetical: bool = True,
+    entry_bytes: int | None = None,
 ) -> Result:
     """Run one deterministic simulation, checking the properties of the Raft paper's figure 3 at every step.
 
@@ -241,6 +244,8 @@ def run_simulation(
         has_failed: Returns whether a client has seen an anomaly. With it, the run stops soon after its first
             anomaly or violation. With None, the faults continue, so that clients can see the consequences.
         hypothetical: Also check events that the run does not have (``Violation.is_hypothetical``).
+        entry_bytes: In a run with a lasting fault, the size of the largest entry that the clients write.
+            It enables ``checkers.buffers`` and ``checkers.defragmentation``; None omits them.
     """
     if knobs is None:
         knobs = generate_knobs(seed)
@@ -256,6 +261,11 @@ def run_simulation(
         full_log=full_log,
         hypothetical=hypothetical,
     )
+    if entry_bytes is not None:
+        simulation.cluster.listeners += (
+            BufferChecker(simulation.cluster, entry_bytes, simulation.report),
+            DefragmentationChecker(simulation.cluster, simulation.report),
+        )
     if mixed_settings:
         simulation.cluster.vary = partial(generate_settings, fixed=options or {})
     if schedule is None:

@@ -389,6 +389,7 @@ def campaigns_phrases() -> list[str]:
         f"a read and a write within {seconds(run._HEAL_SECONDS)}",
         f"| The first {design.OPENING_RUNS} |",
         f"The first {design.COVERING_RUNS} that",
+        f"one run in {design.LASTING_EVERY} has a",
         f"for {design._EVENT_RUN_MS / 1000:g} seconds",
         f"about {design._FOCUS_FRACTION:.0%} of the turns",
         f"Each of {len(mixed_settings.SHARED_LIMITS)} limits",

@@ -10,13 +10,16 @@ Most runs are short, and inject their faults at events and failpoints (``event_f
 a timed scenario instead. The first ``OPENING_RUNS`` runs together use every feature workload, and
 ``COVERING_RUNS`` runs use every value of every factor. After that, a few runs have no constraint. The first
 run is a smoke test, with one workload for each of the subsystems that have had the most bugs.
+
+Runs with a lasting fault (``campaign.lasting``) come between these runs, and take no turn from them.
 """
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,15 +33,19 @@ from tercet.sim.faults.knobs import KNOBS, generate_knobs
 from ..workloads.pacing import Pacing
 from ..workloads.registry import WORKLOADS, faults_for, knobs_for
 from .event_faults import EVENTS, faults_at, lost_response
+from .lasting import LASTING_FAULTS, MEMBERS_MIN
 from .plan import Plan, without_impossible_faults
 from .scenarios import FAILPOINTS, SCENARIOS, knobs_for_faults, needs_snapshot, reach_failpoint
 
-__all__ = ["COVERING_RUNS", "OPENING_RUNS", "Design"]
+__all__ = ["COVERING_RUNS", "LASTING_EVERY", "OPENING_RUNS", "Design", "with_lasting_faults"]
 
 OPENING_RUNS: Final = 7
 COVERING_RUNS: Final = 130
+#: One in this many runs has a lasting fault. The first one follows the opening runs.
+LASTING_EVERY: Final = 5
 
 _SIZES: Final = {3: 10, 1: 2, 5: 1, 2: 1}  # with their weights
+_LASTING_SIZES: Final = (3, 3, 3, 3, 5)
 _WEIGHTS: Final = {one.name: one.weight for one in WORKLOADS.values()}
 _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not one.is_feature), "v2")
 _DRAWN: Final = tuple(one for one in WORKLOADS.values() if one.drawn and one.is_feature)
@@ -231,6 +238,31 @@ class Design:
     ) -> str:
         # Many faults have no effect in a small cluster, so its uses count separately.
         return self._coverage.pick(factor if plan.nodes >= 3 else f"small {factor}", values, weights)
+
+
+def with_lasting_faults(
+    plan_of: Callable[[int], Plan], template: Plan, sizes: Sequence[int] = ()
+) -> Callable[[int], Plan]:
+    """Return a function like ``plan_of`` that gives some seeds the lasting faults, in turn.
+
+    Args:
+        template: Supplies the planted bug.
+        sizes: As for ``Design``. If all of them are too small, no run has a lasting fault.
+    """
+    usable_sizes = [size for size in sizes or _LASTING_SIZES if size >= MEMBERS_MIN]
+    if not usable_sizes:
+        return plan_of
+    names = itertools.cycle(LASTING_FAULTS)
+    runs_since_opening = itertools.count(-OPENING_RUNS)
+
+    def plan(seed: int) -> Plan:
+        position = next(runs_since_opening)
+        if position < 0 or position % LASTING_EVERY:
+            return plan_of(seed)
+        nodes = stream(seed, "lasting/size").choice(usable_sizes)
+        return replace(template, seed=seed, nodes=nodes, faults=f"lasting:{next(names)}", fail_fast=True)
+
+    return plan
 
 
 def _pacing(features: Sequence[str], seconds: float, rng: random.Random) -> Pacing:

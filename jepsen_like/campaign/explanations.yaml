@@ -112,6 +112,15 @@ properties:
   fresh read:
     - Stale read
     - Once one member has acknowledged a revision, a linearizable read on any member must return that revision or a later one.
+  progress during a fault:
+    - Slowness stopped the cluster
+    - While a quorum can communicate, every request must complete within a bound that follows from the lasting fault.
+  bounded buffers:
+    - Unbounded memory
+    - A member that falls behind must stop accepting entries, so that its log and its send queues stay within their limits.
+  no quorum defragments:
+    - A quorum defragmented at once
+    - A copy competes with the WAL for the disk, so members must defragment one after another.
   bounded step:
     - Endless computation
     - A member, a state machine or a workload has computed for many seconds without waiting. The end of the stack shows where.

@@ -71,6 +71,8 @@ class GuidedSearch:
         return self._guided(seed) if self._runs and self._number % _GUIDED_EVERY == 0 else self._plan_of(seed)
 
     def _learn(self, outcome: RunResult) -> None:
+        if outcome.plan.lasting:  # its bounds do not allow for further faults
+            return
         for name in (*outcome.points, *outcome.faults_fired):
             self._runs[name] = self._runs.get(name, 0) + 1
             self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome)

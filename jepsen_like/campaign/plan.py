@@ -41,6 +41,7 @@ from ..checkers.verdict import Limits, Status, Verdict
 from ..checkers.watch import without_progress
 from ..history.format import History
 from ..workloads.pacing import Pacing
+from ..workloads.progress import progress_workload
 from ..workloads.recorder import Activity, Idle
 from ..workloads.registry import (
     WORKLOADS,
@@ -59,6 +60,7 @@ from ..workloads.user import UserWorkload, user_faults
 from .branch_coverage import Arcs
 from .explanations import explain_verdict
 from .failure_timeline import FailureTimeline
+from .lasting import Conditions, conditions_of, lasting_faults_named
 from .scenarios import draw_scenarios, knobs_for_faults, scenarios_named
 
 __all__ = [
@@ -84,6 +86,9 @@ _DRILL_FRACTION = 0.25  # fraction of runs that end with ``sim.faults.divergence
 #: The most that a leader change may extend a lease: the time since the last checkpoint (one interval, one
 #: sweep, one commit), rounded up to seconds, plus an election timeout.
 _HANDOVER_SECONDS = 3.5
+#: The main workloads of runs with a lasting fault. The bounds assume that they write little.
+_LASTING_WORKLOADS = ("register", "txn", "append")
+_LASTING_CALLS = 20  # of each client
 
 #: The clients of a run, with their recorder and the member options that they need.
 Clients: TypeAlias = WorkloadRun | UserWorkload | ScriptedWorkload
@@ -93,7 +98,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """Every input of a run except the code.
 
     If ``schedule`` is None, it is generated from the seed according to ``faults``: a list of fault kinds;
-    "scenarios" or "scenarios:NAME" for fault sequences that known bugs need; or "all" for a mix of both.
+    "scenarios" or "scenarios:NAME" for fault sequences that known bugs need; "all" for a mix of both; or
+    "lasting" or "lasting:NAME" for a fault that lasts (``campaign.lasting``), which also sets ``seconds``.
     ``clients`` 0 and ``pause_ms`` 0 are also generated from the seed. ``workloads`` has names from
     ``workloads.registry``, or one file that ends in .py (``workloads.user``). The seed selects the main
     workload if none is named, and also feature workloads if the tuple is empty. ``mutation`` names a planted
@@ -109,6 +115,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     pause_ms: int = 0  # a client's maximum pause between two operations
     faults: str = "all"
     schedule: Schedule | None = None
+    lasting: str = ""  # the name of a fault that lasts, in addition to the schedule; "" for none
     knobs: dict[str, int] | None = None  # overrides (``sim.faults.knobs``); None: random
     mixed_settings: bool = False  # each start of a member has its own (``sim.faults.mixed_settings``)
     mutation: str = ""
@@ -125,6 +132,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     def all_faults(self) -> Schedule:
         """The schedule, which is empty if the seed has yet to generate it."""
         return self.schedule or ()
+
+    @property
+    def conditions(self) -> Conditions | None:
+        """The lasting fault with its bounds, or None. Raises ``ValueError`` like ``conditions_of``."""
+        return conditions_of(self.lasting, self.seed, self.nodes) if self.lasting else None
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -208,6 +220,14 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
     plan = resolve_plan(plan)
     workload, parts = workload_for(plan), list[bytes]()
     workload.recorder.idle, workload.recorder.pacing = plan.idle, plan.pacing
+    schedule = plan.all_faults
+    knobs = plan.knobs or {}
+    options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
+    conditions = plan.conditions
+    if conditions is not None:
+        schedule = (*conditions.faults, *schedule)
+        knobs = {**knobs, **conditions.knobs}
+        options |= conditions.options
     with mutation_named(plan.mutation)():
         result = run_simulation(
             plan.seed,
@@ -215,16 +235,17 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             nodes=plan.nodes,
             seconds=plan.seconds,
             clients=plan.clients,
-            schedule=plan.all_faults,
+            schedule=schedule,
             trace=None if trace is None else parts.append,
-            options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
+            options=options,
             upgrade=workload.upgrade,
-            knobs=plan.knobs,
+            knobs=knobs,
             mixed_settings=plan.mixed_settings,
             until=plan.until,
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
             hypothetical=plan.hypothetical_checks,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
+            entry_bytes=None if conditions is None else conditions.entry_bytes,
         )
     outcome, record = check_run(plan, workload, result)
     if trace is not None and outcome.verdict == "valid":
@@ -298,7 +319,12 @@ def workload_for(plan: Plan) -> Clients:
     if plan.main_workload.endswith(".py"):
         return UserWorkload(plan.seed, plan.main_workload, plan.pause_ms)
     main = msgspec.structs.replace(WORKLOADS[plan.main_workload], pause_ms=plan.pause_ms)
-    features = (WORKLOADS[name] for name in plan.features)
+    features = [WORKLOADS[name] for name in plan.features]
+    conditions = plan.conditions
+    if conditions is not None:
+        # The bounds do not allow for other faults, such as the power cut that ``concrete`` adds.
+        ends = [plan.seconds, conditions.seconds, *(fault.at / 1000 for fault in plan.all_faults)]
+        features.append(progress_workload(conditions.bounds, conditions.load, min(ends)))
     wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
     fast_clocks = _fast_clocks(plan.all_faults, wall_clock=wall_clock)
     return WorkloadRun(plan.seed, main, *features, fast_clocks=fast_clocks)
@@ -312,6 +338,8 @@ def resolve_plan(plan: Plan) -> Plan:
     """
     require_workloads(plan.workloads)
     resolved = resolve_choices(plan)
+    if resolved.lasting:
+        conditions_of(resolved.lasting, resolved.seed, resolved.nodes)  # validates a stored plan
     require_valid_schedule(resolved.all_faults, resolved.hosts, resolved.seconds)
     require_campaign_kinds(fault.kind for fault in resolved.all_faults)
     for fault in resolved.all_faults:
@@ -342,6 +370,8 @@ def resolve_choices(plan: Plan) -> Plan:
         return msgspec.structs.replace(
             plan, clients=clients, schedule=plan.schedule or (), knobs=plan.knobs or {}
         )
+    if plan.faults.startswith("lasting") and plan.schedule is None:
+        plan = _with_lasting_fault(plan)
     rng = stream(plan.seed, "campaign")
     drawn = draw_workloads(plan.seed, rng)
     workloads = with_main(plan.workloads or drawn, drawn[0])
@@ -376,6 +406,25 @@ def resolve_choices(plan: Plan) -> Plan:
         pause_ms=plan.pause_ms or pause_ms,
         schedule=schedule,
         knobs=knobs,
+    )
+
+
+def _with_lasting_fault(plan: Plan) -> Plan:
+    """Choose one of the lasting faults that ``plan.faults`` names. Knobs keep their defaults."""
+    if plan.features or plan.main_workload.endswith(".py"):
+        raise ValueError(f"--faults {plan.faults} can be combined only with a built-in main workload")
+    rng = stream(plan.seed, "lasting")
+    name = rng.choice(lasting_faults_named(plan.faults))
+    seconds = conditions_of(name, plan.seed, plan.nodes).seconds
+    return msgspec.structs.replace(
+        plan,
+        lasting=name,
+        seconds=seconds,
+        schedule=(),
+        knobs=plan.knobs or {},
+        clients=plan.clients or 2,
+        workloads=with_main(plan.workloads, rng.choice(_LASTING_WORKLOADS)),
+        pacing=Pacing(round(_LASTING_CALLS / seconds, 1), seconds),
     )
 
 

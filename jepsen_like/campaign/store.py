@@ -125,6 +125,10 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         + (", timed from the first election" if plan.all_faults else ""),
         *(f"  {line}" for line in describe_schedule(plan.all_faults)),
     ]
+    conditions = plan.conditions
+    if conditions is not None:
+        lines.append(f"lasting   {plan.lasting}, with its own timers and knobs")
+        lines += (f"  {line}" for line in describe_schedule(conditions.faults))
     unfired = sorted({fault.kind for fault in plan.all_faults} - outcome.faults_fired.keys())
     if outcome.verdict == "valid" and unfired:
         lines.append(f"not fired {', '.join(unfired)}")

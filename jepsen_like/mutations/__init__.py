@@ -22,6 +22,7 @@ from . import (
     raft_stability,
     raft_votes,
     shared_limits,
+    slowness,
     state_machines,
     storage,
     tokens,
@@ -37,7 +38,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits,
+        deferred_work, liveness, shared_limits, slowness,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

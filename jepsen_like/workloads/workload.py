@@ -19,9 +19,10 @@ from .recorder import Recorder
 if TYPE_CHECKING:
     from tercet.sim.run import ClientContext
 
-__all__ = ["FEATURES", "Workload", "feature_workload"]
+__all__ = ["FEATURES", "INLINE", "Workload", "feature_workload"]
 
-_INLINE: Final = "inline"
+#: The ``checker`` of a feature workload.
+INLINE: Final = "inline"
 
 
 class Workload(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ class Workload(msgspec.Struct, frozen=True):
     @property
     def is_feature(self) -> bool:
         """Whether it checks its own responses, so that it can run next to any other workload."""
-        return self.checker == _INLINE
+        return self.checker == INLINE
 
 
 #: The feature workloads registered so far. Use ``registry.WORKLOADS``, which is complete and ordered.
@@ -99,7 +100,7 @@ def feature_workload(
         FEATURES[name] = Workload(
             name,
             partial(run_feature, name, iteration, gateway=gateway, checks=checks),
-            _INLINE,
+            INLINE,
             checks=checks,
             **fields,
         )

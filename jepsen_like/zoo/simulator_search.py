@@ -115,6 +115,12 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "snapshot-ahead-of-metadata": SearchHint(
             "scenarios:left-behind", (3,), "register", knobs={"sim.world.backend.THREAD_DELAY_MS": 200}
         ),
+        "slow-read-round-abandoned": SearchHint("lasting:long-round-trips", (3,)),
+        "heartbeats-behind-entries": SearchHint("lasting:narrow-links", (3,)),
+        "copy-blocks-commits": SearchHint("lasting:slow-copy", (3,)),
+        "members-defragment-together": SearchHint("lasting:slow-copy", (3,)),
+        "backlog-unlimited": SearchHint("lasting:slow-backend", (3,)),
+        "quota-ignores-disk": SearchHint("lasting:small-disk", (3,)),
         "serve-before-replay": SearchHint("scenarios:power-loss-all,rolling-crash", (3,)),
         "progress-below-start": SearchHint("scenarios:left-behind,slow-watchers", (3,), "watch", 100),
     }

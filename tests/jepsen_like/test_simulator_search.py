@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from tercet.jepsen_like.campaign.lasting import lasting_faults_named
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.pool import Pool
 from tercet.jepsen_like.campaign.runner import run_campaign
@@ -51,7 +52,8 @@ def test_search_reports_when_it_finds_nothing() -> None:
 def test_every_search_hint_names_an_existing_bug_and_scenarios() -> None:
     for name, aim in SEARCH_HINTS.items():
         assert name in MUTATIONS
-        assert (scenarios_named if aim.scenarios.startswith("scenarios") else parse_kinds)(aim.scenarios)
+        parsers = {"scenarios": scenarios_named, "lasting": lasting_faults_named}
+        assert parsers.get(aim.scenarios.partition(":")[0], parse_kinds)(aim.scenarios)
         assert not aim.workload or aim.workload in WORKLOADS
     assert scenarios_named("scenarios") == tuple(SCENARIOS)
     with pytest.raises(ValueError, match="unknown scenario 'x'"):

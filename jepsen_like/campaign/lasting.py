@@ -1,0 +1,257 @@
+"""Runs in which one fault lasts until the end, and the cluster must make progress meanwhile.
+
+Other runs check progress only after healing, so they pass if slowness stops a cluster. Here the fault leaves
+a quorum that can communicate. Requests must complete within bounds that follow from the fault
+(``workloads.progress``), and the members' buffers must stay within their limits (``sim.checkers.buffers``).
+
+A bound holds only for the timers, knobs and load for which it was derived. A plan therefore stores only the
+name of its lasting fault, and the seed determines the rest, so that shrinking cannot separate them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from tercet.core.suggest import unknown_name_message
+from tercet.sim.cluster import member_names
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.world.backend import DEFRAGMENT_STEP_NS
+
+from ..workloads.progress import PROBE_BYTES, Bounds, BulkLoad
+
+__all__ = ["LASTING_FAULTS", "MEMBERS_MIN", "Conditions", "conditions_of", "lasting_faults_named"]
+
+#: A smaller cluster tolerates no failure.
+MEMBERS_MIN: Final = 3
+#: Part of every bound: the intervals at which members tick and commit, and the delays of a healthy network.
+_BASE_SECONDS: Final = 0.5
+_ELECTION_SECONDS: Final = 1.0  # the default election timeout
+#: A leader notices the loss of its quorum within 2 timeouts, and each of 3 elections may take 2 more.
+_FAILOVER_SECONDS: Final = 8 * _ELECTION_SECONDS
+#: With these knobs, a few hundred kB reach the limits on a member's buffers.
+_SMALL_BUFFERS: Final[Mapping[str, int]] = MappingProxyType({
+    "max_inflight_bytes": 16_000,
+    "net.channel.PENDING_BYTES_MAX": 100_000,
+    "net.node.backlog.UNSAVED_BYTES_MAX": 40_000,
+    "limits.propose_bytes": 2_000,
+    "net.server.services.write_queue.BACKLOG_BYTES": 16_000,
+    "net.storage.committer.RELEASE_BYTES": 96_000,
+    "net.storage.committer.PAUSE_RETENTION_BYTES": 96_000,
+    "net.storage.committer.SNAPSHOT_RETENTION_BYTES": 96_000,
+    "net.storage.committer.TAIL_BYTES": 64_000,
+    "net.storage.committer._QUIET_BYTES": 1_000,  # below the backlog, as in production
+})  # fmt: skip
+_EARLY_DEFRAGMENTATION: Final[Mapping[str, int]] = MappingProxyType({
+    "net.storage.defrag_schedule._DELAY_MS": 200,
+    "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 20_000,
+})  # fmt: skip
+#: About 65 kB/s. One put fills the backlog, so a member holds back writes until its next backend commit.
+_STEADY_LOAD: Final = BulkLoad(writers=1, value_bytes=20_000, pause_seconds=0.3)
+
+
+class Conditions(msgspec.Struct, frozen=True, kw_only=True):
+    """A lasting fault with everything that its bounds assume.
+
+    Attributes:
+        faults: They start with the clients. ``conditions_of`` sets their durations.
+        seconds: How long they last: enough for several rounds, and for one that exceeds its bound.
+        load: The bulk writer, or None.
+        knobs: Override those of the plan.
+        options: ``MemberConfig`` fields for all members.
+    """
+
+    faults: tuple[Fault, ...]
+    bounds: Bounds
+    seconds: float = 8.0
+    load: BulkLoad | None = None
+    knobs: Mapping[str, int] = {}
+    options: Mapping[str, Any] = {}
+
+    @property
+    def entry_bytes(self) -> int:
+        """The size of the largest value that the clients write."""
+        return PROBE_BYTES if self.load is None else self.load.value_bytes
+
+
+_Generator: TypeAlias = Callable[[random.Random, tuple[str, ...]], Conditions]
+
+
+def _long_round_trips(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """Members are 200 to 400 ms apart, and the election timeout is 10 times that delay."""
+    delay_ms = rng.randrange(200, 401, 50)
+    round_trip = 2 * 1.5 * delay_ms / 1000  # with the most jitter
+    # A follower needs one round trip to the leader, and the leader one to a quorum. At each of the two, the
+    # request may first wait for an earlier batch, and the earlier batch of the follower needs both.
+    bound = _BASE_SECONDS + 6 * round_trip
+    return Conditions(
+        faults=(Fault(0, "wan-latency", amount=delay_ms),),
+        bounds=Bounds(read_seconds=bound, write_seconds=bound),
+        seconds=round(3 * bound),
+        options={"heartbeat_interval_ms": delay_ms, "election_timeout_ms": 10 * delay_ms},
+    )
+
+
+def _narrow_links(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The links between members carry 30 to 60 kB/s, and a bulk writer keeps 3 s of data in flight."""
+    kilobytes_per_second = rng.randint(30, 60)
+    rate = 1000 * kilobytes_per_second
+    load = BulkLoad(writers=15, value_bytes=rate // 5, timeout_seconds=10.0)
+    socket_bytes = rate // 20
+    # Only the data that the kernel has accepted may delay a read: on each of its 4 hops, and on those of an
+    # earlier batch. A follower may also have to receive one entry that the other members have committed.
+    read_seconds = _BASE_SECONDS + (8 * socket_bytes + load.value_bytes) / rate
+    # A write waits for the puts in flight on its way to the leader, and again on its way to the followers.
+    queued_bytes = load.writers * load.value_bytes + len(members) * PROBE_BYTES
+    return Conditions(
+        faults=(Fault(0, "wan-bandwidth", amount=kilobytes_per_second),),
+        bounds=Bounds(read_seconds=read_seconds, write_seconds=read_seconds + 2 * queued_bytes / rate),
+        seconds=12.0,
+        load=load,
+        knobs={"sim.world.connection.CAPACITY": socket_bytes},
+    )
+
+
+def _blocked_direction(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """One member cannot send to one peer or to any, cannot receive, or accepts no connections."""
+    member, peer = rng.sample(members, 2)
+    faults = rng.choice((
+        (Fault(0, "one-way", targets=(member, peer)),),
+        (Fault(0, "mute", targets=(member,)),),
+        (Fault(0, "deaf", targets=(member,)),),
+        (Fault(0, "refuse", targets=(member,)), Fault(0, "reset-peers", targets=(member,))),
+    ))  # fmt: skip
+    return _without_one_member(faults)
+
+
+def _member_down(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """One member is killed, paused or without power."""
+    kind = rng.choice(("kill", "pause", "power-cut"))
+    return _without_one_member((Fault(0, kind, targets=(rng.choice(members),)),))
+
+
+def _without_one_member(faults: tuple[Fault, ...]) -> Conditions:
+    """Once the other members have a leader, they must be as fast as a healthy cluster."""
+    bounds = Bounds(
+        read_seconds=_BASE_SECONDS,
+        write_seconds=_BASE_SECONDS,
+        failover_seconds=_FAILOVER_SECONDS,
+        excused_members=1,
+    )
+    return Conditions(faults=faults, bounds=bounds, seconds=9.0, load=_STEADY_LOAD, knobs=_SMALL_BUFFERS)
+
+
+def _slow_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """An fsync takes 100 to 300 times as long, on one member or on all."""
+    factor = rng.randint(100, 300)
+    fsync_seconds = factor * 0.0015  # the longest of ``SimDisk``
+    targets = rng.choice((members, (rng.choice(members),)))
+    # A write may wait for two backend commits, and then for two WAL writes each on the leader and on a
+    # follower: the one in progress and its own. A read waits for the writes that others have committed.
+    bound = _BASE_SECONDS + 6 * fsync_seconds
+    return Conditions(
+        faults=tuple(Fault(0, "slow-disk", targets=(name,), amount=factor) for name in targets),
+        # The slowest member may fall behind the load, because the others form a quorum.
+        bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
+        seconds=10.0,
+        load=msgspec.structs.replace(_STEADY_LOAD, timeout_seconds=bound),
+        knobs=_SMALL_BUFFERS,
+    )
+
+
+def _slow_copy(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The members defragment by themselves, and each copy of a backend takes 3 to 4 s."""
+    # The bound does not depend on the whole copy. A write may wait for two backend commits, and each of them
+    # for one step.
+    bound = _BASE_SECONDS + 2 * DEFRAGMENT_STEP_NS / 1e9
+    return Conditions(
+        faults=(Fault(0, "slow-copy", amount=rng.randint(3000, 4000)),),
+        bounds=Bounds(read_seconds=bound, write_seconds=bound),
+        seconds=12.0,
+        load=_STEADY_LOAD,
+        knobs={**_SMALL_BUFFERS, **_EARLY_DEFRAGMENTATION},
+    )
+
+
+def _slow_backend(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """Each backend commit of one member takes 4 to 6 s, while its WAL is fast."""
+    fault = Fault(0, "slow-backend", targets=(rng.choice(members),), amount=rng.randint(4000, 6000))
+    # A leader with a full backlog waits for one election timeout, and its transfer takes at most another.
+    bound = _BASE_SECONDS + 2 * _ELECTION_SECONDS
+    return Conditions(
+        faults=(fault,),
+        bounds=Bounds(read_seconds=bound, write_seconds=bound, excused_members=1),
+        load=_STEADY_LOAD,
+        knobs={**_SMALL_BUFFERS, "net.node.persist.STALL_TIMEOUTS": 1},
+    )
+
+
+def _small_disk(rng: random.Random, members: tuple[str, ...]) -> Conditions:
+    """The disks hold about twice the quota, two thirds of which are in use, and the files are fragmented."""
+    quota_bytes = 500_000
+    kilobytes = round(rng.uniform(1.8, 1.9) * quota_bytes / 1000)
+    return Conditions(
+        faults=tuple(Fault(0, "small-disk", targets=(name,), amount=kilobytes) for name in members),
+        # Nothing is slow. A member may reject writes, but it must respond.
+        bounds=Bounds(read_seconds=_BASE_SECONDS, write_seconds=_BASE_SECONDS, may_be_full=True),
+        seconds=10.0,
+        load=BulkLoad(writers=1, keys=15, value_bytes=20_000, pause_seconds=0.15),
+        knobs={
+            **_SMALL_BUFFERS,
+            **_EARLY_DEFRAGMENTATION,
+            "quota_backend_bytes": quota_bytes,
+            "sim.world.backend.FRAGMENTED_PERCENT": 100,
+            "wal_segment_bytes": 16_384,
+        },
+    )
+
+
+#: The lasting faults by name, in the order in which a default campaign uses them.
+LASTING_FAULTS: Final[Mapping[str, _Generator]] = MappingProxyType({
+    "slow-copy": _slow_copy,
+    "narrow-links": _narrow_links,
+    "long-round-trips": _long_round_trips,
+    "small-disk": _small_disk,
+    "slow-backend": _slow_backend,
+    "member-down": _member_down,
+    "slow-disk": _slow_disk,
+    "blocked-direction": _blocked_direction,
+})  # fmt: skip
+
+
+def lasting_faults_named(text: str) -> tuple[str, ...]:
+    """Return the lasting faults that ``lasting:NAME,NAME`` names, or all of them for ``lasting``.
+
+    Raises:
+        ValueError: A name is unknown. The message lists the valid names.
+    """
+    _, _, names = text.partition(":")
+    chosen = tuple(names.split(",")) if names else tuple(LASTING_FAULTS)
+    for name in chosen:
+        _require_known(name)
+    return chosen
+
+
+def conditions_of(name: str, seed: int, nodes: int) -> Conditions:
+    """Return the conditions of one run. Deterministic in its arguments.
+
+    Raises:
+        ValueError: The name is unknown, or a cluster of ``nodes`` members tolerates no failure.
+    """
+    _require_known(name)
+    if nodes < MEMBERS_MIN:
+        raise ValueError(f"a lasting fault needs at least {MEMBERS_MIN} members, got {nodes}")
+    conditions = LASTING_FAULTS[name](stream(seed, "lasting/conditions"), member_names(nodes))
+    duration = round(conditions.seconds * 1000)
+    faults = tuple(msgspec.structs.replace(fault, duration=duration) for fault in conditions.faults)
+    return msgspec.structs.replace(conditions, faults=faults)
+
+
+def _require_known(name: str) -> None:
+    if name not in LASTING_FAULTS:
+        raise ValueError(unknown_name_message("lasting fault", name, LASTING_FAULTS))

@@ -1,0 +1,122 @@
+"""Planted bugs through which a slow link, a slow copy or a small disk stops a cluster.
+
+All of them disappear when the fault heals, so only runs with a lasting fault detect them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import get_args
+from unittest.mock import patch
+
+from tercet.core.errors import Corruption
+from tercet.core.raft.state import RaftState
+from tercet.core.raft.types import Message, ReadState
+from tercet.net.node.backlog import Backlog
+from tercet.net.node.read_index import ReadIndexQueue
+from tercet.net.peers import transport
+from tercet.net.storage.committer import Committer
+from tercet.net.storage.defrag_turns import DefragTurns
+from tercet.net.storage.disk_space import SpaceMonitor
+
+from .mutation import Mutation, replaced
+
+__all__ = ["MUTATIONS"]
+
+_init = ReadIndexQueue.__init__
+_confirm = ReadIndexQueue.confirm
+
+
+def _init_with_fixed_timeout(self: ReadIndexQueue, first_context: int, retry_seconds: float) -> None:
+    _init(self, first_context, 0.5)
+
+
+def _confirm_rounds_in_flight(self: ReadIndexQueue, states: tuple[ReadState, ...]) -> None:
+    _confirm(self, tuple(state for state in states if state.context in self._rounds))
+
+
+@contextmanager
+def _slow_read_round_abandoned() -> Iterator[None]:
+    with (
+        replaced(ReadIndexQueue, "__init__", _init_with_fixed_timeout),
+        replaced(ReadIndexQueue, "confirm", _confirm_rounds_in_flight),
+    ):
+        yield
+
+
+@contextmanager
+def _heartbeats_behind_entries() -> Iterator[None]:
+    with patch.object(transport, "_BULK_MESSAGES", frozenset(get_args(Message))):
+        yield
+
+
+async def _copy_under_lock(self: Committer, spare_bytes: int) -> None:
+    async with self._exclusive(fatal=Corruption):
+        await self.backend.defragment(spare_bytes=spare_bytes)
+    self._notify_commit()
+
+
+async def _always_next(self: DefragTurns) -> bool:
+    return True
+
+
+def _never_full(self: Backlog, state: RaftState, kept_bytes: int) -> None:
+    pass
+
+
+async def _measure_nothing(self: SpaceMonitor) -> None:
+    pass
+
+
+MUTATIONS = (
+    Mutation(
+        "slow-read-round-abandoned",
+        "outside test",
+        "A ReadIndex round is abandoned after 0.5 s, and its late response confirms no read.",
+        "round trips between members that stay long",
+        _slow_read_round_abandoned,
+        world="simulated",
+    ),
+    Mutation(
+        "heartbeats-behind-entries",
+        "outside test",
+        "Heartbeats, votes and ReadIndex messages use the same connection as entries.",
+        "narrow links and a bulk writer",
+        _heartbeats_behind_entries,
+        world="simulated",
+    ),
+    Mutation(
+        "copy-blocks-commits",
+        "outside test",
+        "Backend commits wait for the whole copy of a defragmentation.",
+        "a slow copy, a compaction and steady writes",
+        partial(replaced, Committer, "_copy_backend", _copy_under_lock),
+        world="simulated",
+    ),
+    Mutation(
+        "members-defragment-together",
+        "outside test",
+        "Each member starts an automatic defragmentation when it is due, whatever the others do.",
+        "a slow copy and a compaction",
+        partial(replaced, DefragTurns, "is_next", _always_next),
+        world="simulated",
+    ),
+    Mutation(
+        "backlog-unlimited",
+        "outside test",
+        "A member accepts entries however many of them its backend still lacks.",
+        "slow backend commits on one member, and writes through another",
+        partial(replaced, Backlog, "update", _never_full),
+        world="simulated",
+    ),
+    Mutation(
+        "quota-ignores-disk",
+        "outside test",
+        "Only the bytes in use count toward the quota, even if free pages fill the disk.",
+        "a fragmented backend on a disk that has no room for a copy",
+        partial(replaced, SpaceMonitor, "measure", _measure_nothing),
+        world="simulated",
+    ),
+)
