@@ -145,6 +145,7 @@ class _ProgressCheck:
         """Make a request on every member. Raise ``Anomaly`` if too many do not complete it in time."""
         feature = self._feature
         excused = self._bounds.excused_members
+        began = feature.context.now()
         # The members that have not completed the request, with their last error.
         pending = dict.fromkeys(self._clients, "no response")
 
@@ -169,7 +170,18 @@ class _ProgressCheck:
         await trio.lowlevel.checkpoint_if_cancelled()  # the faults may have ended before the bound
         late = ", ".join(f"{_member_of(client)} ({error})" for client, error in pending.items())
         text = f"a {what} did not complete within {seconds:.3g} s on {late}"
-        feature.check(len(pending) <= excused, f"{text}; the fault excuses {excused} of the members")
+        is_on_time = len(pending) <= excused
+        calls = [] if is_on_time else self._unfinished_calls(began)
+        feature.check(is_on_time, f"{text}; the fault excuses {excused} of the members", *calls)
+
+    def _unfinished_calls(self, began: int) -> list[int]:
+        """Return the invocation times of the calls without a result in the round that began then, in ns."""
+        own_names = [f"{_NAME}.{f}" for f in ("grant", "get", "put", "renew", "event")]
+        return [
+            operation.invoke
+            for operation in self._feature.recorder.history().operations
+            if operation.f in own_names and operation.invoke >= began and operation.outcome != "ok"
+        ]
 
     async def _grant(self, client: RpcClient) -> None:
         # A grant that was forwarded to an unreachable leader would otherwise wait for the member's timeout.

@@ -44,9 +44,10 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     ],
 )
 def test_planted_bug_is_found(mutation: str, name: str, violated: str) -> None:
-    outcome, _ = run_plan(lasting_plan(name, mutation))
+    outcome, record = run_plan(lasting_plan(name, mutation))
     assert outcome.verdict == "invalid"
     assert outcome.violations[0].property == violated
+    assert "progress.bulk-put" not in {operation.f for operation in record.verdict.core}
 
 
 @pytest.mark.costly
