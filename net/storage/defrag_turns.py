@@ -14,7 +14,7 @@ A member that it cannot reach is ignored: that member is no part of the quorum, 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -124,12 +124,14 @@ class DefragTurns:
         if member_id == self._node.member_id:
             return await self._serve_state(request)
         timeout = self._node.limits.request_timeout * _QUERY_SHARE
+        state = None
         with self._clock.timeout(timeout):
-            while True:  # a busy member must not lose its turn because one connection was reset
-                with suppress(RpcError):
-                    return await self._peer_calls.call_member(member_id, _STATE_METHOD, request, timeout)
-                await self._clock.sleep(_POLL_SECONDS)
-        return _IDLE
+            while state is None:
+                try:
+                    state = await self._peer_calls.call_member(member_id, _STATE_METHOD, request, timeout)
+                except RpcError:  # a busy member must not lose its turn because one connection was reset
+                    await self._clock.sleep(_POLL_SECONDS)
+        return _IDLE if state is None else state
 
     async def _serve_state(self, payload: bytes) -> bytes:
         # A member that still lags after its pause does so for another reason, which may last forever.
@@ -146,8 +148,7 @@ class DefragTurns:
     async def _catches_up(self, index: int) -> bool:
         """Return whether this member soon has applied the entry at ``index`` and accepts writes."""
         node = self._node
-        with self._clock.timeout(node.limits.request_timeout * _CATCH_UP_SHARE):
+        with self._clock.timeout(node.limits.request_timeout * _CATCH_UP_SHARE) as scope:
             while node.applied_index < index or node.holds_back_writes():
                 await self._clock.sleep(_POLL_SECONDS)
-            return True
-        return False
+        return not scope.cancelled_caught
