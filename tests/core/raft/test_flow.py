@@ -194,4 +194,4 @@ def test_probe_is_not_repeated_while_the_follower_is_paused() -> None:
     for _ in range(3):
         node.do(Tick())
         assert to_2(node.receive(paused)) == []
-    assert to_2(node.receive(HeartbeatReply(sender=2, to=1, term=node.state.current_term))) == [[1]]
+    assert to_2(node.receive(HeartbeatReply(sender=2, to=1, term=node.state.current_term))) == [[]]

@@ -58,8 +58,8 @@ FOUND: Final[Mapping[int, str]] = {
     # As above, but the wiped node also accepted a delayed append meant for its first incarnation, so the
     # sessions matched.
     9_377_014: (
-        "ktwAEc4AjxT2Bc4AehIAw8MKzU4gzQfQzQQAzQEAwwMAAMIAzQGQlpUNzgBEufEBZQCVDc4ASCSXAUUAlQnOAEYLcQXNfQAAlQjO"
-        "AEa0ZRXOAAU_wACVCM4ASMinFc4ABiJQAJUPzgBKeLsFzScQAA"
+        "ktwAFM4AjxT2Bc4AehIAw8MKzU4gzQfQzQQAzQEAwwMAAMIAzQGQAADClpUNzgBEufEBZQCVDc4ASCSXAUUAlQnOAEYLcQXNfQAA"
+        "lQjOAEX69hXOAAU_wACVCM4ASHqHFc4ABTfwAJUPzgBKeLsFzScQAA"
     ),
     # False alarm: without PreVote, elections need more time. Of two voters, the one with the shorter log
     # campaigned first 20 times in a row.
