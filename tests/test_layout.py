@@ -27,6 +27,7 @@ NOT_DRIVERS = {
     "net/real/poller.py",
     "net/common/portable.py",
     "net/client/bridges/asyncio_bridge.py",
+    "net/client/bridges/asyncio_cancellation.py",
     "net/client/bridges/blocking_bridge.py",
     "net/client/bridges/bridge.py",
     "net/client/bridges/trio_thread.py",

@@ -20,7 +20,7 @@ from tercet.core.errors import TercetError
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of
 
-from ..client.bridges.bridge import BodyFailed
+from ..client.bridges.bridge import is_client_error
 from ..client.client import Client
 from ..client.leadership import LeadershipSource
 from ..common.command_hints import command
@@ -167,18 +167,9 @@ async def _run(
             try:
                 yield db
             except Exception as error:
-                if running.node.is_stopping and _is_client_error(error):
+                if running.node.is_stopping and is_client_error(error):
                     await trio.sleep_forever()  # the member's task is about to raise the real cause
                 raise
-
-
-def _is_client_error(error: BaseException | None) -> bool:
-    """Return whether ``error`` is a client error, or a group that contains only client errors."""
-    if isinstance(error, BodyFailed):
-        error = error.__cause__
-    return isinstance(error, TercetError) or (
-        isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
-    )
 
 
 def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _EmbeddedMember:

@@ -1,12 +1,13 @@
 """The asyncio bridge: the client runs on Trio in its own thread, and asyncio programs await it.
 
-``bridge`` describes the proxies. The body of a scope runs on asyncio. If the scope is lost, the bridge
-cancels the body's task and replaces the cancellation with the scope's error, like ``asyncio.timeout``.
+``bridge`` describes the proxies, and docs/client.md states what a block guarantees. The body of a scope runs
+on asyncio. If the scope is lost, the bridge cancels the body's task until the body ends, and replaces the
+cancellation with the scope's error, like ``asyncio.timeout``.
 
 asyncio can cancel a task after the operation that it awaits has completed; Trio cannot. Therefore:
 
-- A cancelled call is cancelled on Trio, and the caller waits for its cleanup. A second cancellation ends that
-  wait, but not the cleanup.
+- A cancelled call is cancelled on Trio, and the caller waits for its cleanup. Further cancellations take
+  effect after that wait.
 - An iterator keeps the item that a cancelled ``anext`` produced, and returns it from the next one.
 - A scope that was entered for a cancelled caller is exited again.
 
@@ -19,21 +20,35 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import trio
 
-from .bridge import BodyFailed, HeldScope, ItemBuffer, are_plain, is_async_method, needs_proxy
+from .asyncio_cancellation import RepeatedCancellation, UncancellableFuture, shield_from_anyio
+from .bridge import (
+    BodyFailed,
+    HeldScope,
+    ItemBuffer,
+    are_plain,
+    is_async_method,
+    is_client_error,
+    needs_proxy,
+)
 from .trio_thread import CannotWait, ClientClosed, Deadline, Notifier, Operation, Stalled, TrioThread
 
 __all__ = ["AsyncioScope"]
+
+#: Seconds for which a closing client waits for the scopes that are still open.
+CLOSE_SCOPES_SECONDS: Final = 2.0  # Fixed: it bounds the delay of a cancellation.
+#: Seconds after which a cancelled callback that still runs is cancelled at every suspension.
+CALLBACK_CLEANUP_SECONDS: Final = 0.25  # Fixed: it bounds the delay of a cancellation.
 
 #: On Trio: the loop of the asyncio task for which the current task works.
 _CALLER_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("caller_loop")
@@ -83,9 +98,9 @@ class _Slots:
         #: The loop is going to run ``_deliver``.
         self._is_delivery_due = False
 
-    def open(self, seconds: float) -> asyncio.Future[bool]:
+    def open(self, seconds: float, is_cancellable: bool = True) -> asyncio.Future[bool]:
         """Return a new slot that expires after ``seconds``."""
-        slot: asyncio.Future[bool] = self._loop.create_future()
+        slot = self._loop.create_future() if is_cancellable else UncancellableFuture(loop=self._loop)
         now = self._loop.time()
         self._expiries[slot] = now + seconds
         if not now < self._timer_at <= now + seconds:
@@ -133,25 +148,43 @@ class _BridgeThread(TrioThread):
 
     def __init__(self, timeout: float) -> None:
         super().__init__(timeout)
-        #: The task that has called ``aclose``.
-        self.stopped_by: asyncio.Task[Any] | None = None
+        #: The task that exits the outermost scope.
+        self.closing_task: asyncio.Task[Any] | None = None
+        #: On Trio: the scopes that are being entered, held or exited, oldest first.
+        self.scopes: dict[_Scope, None] = {}
+        #: On Trio: False once the outermost scope has begun to exit.
+        self.accepts_scopes = True
         #: By the ID of their loop. Waits and timers keep them alive, so that a closed loop can be collected.
         self._slots: WeakValueDictionary[int, _Slots] = WeakValueDictionary()
 
-    async def until(self, condition: Callable[[], bool], source: Notifier) -> None:
-        """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``."""
-        loop, deadline = _running_loop(), Deadline(self)
+    async def until(
+        self,
+        condition: Callable[[], bool],
+        source: Notifier,
+        deferred: list[asyncio.CancelledError] | None = None,
+    ) -> None:
+        """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``.
+
+        Cancellations are appended to ``deferred``. If that is None, a cancellation ends the wait.
+        """
+        loop = _running_loop()
+        deadline = Deadline(self)
         slots = self._slots.get(id(loop))
         if slots is None:
             slots = self._slots[id(loop)] = _Slots(loop)
         while True:
-            slot = slots.open(deadline.interval)
+            slot = slots.open(deadline.interval, deferred is None)
             wake = partial(slots.wake, slot)
             try:
                 source.waiters.add(wake)
                 if condition():
                     loop.call_soon(_resolve, slot, False)
                 woken = await slot
+            except asyncio.CancelledError as cancellation:
+                if deferred is None:
+                    raise
+                deferred.append(cancellation)
+                woken = slot.result()
             finally:
                 slots.close(slot)
                 source.waiters.discard(wake)
@@ -159,6 +192,14 @@ class _BridgeThread(TrioThread):
                 return
             if not woken:
                 deadline.check(condition)
+
+    async def wait_for_cleanup(self, is_complete: Callable[[], bool], source: Notifier) -> None:
+        """Wait until a cleanup is complete or the loop cannot respond. Only then raise a cancellation."""
+        deferred: list[asyncio.CancelledError] = []
+        with suppress(CannotWait, Stalled), shield_from_anyio():
+            await self.until(is_complete, source, deferred)
+        if deferred:
+            raise deferred[-1]
 
     async def wait_for(self, operation: Operation, condition: Callable[[], bool]) -> None:
         """Wait until ``condition`` is true. A cancellation cancels the operation and waits for its end."""
@@ -168,8 +209,7 @@ class _BridgeThread(TrioThread):
             raise operation.abandon(stalled) from None
         except asyncio.CancelledError:
             operation.cancel()
-            with suppress(CannotWait, Stalled):
-                await self.until(operation.is_done, operation)
+            await self.wait_for_cleanup(operation.is_done, operation)
             raise
         except BaseException:  # such as GeneratorExit, when the task of a closed loop is collected
             operation.cancel()
@@ -184,13 +224,13 @@ class _BridgeThread(TrioThread):
         return operation.result()
 
     async def aclose(self) -> None:
-        """Cancel all operations and wait for the thread. It also ends if this wait is cancelled."""
-        with suppress(RuntimeError):
-            self.stopped_by = asyncio.current_task()
+        """Cancel all operations and wait for the thread, even if the caller is cancelled."""
         self.request_stop()
-        with suppress(CannotWait, Stalled):
-            await self.until(lambda: self.ended, self)
-            self.join()
+        try:
+            await self.wait_for_cleanup(lambda: self.ended, self)
+        finally:
+            if self.ended:
+                self.join()
 
     async def call_back(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any) -> Any:
         """Await an asyncio function from Trio. Forward a cancellation, and wait up to ``timeout``."""
@@ -205,11 +245,16 @@ class _BridgeThread(TrioThread):
             tasks.append(task)
             task.add_done_callback(lambda _: self.on_trio(ended.set))
 
+        def cancel() -> None:
+            [task] = tasks
+            if task.cancel():
+                loop.call_later(CALLBACK_CLEANUP_SECONDS, lambda: RepeatedCancellation(task).start())
+
         _on_asyncio(loop, begin)
         try:
             await ended.wait()
         except trio.Cancelled:
-            _on_asyncio(loop, lambda: tasks[0].cancel())
+            _on_asyncio(loop, cancel)
             with trio.move_on_after(self.timeout if loop.is_running() else 0, shield=True):
                 await ended.wait()
             raise
@@ -318,9 +363,11 @@ class _Scope(HeldScope):
         owner = asyncio.current_task()
         assert owner is not None
         self._owner = owner
-        self._earlier_cancellations = owner.cancelling()
+        self._cancellation = RepeatedCancellation(owner)
         self._in_body = False
-        self._body_cancelled = False  # by this scope
+        self._is_leaving = False
+        self._is_closed_by_client = False
+        self._released = trio.Event()
 
     async def enter(self) -> Any:
         """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
@@ -334,35 +381,76 @@ class _Scope(HeldScope):
         self._in_body = True
         return self.value
 
+    def result(self) -> Any:
+        if self._is_closed_by_client:
+            raise ClientClosed
+        return super().result()
+
+    def close_with_client(self) -> None:
+        """On Trio: make the scope end, because the client closes. A body that runs is cancelled first."""
+        if self._is_leaving or self.lost:
+            return
+        self._is_closed_by_client = True
+        if self.entered and self._can_body_run():
+            self.lost = True
+            self.notify()
+        else:
+            self.cancel()
+
+    async def wait_released(self) -> None:
+        """On Trio: wait until the scope has been exited."""
+        await self._released.wait()
+
     async def _hold(self, target: Any) -> None:
+        if not self.thread.accepts_scopes:
+            raise ClientClosed
         _CALLER_LOOP.set(self._loop)
-        await super()._hold(target)
+        self.thread.scopes[self] = None
+        try:
+            await super()._hold(target)
+        finally:
+            del self.thread.scopes[self]
+            self._released.set()
+
+    def _can_body_run(self) -> bool:
+        # A task that closes the client is past the body, for example one in an abandoned async generator.
+        is_past_body = self._owner is self.thread.closing_task or self._owner.done()
+        return self._loop.is_running() and not is_past_body
 
     def _cancel_body_if_lost(self) -> None:
-        # A task that closes the client is past the body, for example one in an abandoned async generator.
-        if self.lost and self._in_body and self._owner is not self.thread.stopped_by:
-            self._in_body = False
-            self._body_cancelled = self._owner.cancel()
+        if self.lost and self._in_body and self._can_body_run():
+            self._cancellation.start()
 
     async def leave(self, error: BaseException | None) -> None:
         """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
         self._in_body = False
-        if self._body_cancelled:
-            self._owner.uncancel()
-        cancelled_by_others = self._owner.cancelling() > self._earlier_cancellations
+        self._is_leaving = True
+        self._cancellation.stop()
         self.request_exit(error)
         if error is not None and (self.thread.guard.forked or asyncio._get_running_loop() is None):
             return  # the parent process holds the scope, or the garbage collector closes the body
         self.thread.guard.check()
+        keeps_error = error is not None and self._takes_precedence(error)
         try:
-            await self.thread.wait_for(self, self.is_done)
-            if not (cancelled_by_others and isinstance(error, asyncio.CancelledError)):
+            # A cancelled AnyIO scope would replace the body's error with a cancellation, and then catch that.
+            with nullcontext() if error is None else shield_from_anyio():
+                await self.thread.wait_for(self, self.is_done)
+            if not keeps_error:
                 self.result()
         except BodyFailed:
             pass
         except (ClientClosed, Stalled):
-            if self._body_cancelled or error is None:
+            if not keeps_error and (self._cancellation.has_cancelled or error is None):
                 raise
+        if self._cancellation.has_cancelled and isinstance(error, asyncio.CancelledError):
+            await asyncio.sleep(0)  # an AnyIO scope catches only a cancellation that it has raised itself
+
+    def _takes_precedence(self, error: BaseException) -> bool:
+        """Return whether the body's ``error`` is passed on even if the scope has an error too."""
+        if isinstance(error, asyncio.CancelledError):
+            return asyncio.current_task() is not self._owner or self._cancellation.has_other_cause(error)
+        # A call of the body can fail for the same reason as the scope, whose error names that reason.
+        return self.lost and not is_client_error(error)
 
 
 class AsyncioScope:
@@ -375,7 +463,8 @@ class AsyncioScope:
 
     def __init__(self, target: Any, timeout: float = inf) -> None:
         self.thread = _BridgeThread(timeout)
-        self._proxy = AsyncioProxy(self.thread, target)
+        self._target = target
+        self._scope: _Scope
 
     async def __aenter__(self) -> Any:
         thread = self.thread
@@ -383,7 +472,8 @@ class AsyncioScope:
             thread.start()
             await thread.until(lambda: thread.ready or thread.ended, thread)
             thread.check_started()
-            return await self._proxy.__aenter__()
+            self._scope = _Scope(thread, self._outlast_inner_scopes())
+            return to_asyncio(thread, await self._scope.enter())
         except BaseException:
             await thread.aclose()
             raise
@@ -393,7 +483,32 @@ class AsyncioScope:
     ) -> None:
         if self.thread.guard.forked:
             return  # the parent process closes the scope
+        with suppress(RuntimeError):
+            self.thread.closing_task = asyncio.current_task()
         try:
-            await self._proxy.__aexit__(kind, error, trace)
+            await self._scope.leave(error)
         finally:
             await self.thread.aclose()
+
+    @asynccontextmanager
+    async def _outlast_inner_scopes(self) -> AsyncIterator[Any]:
+        """On Trio: hold the target, and exit it after the scopes that need it for their release.
+
+        asyncio does not make a task wait for the tasks that it has started. A cancelled ``gather``, for
+        example, returns while all but one of its tasks may still hold their locks.
+        """
+        async with self._target as value:
+            try:
+                yield value
+            finally:
+                if not self._scope.lost:
+                    await self._close_inner_scopes()
+
+    async def _close_inner_scopes(self) -> None:
+        self.thread.accepts_scopes = False
+        inner_scopes = [scope for scope in self.thread.scopes if scope is not self._scope]
+        for scope in inner_scopes:
+            scope.close_with_client()
+        with trio.move_on_after(CLOSE_SCOPES_SECONDS, shield=True):
+            for scope in inner_scopes:
+                await scope.wait_released()

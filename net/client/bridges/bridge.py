@@ -17,15 +17,29 @@ from typing import Any, Final
 
 import trio
 
+from tercet.core.errors import TercetError
+
 from .trio_thread import Operation, TrioThread
 
-__all__ = ["BodyFailed", "HeldScope", "ItemBuffer", "are_plain", "is_async_method", "needs_proxy"]
+__all__ = [
+    "BodyFailed", "HeldScope", "ItemBuffer", "are_plain", "is_async_method", "is_client_error",
+    "needs_proxy",
+]  # fmt: skip
 
 _PLAIN_TYPES: Final = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 class BodyFailed(Exception):
     """Raised inside a Trio scope instead of the exception of its body, which is the ``__cause__``."""
+
+
+def is_client_error(error: BaseException | None) -> bool:
+    """Return whether ``error`` is a client error, or a group that contains only client errors."""
+    if isinstance(error, BodyFailed):
+        error = error.__cause__
+    return isinstance(error, TercetError) or (
+        isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
+    )
 
 
 @cache

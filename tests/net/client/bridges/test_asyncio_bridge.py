@@ -13,10 +13,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from typing import Any
 
+import anyio
 import pytest
 import trio
 
 from tercet.net.client.bridges.asyncio_bridge import AsyncioScope, _Slots
+from tercet.net.client.bridges.asyncio_cancellation import CANCELLATIONS_PER_BURST
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 
@@ -34,14 +36,18 @@ class Service:
         self.entered = threading.Event()
         self.exiting = threading.Event()
         self.exited = threading.Event()
+        self.may_release = threading.Event()
+        self.was_released_while_open = False
+        self._is_open = False
         self._body = trio.CancelScope()
 
     async def __aenter__(self) -> Service:
         self._token = trio.lowlevel.current_trio_token()
+        self._is_open = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        pass
+        self._is_open = False
 
     async def __anext__(self) -> int:
         await trio.lowlevel.checkpoint()
@@ -68,6 +74,17 @@ class Service:
                 raise Lost
         finally:
             self.exited.set()
+
+    @asynccontextmanager
+    async def slow_scope(self) -> AsyncIterator[None]:
+        """A scope whose release lasts until ``may_release`` is set."""
+        try:
+            yield
+        finally:
+            self.exiting.set()
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(block_until, self.may_release)
+            self.was_released_while_open = self._is_open
 
     def lose(self) -> None:
         """Cancel the scope and block until it has exited."""
@@ -253,7 +270,6 @@ def test_cancelled_connect_leaves_no_thread() -> None:
 async def test_scope_that_is_lost_during_a_cancellation_does_not_swallow_it(
     service: Service, proxy: Any
 ) -> None:
-    """The cancellation may be that of an enclosing lock, which cancels its body only once."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as timeout, proxy.scope():
             timeout.reschedule(0)
@@ -261,6 +277,233 @@ async def test_scope_that_is_lost_during_a_cancellation_does_not_swallow_it(
                 await asyncio.Event().wait()
             finally:
                 service.lose()
+
+
+async def forever() -> None:
+    await asyncio.Event().wait()
+
+
+async def miss_a_cancellation() -> None:
+    with suppress(asyncio.CancelledError):
+        await forever()
+    await asyncio.sleep(0)
+    raise AssertionError("the suspension after a suppressed cancellation was not cancelled")
+
+
+async def suppress_many_cancellations() -> None:
+    for _ in range(CANCELLATIONS_PER_BURST + 1):
+        with suppress(asyncio.CancelledError):
+            await forever()
+    await forever()
+
+
+async def withdraw_the_cancellation() -> None:
+    with suppress(asyncio.CancelledError):
+        await forever()
+    current_task().uncancel()
+    await forever()
+
+
+async def wait_in_finally() -> None:
+    try:
+        await forever()
+    finally:
+        await forever()
+
+
+async def return_normally() -> None:
+    with suppress(asyncio.CancelledError):
+        await forever()
+
+
+async def wait_for_a_task() -> None:
+    await asyncio.create_task(wait_in_finally())
+
+
+async def wait_for_a_task_group() -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(wait_in_finally())
+
+
+async def wait_for_an_anyio_task_group() -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(wait_in_finally)
+
+
+async def wait_mostly_in_a_shield() -> None:
+    while True:
+        await anyio.to_thread.run_sync(int)
+
+
+def current_task() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        miss_a_cancellation,
+        suppress_many_cancellations,
+        withdraw_the_cancellation,
+        wait_in_finally,
+        return_normally,
+        wait_for_a_task,
+        wait_for_a_task_group,
+        wait_for_an_anyio_task_group,
+        wait_mostly_in_a_shield,
+    ],
+)
+def test_body_of_a_lost_scope_is_cancelled_until_it_ends(body: Callable[[], Awaitable[None]]) -> None:
+    async def test(service: Service, proxy: Any) -> None:
+        with pytest.raises(Lost):
+            async with proxy.scope():
+                asyncio.get_running_loop().call_soon(service.lose)
+                await body()
+        assert current_task().cancelling() == 0
+        assert asyncio.all_tasks() == {current_task()}
+        assert await anext(proxy) == 1
+
+    bridged(test)()
+
+
+@bridged
+async def test_only_an_anyio_shield_in_the_body_delays_its_cancellation(service: Service, proxy: Any) -> None:
+    with pytest.raises(Lost), anyio.CancelScope(shield=True):
+        async with proxy.scope():
+            service.lose()
+            with anyio.CancelScope(shield=True):
+                await anext(proxy)
+                await anext(proxy)
+            await forever()
+    assert service.count == 2
+
+
+@bridged
+async def test_failed_task_group_does_not_hide_a_later_loss(service: Service, proxy: Any) -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    with pytest.raises(Lost):
+        async with proxy.scope():
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            service.lose()
+            await forever()
+
+
+@bridged
+async def test_error_of_the_body_takes_precedence_over_a_loss(service: Service, proxy: Any) -> None:
+    with pytest.raises(KeyError):
+        async with proxy.scope():
+            service.lose()
+            raise KeyError
+
+
+@bridged
+async def test_error_of_the_body_survives_a_cancelled_anyio_scope(service: Service, proxy: Any) -> None:
+    with pytest.raises(KeyError), anyio.CancelScope() as scope:
+        async with proxy.scope():
+            scope.cancel()
+            raise KeyError
+
+
+@bridged
+async def test_other_task_can_exit_a_lost_scope(service: Service, proxy: Any) -> None:
+    scope = proxy.scope()
+    await asyncio.create_task(scope.__aenter__())
+    service.lose()
+    with pytest.raises(Lost):
+        await scope.__aexit__(None, None, None)
+    assert current_task().cancelling() == 0
+
+
+@bridged
+async def test_repeated_cancellation_waits_for_the_release(service: Service, proxy: Any) -> None:
+    async def use() -> None:
+        async with proxy.slow_scope():
+            pass
+
+    task = asyncio.create_task(use())
+    await asyncio.to_thread(block_until, service.exiting)
+    for _ in range(5):
+        task.cancel()
+        await asyncio.sleep(0)
+    has_ended_early = task.done()
+    service.may_release.set()
+    await asyncio.wait([task])
+    assert not has_ended_early
+    assert task.cancelled() and task.cancelling() == 5
+
+
+@bridged
+async def test_anyio_scope_waits_for_the_release_without_spinning(service: Service, proxy: Any) -> None:
+    async def use() -> bool:
+        with anyio.CancelScope() as scope:
+            async with proxy.slow_scope():
+                scope.cancel()
+                await forever()
+        return scope.cancelled_caught and service.was_released_while_open
+
+    task = asyncio.create_task(use())
+    await asyncio.to_thread(block_until, service.exiting)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    is_loop_idle = not asyncio.get_running_loop()._ready  # type: ignore[attr-defined]
+    service.may_release.set()
+    assert await task
+    assert is_loop_idle
+
+
+def test_cancelled_anyio_scope_leaves_no_thread() -> None:
+    async def main() -> None:
+        with anyio.CancelScope() as scope:
+            bridge = AsyncioScope(Service())
+            async with bridge:
+                scope.cancel()
+                await forever()
+        assert bridge.thread.ended
+
+    asyncio.run(main())
+
+
+def test_closing_cancels_the_body_of_another_task_and_then_releases_its_scope() -> None:
+    service = Service()
+    service.may_release.set()
+
+    async def hold(proxy: Any, entered: asyncio.Event) -> None:
+        async with proxy.slow_scope():
+            entered.set()
+            try:
+                await forever()
+            finally:
+                assert not service.exiting.is_set()
+
+    async def main() -> None:
+        entered = asyncio.Event()
+        async with AsyncioScope(service) as proxy:
+            holder = asyncio.create_task(hold(proxy, entered))
+            await entered.wait()
+        assert service.was_released_while_open
+        with pytest.raises(RuntimeError, match="the client is closed"):
+            await holder
+
+    asyncio.run(main())
+
+
+@bridged
+async def test_callback_that_misses_its_cancellation_is_cancelled_again(service: Service, proxy: Any) -> None:
+    caller = current_task()
+
+    async def callback() -> None:
+        caller.cancel()
+        await wait_in_finally()
+
+    with pytest.raises(asyncio.CancelledError):
+        await proxy.call(callback)
+    assert asyncio.all_tasks() == {caller}
 
 
 class ManualLoop(asyncio.SelectorEventLoop):

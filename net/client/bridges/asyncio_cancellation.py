@@ -1,0 +1,190 @@
+"""Trio's cancellation for asyncio tasks: repeat a cancellation until it takes effect, and shield a cleanup.
+
+asyncio has no public way to learn what a task waits for, and AnyIO has none to list the cancel scopes of a
+task. This module is the only one that reads their private attributes. If one is missing, the task is still
+cancelled every ``PAUSE_SECONDS``. AnyIO is never imported: a program that has not loaded it has no scopes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+__all__ = ["RepeatedCancellation", "UncancellableFuture", "shield_from_anyio"]
+
+#: The number of consecutive suspensions at which a task is cancelled before a pause. A timer alone would
+#: always miss the short wait of a loop that suppresses the cancellation of its long wait.
+CANCELLATIONS_PER_BURST: Final = 16
+#: The pause, in seconds. Without it, a task that waits again after each cancellation would occupy the CPU.
+PAUSE_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
+
+
+class UncancellableFuture(asyncio.Future[bool]):
+    """A task that is cancelled while it awaits this future gets ``CancelledError`` once that is done."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        return False
+
+
+class RepeatedCancellation:
+    """Cancels a task at every suspension, from ``start`` until ``stop`` or the end of the task.
+
+    Create it where the code to be cancelled begins: only AnyIO shields that the task enters later protect it.
+    All its cancellations together add 1 to ``Task.cancelling``, and ``stop`` subtracts that again.
+
+    Attributes:
+        has_cancelled: The task was cancelled at least once.
+    """
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self.has_cancelled = False
+        self._task = task
+        self._outer_scopes = _anyio_scopes(task)
+        self._count_at_creation = task.cancelling()
+        self._count_before_cancelling = self._count_at_creation
+        self._message = f"cancelled by Tercet ({id(self):x})"
+        self._is_started = False
+        self._is_stopped = False
+        self._left_in_burst = CANCELLATIONS_PER_BURST
+        self._timer: asyncio.TimerHandle | None = None
+        #: ``_after_step`` is scheduled, or is a callback of ``_watched``.
+        self._is_step_awaited = False
+        self._watched: asyncio.Future[Any] | None = None
+        self._children: dict[asyncio.Task[Any], RepeatedCancellation] = {}
+
+    def start(self) -> None:
+        """Begin, unless that has happened or ``stop`` was called. The task must not be the caller."""
+        if not self._is_started and not self._is_stopped:
+            self._is_started = True
+            self._begin_burst()
+
+    def stop(self) -> None:
+        """Cancel the task no more. Tasks that it has abandoned meanwhile are cancelled until they end."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.has_cancelled and self._task.cancelling() > self._count_at_creation:
+            self._task.uncancel()
+
+    def has_other_cause(self, error: asyncio.CancelledError) -> bool:
+        """After ``stop``: return whether other code has also cancelled the task, and expects ``error``."""
+        count = self._task.cancelling()
+        if count <= self._count_at_creation:
+            return False
+        if not self.has_cancelled or count > self._count_before_cancelling:
+            return True
+        # The other request came first, and may be obsolete: before Python 3.13, a ``TaskGroup`` whose child
+        # fails leaves its request in the count. A request that is still in effect has raised an error too.
+        link: BaseException | None = error
+        while link is not None:
+            if isinstance(link, asyncio.CancelledError) and link.args != (self._message,):
+                return True
+            link = link.__context__
+        return False
+
+    def _begin_burst(self) -> None:
+        if self._task.done():
+            return
+        self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
+        self._left_in_burst = CANCELLATIONS_PER_BURST
+        self._cancel_and_await_step()
+
+    def _after_pause(self) -> None:
+        # A ``TaskGroup`` cancels its children only once, and then waits for one that has missed it.
+        if not self._is_shielded():
+            for child in _awaited_tasks(self._task):
+                if child not in self._children:
+                    self._children[child] = RepeatedCancellation(child)
+                    self._children[child].start()
+        if self._watched is not None and self._watched.remove_done_callback(self._after_step):
+            self._is_step_awaited = False
+        self._begin_burst()
+
+    def _cancel_and_await_step(self) -> None:
+        if not self._is_shielded():
+            self._left_in_burst -= 1
+            self._cancel()
+        if self._is_step_awaited:
+            return
+        # Either way, the task's own callback was added first, so ``_after_step`` runs right after it.
+        self._is_step_awaited = True
+        self._watched = _awaited_future(self._task)
+        if self._watched is None:
+            self._task.get_loop().call_soon(self._after_step)
+        else:
+            self._watched.add_done_callback(self._after_step)
+
+    def _after_step(self, _: object = None) -> None:
+        self._is_step_awaited = False
+        if self._left_in_burst > 0 and not self._is_stopped and not self._task.done():
+            self._cancel_and_await_step()
+
+    def _cancel(self) -> None:
+        task = self._task
+        if getattr(task, "_must_cancel", False):
+            return  # a second request would replace the message by which AnyIO recognizes its own
+        is_counted = self.has_cancelled and task.cancelling() > self._count_at_creation
+        if not self.has_cancelled:
+            self.has_cancelled = True
+            self._count_before_cancelling = task.cancelling()
+        task.cancel(self._message)
+        if is_counted:
+            task.uncancel()
+
+    def _is_shielded(self) -> bool:
+        return any(scope.shield for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes)
+
+
+@contextmanager
+def shield_from_anyio() -> Iterator[None]:
+    """Keep AnyIO's cancel scopes from cancelling the current task, which they do in every loop iteration."""
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    if task is None or not _anyio_scopes(task):
+        yield
+        return
+    shield = sys.modules["anyio"].CancelScope(shield=True)
+    shield.__enter__()
+    try:
+        yield
+    finally:
+        # Otherwise the garbage collector closes the task of a closed loop, and AnyIO would raise.
+        if asyncio._get_running_loop() is loop and asyncio.current_task(loop) is task:
+            shield.__exit__(None, None, None)
+
+
+def _anyio_scopes(task: asyncio.Task[Any]) -> list[Any]:
+    """Return the AnyIO cancel scopes that contain a task."""
+    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", None)
+    if states is None:
+        return []
+    scopes = []
+    scope = getattr(states.get(task), "cancel_scope", None)
+    while scope is not None:
+        scopes.append(scope)
+        scope = getattr(scope, "_parent_scope", None)
+    return scopes
+
+
+def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
+    """Return the future that a suspended task awaits, or None if the task is about to run."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+    """Return the tasks that a task awaits directly, in ``gather``, or at the exit of a ``TaskGroup``."""
+    future = _awaited_future(task)
+    if future is None:
+        return []
+    awaited = [future, *getattr(future, "_children", ())]
+    for other in asyncio.all_tasks(task.get_loop()):
+        for callback, _ in getattr(other, "_callbacks", None) or ():
+            group = getattr(callback, "__self__", None)
+            if isinstance(group, asyncio.TaskGroup) and getattr(group, "_on_completed_fut", None) is future:
+                awaited.append(other)
+    return [child for child in awaited if isinstance(child, asyncio.Task)]
