@@ -31,7 +31,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from .asyncio_cancellation import RepeatedCancellation, UncancellableFuture, shield_from_anyio
+from .asyncio_cancellation import PAUSE_SECONDS, RepeatedCancellation, UncancellableFuture, shield_from_anyio
 from .bridge import (
     BodyFailed,
     HeldScope,
@@ -148,8 +148,8 @@ class _BridgeThread(TrioThread):
 
     def __init__(self, timeout: float) -> None:
         super().__init__(timeout)
-        #: The task that exits the outermost scope.
-        self.closing_task: asyncio.Task[Any] | None = None
+        #: The scopes whose bodies a task runs, outermost first.
+        self.bodies: dict[asyncio.Task[Any] | None, list[_Scope]] = {}
         #: On Trio: the scopes that are being entered, held or exited, oldest first.
         self.scopes: dict[_Scope, None] = {}
         #: On Trio: False once the outermost scope has begun to exit.
@@ -218,6 +218,9 @@ class _BridgeThread(TrioThread):
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run an async function on Trio, and return its result."""
         loop = _running_loop()
+        for scope in self.bodies.get(asyncio.current_task(loop), ()):
+            if scope.lost:  # as on Trio, a body that is about to be cancelled sends no request
+                await scope.wait_for_cancellation()
         operation = Operation(self, partial(_call_for, loop, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
@@ -248,7 +251,7 @@ class _BridgeThread(TrioThread):
         def cancel() -> None:
             [task] = tasks
             if task.cancel():
-                loop.call_later(CALLBACK_CLEANUP_SECONDS, lambda: RepeatedCancellation(task).start())
+                loop.call_later(CALLBACK_CLEANUP_SECONDS, RepeatedCancellation.of_whole_task(task).start)
 
         _on_asyncio(loop, begin)
         try:
@@ -365,6 +368,7 @@ class _Scope(HeldScope):
         self._owner = owner
         self._cancellation = RepeatedCancellation(owner)
         self._in_body = False
+        self._has_body_ended = False
         self._is_leaving = False
         self._is_closed_by_client = False
         self._released = trio.Event()
@@ -379,7 +383,25 @@ class _Scope(HeldScope):
         if self.is_done():
             self.result()
         self._in_body = True
+        self.thread.bodies.setdefault(self._owner, []).append(self)
         return self.value
+
+    async def wait_for_cancellation(self) -> None:
+        """In the body of a lost scope: raise its cancellation, unless an AnyIO shield protects the caller."""
+        while self._in_body and not self._cancellation.is_shielded():  # noqa: ASYNC110 - another task may exit
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def end_body(self) -> None:
+        """Record that the task has left the body, and cancel it no more."""
+        if not self._in_body:
+            return
+        self._in_body = False
+        self._has_body_ended = True
+        self._cancellation.stop()
+        scopes = self.thread.bodies[self._owner]
+        scopes.remove(self)
+        if not scopes:
+            del self.thread.bodies[self._owner]
 
     def result(self) -> Any:
         if self._is_closed_by_client:
@@ -413,19 +435,16 @@ class _Scope(HeldScope):
             self._released.set()
 
     def _can_body_run(self) -> bool:
-        # A task that closes the client is past the body, for example one in an abandoned async generator.
-        is_past_body = self._owner is self.thread.closing_task or self._owner.done()
-        return self._loop.is_running() and not is_past_body
+        return self._loop.is_running() and not self._has_body_ended and not self._owner.done()
 
     def _cancel_body_if_lost(self) -> None:
-        if self.lost and self._in_body and self._can_body_run():
+        if self.lost and self._in_body:
             self._cancellation.start()
 
     async def leave(self, error: BaseException | None) -> None:
         """Exit the scope after a body that raised ``error``, or None. Raise only the scope's own error."""
-        self._in_body = False
         self._is_leaving = True
-        self._cancellation.stop()
+        self.end_body()
         self.request_exit(error)
         if error is not None and (self.thread.guard.forked or asyncio._get_running_loop() is None):
             return  # the parent process holds the scope, or the garbage collector closes the body
@@ -483,8 +502,10 @@ class AsyncioScope:
     ) -> None:
         if self.thread.guard.forked:
             return  # the parent process closes the scope
-        with suppress(RuntimeError):
-            self.thread.closing_task = asyncio.current_task()
+        # A task that closes the client is past every body, even one in an abandoned async generator.
+        if asyncio._get_running_loop() is not None:
+            for scope in self.thread.bodies.get(asyncio.current_task(), []).copy():
+                scope.end_body()
         try:
             await self._scope.leave(error)
         finally:

@@ -11,9 +11,10 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, Self
 
-__all__ = ["RepeatedCancellation", "UncancellableFuture", "shield_from_anyio"]
+__all__ = ["PAUSE_SECONDS", "RepeatedCancellation", "UncancellableFuture", "shield_from_anyio"]
 
 #: The number of consecutive suspensions at which a task is cancelled before a pause. A timer alone would
 #: always miss the short wait of a loop that suppresses the cancellation of its long wait.
@@ -53,7 +54,14 @@ class RepeatedCancellation:
         #: ``_after_step`` is scheduled, or is a callback of ``_watched``.
         self._is_step_awaited = False
         self._watched: asyncio.Future[Any] | None = None
-        self._children: dict[asyncio.Task[Any], RepeatedCancellation] = {}
+        self._children: set[asyncio.Task[Any]] = set()
+
+    @classmethod
+    def of_whole_task(cls, task: asyncio.Task[Any]) -> Self:
+        """Return a cancellation that also respects the AnyIO shields that the task has entered already."""
+        cancellation = cls(task)
+        cancellation._outer_scopes = []
+        return cancellation
 
     def start(self) -> None:
         """Begin, unless that has happened or ``stop`` was called. The task must not be the caller."""
@@ -62,7 +70,7 @@ class RepeatedCancellation:
             self._begin_burst()
 
     def stop(self) -> None:
-        """Cancel the task no more. Tasks that it has abandoned meanwhile are cancelled until they end."""
+        """Cancel the task no more. The tasks that it has awaited are still cancelled until they end."""
         if self._is_stopped:
             return
         self._is_stopped = True
@@ -70,6 +78,10 @@ class RepeatedCancellation:
             self._timer.cancel()
         if self.has_cancelled and self._task.cancelling() > self._count_at_creation:
             self._task.uncancel()
+
+    def is_shielded(self) -> bool:
+        """Return whether an AnyIO shield protects the task at present."""
+        return any(scope.shield for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes)
 
     def has_other_cause(self, error: asyncio.CancelledError) -> bool:
         """After ``stop``: return whether other code has also cancelled the task, and expects ``error``."""
@@ -92,21 +104,22 @@ class RepeatedCancellation:
             return
         self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
         self._left_in_burst = CANCELLATIONS_PER_BURST
+        children = [] if self.is_shielded() else _awaited_tasks(self._task)
         self._cancel_and_await_step()
+        # A child can miss its one cancellation. A ``TaskGroup`` would then wait for it without a limit, and
+        # ``gather`` would leave it running.
+        for child in children:
+            if child not in self._children:
+                self._children.add(child)
+                RepeatedCancellation.of_whole_task(child).start()
 
     def _after_pause(self) -> None:
-        # A ``TaskGroup`` cancels its children only once, and then waits for one that has missed it.
-        if not self._is_shielded():
-            for child in _awaited_tasks(self._task):
-                if child not in self._children:
-                    self._children[child] = RepeatedCancellation(child)
-                    self._children[child].start()
         if self._watched is not None and self._watched.remove_done_callback(self._after_step):
             self._is_step_awaited = False
         self._begin_burst()
 
     def _cancel_and_await_step(self) -> None:
-        if not self._is_shielded():
+        if not self.is_shielded():
             self._left_in_burst -= 1
             self._cancel()
         if self._is_step_awaited:
@@ -135,9 +148,6 @@ class RepeatedCancellation:
         task.cancel(self._message)
         if is_counted:
             task.uncancel()
-
-    def _is_shielded(self) -> bool:
-        return any(scope.shield for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes)
 
 
 @contextmanager
@@ -177,14 +187,21 @@ def _awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
 
 
 def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
-    """Return the tasks that a task awaits directly, in ``gather``, or at the exit of a ``TaskGroup``."""
+    """Return the tasks that a task awaits: directly, in ``gather`` or ``wait_for``, or as a ``TaskGroup``."""
     future = _awaited_future(task)
     if future is None:
         return []
     awaited = [future, *getattr(future, "_children", ())]
     for other in asyncio.all_tasks(task.get_loop()):
-        for callback, _ in getattr(other, "_callbacks", None) or ():
-            group = getattr(callback, "__self__", None)
-            if isinstance(group, asyncio.TaskGroup) and getattr(group, "_on_completed_fut", None) is future:
-                awaited.append(other)
+        callbacks = getattr(other, "_callbacks", None) or ()
+        if any(_resolves(callback, future) for callback, _ in callbacks):
+            awaited.append(other)
     return [child for child in awaited if isinstance(child, asyncio.Task)]
+
+
+def _resolves(callback: object, future: asyncio.Future[Any]) -> bool:
+    """Return whether a task's callback belongs to a ``wait_for`` or ``TaskGroup`` that awaits ``future``."""
+    if isinstance(callback, partial):  # ``wait_for`` runs its argument in a task only on Python 3.11
+        return callback.func is getattr(asyncio.tasks, "_release_waiter", None) and callback.args == (future,)
+    group = getattr(callback, "__self__", None)
+    return isinstance(group, asyncio.TaskGroup) and getattr(group, "_on_completed_fut", None) is future

@@ -16,9 +16,10 @@ from typing import Any
 import anyio
 import pytest
 import trio
+import trio.testing
 
 from tercet.net.client.bridges.asyncio_bridge import AsyncioScope, _Slots
-from tercet.net.client.bridges.asyncio_cancellation import CANCELLATIONS_PER_BURST
+from tercet.net.client.bridges.asyncio_cancellation import CANCELLATIONS_PER_BURST, PAUSE_SECONDS
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 
@@ -94,6 +95,11 @@ class Service:
 
 def block_until(event: threading.Event) -> None:
     assert event.wait(TIMEOUT)
+
+
+def wait_for_trio(service: Service) -> None:
+    """Block until the Trio thread has nothing left to do."""
+    trio.from_thread.run(trio.testing.wait_all_tasks_blocked, trio_token=service._token)
 
 
 def bridged(test: Callable[[Service, Any], Awaitable[None]]) -> Callable[[], None]:
@@ -366,6 +372,52 @@ def test_body_of_a_lost_scope_is_cancelled_until_it_ends(body: Callable[[], Awai
         assert await anext(proxy) == 1
 
     bridged(test)()
+
+
+@pytest.mark.parametrize(
+    "wait", [lambda task: asyncio.gather(forever(), task), lambda task: asyncio.wait_for(task, TIMEOUT)]
+)
+def test_task_that_a_lost_body_abandons_is_cancelled_until_it_ends(wait: Callable[[Any], Any]) -> None:
+    async def test(service: Service, proxy: Any) -> None:
+        task = asyncio.create_task(suppress_many_cancellations())
+        with pytest.raises(Lost):
+            async with proxy.scope():
+                asyncio.get_running_loop().call_soon(service.lose)
+                await wait(task)
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    bridged(test)()
+
+
+@bridged
+async def test_lost_body_starts_no_call(service: Service, proxy: Any) -> None:
+    """The loop is blocked before it can cancel the body, so a call that had started would run."""
+    with pytest.raises(Lost):
+        async with proxy.scope():
+            asyncio.get_running_loop().call_soon(wait_for_trio, service)
+            service.lose()
+            await anext(proxy)
+    assert service.count == 0
+
+
+def test_closing_ends_the_cancellation_by_a_scope_in_an_abandoned_generator() -> None:
+    async def items(proxy: Any) -> AsyncIterator[int]:
+        async with proxy.scope():
+            yield 1
+
+    async def main() -> None:
+        service = Service()
+        with suppress(asyncio.CancelledError):
+            async with AsyncioScope(service) as proxy:
+                generator = items(proxy)
+                await anext(generator)
+                service.lose()
+                await forever()
+        await asyncio.sleep(2 * PAUSE_SECONDS)
+        assert current_task().cancelling() == 0
+
+    asyncio.run(main())
 
 
 @bridged
