@@ -33,6 +33,7 @@ from tercet.net import (
 from tercet.net.auth import jwt, passwords
 from tercet.net.background import corruption_check, lease_expiry
 from tercet.net.client import lease, transaction
+from tercet.net.client.bridges import asyncio_bridge, asyncio_cancellation
 from tercet.net.client.recipes import health, registry
 from tercet.net.client.rpc import batcher, commands
 from tercet.net.client.rpc import channel as client_channel
@@ -484,6 +485,10 @@ def client_phrases() -> list[str]:
         f"for up to {transaction.ATTEMPTS_MAX} attempts",
         f"clock drift stays below {1 - lease_calls.TRUSTED_FRACTION:.0%}",
         f"At the next renewal, within {seconds(lease_calls.RENEWAL_SECONDS_MAX)}",
+        f"waits at most {seconds(lease.REVOKE_SECONDS)} for the revocation",
+        f"waits up to {seconds(asyncio_bridge.CLOSE_SCOPES_SECONDS)} for its release",
+        f"catches {asyncio_cancellation.CANCELLATIONS_PER_BURST} cancellations in a row",
+        f"pauses for up to {milliseconds(asyncio_cancellation.PAUSE_SECONDS)}",
         f"if one arrives within {seconds(lease.REVOKE_SECONDS)}",
         f"more than {seconds(client_connection.DEFAULT_KEEPALIVE.dial)}, the client also dials",
         f"request of up to {size(client_channel.PROBED_BYTES_MAX)}",

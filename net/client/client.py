@@ -343,7 +343,7 @@ class Client:
 
         Raises:
             LeaseLost: The lease was not renewed in time, or it was revoked, which the next renewal detects
-                within 2 s. The body was cancelled; if it blocked instead, the error is raised at exit.
+                within 2 s.
         """
         return open_lease(self._client, ttl)
 
@@ -361,9 +361,8 @@ class Client:
             A context manager that yields a ``LockHandle`` with the fencing token.
 
         Raises:
-            LeaseLost: The lease expired or was revoked, or the lock's key was deleted. The body was
-                cancelled; if it blocked instead, the error is raised at exit. Also raised if the cluster does
-                not confirm at exit, within the client's timeout, that the lock was still held.
+            LeaseLost: The lease expired or was revoked, or the lock's key was deleted. Also raised if the
+                cluster does not confirm at exit, within the client's timeout, that the lock was still held.
             NotAcquired: The lock did not become free within ``wait`` seconds. The body did not run.
         """
         return WaitQueue(self._client, name).hold(b"", ttl, wait)

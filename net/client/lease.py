@@ -32,8 +32,8 @@ REVOKE_SECONDS = 1.0
 class LeaseLost(OutcomeUnknown):
     """A scope lost its lease or its key before the body ended, or could not confirm that it still had them.
 
-    The body was cancelled at its next checkpoint; with ``SyncClient``, at its next call to the client. If it
-    had none, it ran to its end, possibly at the same time as the next holder.
+    The body may have run at the same time as the next holder. See "What a block guarantees" in the guide to
+    the client (docs/client.md).
 
     Example::
 

@@ -285,8 +285,8 @@ class NamedSubscription(Subscription[E]):
     """A subscription whose position the cluster stores. It has one consumer at a time.
 
     ``Client.subscribe`` returns one for a ``name``. Entering ``async with`` waits for this consumer's turn.
-    Like the body of a lock, the body is cancelled and ``LeaseLost`` is raised if it loses its turn. The next
-    consumer gets every event that was not acknowledged, so each is delivered at least once.
+    Like a lock, it raises ``LeaseLost`` if it loses its turn. The next consumer gets every event that was not
+    acknowledged, so each is delivered at least once.
 
     Example::
 

@@ -94,8 +94,7 @@ class Queue(Generic[AnyStr]):
             The claimed ``Job``.
 
         Raises:
-            LeaseLost: The claim or its lease was lost, and the body was cancelled. Another worker may get the
-                job.
+            LeaseLost: The claim or its lease was lost. Another worker may get the job.
         """
         async with hold_by_lease(self._client, ttl, self._claim) as job:
             async with guard_key(self._client, owned_key(job)):
