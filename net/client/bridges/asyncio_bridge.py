@@ -377,8 +377,9 @@ class _Scope(HeldScope):
         """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
         self.waiters.add(partial(_on_asyncio, self._loop, self._cancel_body_if_lost))
         self.start()
-        await self.thread.wait_for(self, self.is_decided)
-        if self.lost:  # before this task could run
+        await self.thread.wait_for(self, lambda: self.entered or self.is_done())
+        if self.lost or self._is_closed_by_client:  # before this task could run
+            self.request_exit(ClientClosed())
             await self.thread.wait_for(self, self.is_done)
         if self.is_done():
             self.result()

@@ -545,6 +545,34 @@ def test_closing_cancels_the_body_of_another_task_and_then_releases_its_scope() 
     asyncio.run(main())
 
 
+def test_closing_releases_a_scope_whose_body_has_not_started() -> None:
+    service = Service()
+    service.may_release.set()
+
+    async def hold(proxy: Any) -> None:
+        async with proxy.slow_scope():
+            raise AssertionError("the body ran while the client closed")
+
+    def let_trio_run(bridge: AsyncioScope) -> None:
+        has_run = threading.Event()
+        bridge.thread.on_trio(has_run.set)
+        block_until(has_run)
+        wait_for_trio(service)
+
+    async def main() -> None:
+        bridge = AsyncioScope(service)
+        async with bridge as proxy:
+            holder = asyncio.create_task(hold(proxy))
+            await asyncio.sleep(0)
+            let_trio_run(bridge)  # it enters the scope
+            asyncio.get_running_loop().call_soon(let_trio_run, bridge)  # it begins to close
+        assert service.was_released_while_open
+        with pytest.raises(RuntimeError, match="the client is closed"):
+            await holder
+
+    asyncio.run(main())
+
+
 @bridged
 async def test_callback_that_misses_its_cancellation_is_cancelled_again(service: Service, proxy: Any) -> None:
     caller = current_task()
