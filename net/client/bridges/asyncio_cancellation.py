@@ -34,7 +34,7 @@ class RepeatedCancellation:
     """Cancels a task at every suspension, from ``start`` until ``stop`` or the end of the task.
 
     Create it where the code to be cancelled begins: only AnyIO shields that the task enters later protect it.
-    All its cancellations together add 1 to ``Task.cancelling``, and ``stop`` subtracts that again.
+    All its cancellations together add 1 to the task's count of requests, until ``stop``.
 
     Attributes:
         has_cancelled: The task was cancelled at least once.
