@@ -191,12 +191,13 @@ def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
     future = _awaited_future(task)
     if future is None:
         return []
-    awaited = [future, *getattr(future, "_children", ())]
+    children = [child for child in getattr(future, "_children", [future]) if isinstance(child, asyncio.Task)]
     for other in asyncio.all_tasks(task.get_loop()):
         callbacks = getattr(other, "_callbacks", None) or ()
         if any(_resolves(callback, future) for callback, _ in callbacks):
-            awaited.append(other)
-    return [child for child in awaited if isinstance(child, asyncio.Task)]
+            children.append(other)
+    # ``all_tasks`` is ordered by address, which a simulated run cannot replay. Task-9 precedes Task-10.
+    return sorted(children, key=lambda child: (len(child.get_name()), child.get_name()))
 
 
 def _resolves(callback: object, future: asyncio.Future[Any]) -> bool:
