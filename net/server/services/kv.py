@@ -134,13 +134,16 @@ class KvService:
             self._authenticator.require(user, partial(check_delete_permission, request=request))
         self._write(call, Command.DELETE_RANGE, quota_bytes=0, kept_values=0)
 
-    @callback("/etcdserverpb.KV/Txn", access=Access.BY_REQUEST)
+    @callback("/etcdserverpb.KV/Txn", access=Access.BY_REQUEST, on_learner=True)
     def txn(self, call: UnaryCall) -> None:
         """Run a transaction.
 
         A transaction that has to wait is parsed again afterwards, because a parsed one can take many times
         the memory of its bytes.
         """
+        # A client reads the cluster ID with an empty transaction before it sends its password.
+        if self._node.is_learner and call.message:
+            raise self._authenticator.behavior.learner_error.with_traceback(None)
         request = _parse_txn(call.message)
         gets = as_multi_get(request, self._max_txn_ops)
         if gets is None:
