@@ -12,6 +12,7 @@ from ..world import CURRENT_WORLD, World
 from .client import Client
 from .rpc.client import RpcClient
 from .rpc.connection import PROBE_FRACTION, KeepaliveParams
+from .rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 
 __all__ = ["connect"]
 
@@ -35,6 +36,9 @@ def connect(
     An omitted argument comes from ``etcdctl``'s variable of the same name, such as ``ETCDCTL_CACERT``. An
     endpoint without a scheme uses TLS if there is a TLS setting, or ``ETCDCTL_INSECURE_TRANSPORT`` is false.
 
+    The client stays with the cluster that sends its first response, and skips endpoints that have another
+    cluster ID. If a restore changes the ID, calls raise ``ClusterMismatch``, and only a new client follows.
+
     Example::
 
         async with tercet.connect("n1:2379,n2:2379", timeout=10) as db:
@@ -43,7 +47,8 @@ def connect(
     Args:
         endpoints: Addresses of members, such as ``localhost:2379`` or ``https://10.0.0.1:2379``. Pass several
             as arguments, as a list, or separated by commas. Every address of a host name is tried. The
-            default is ``ETCDCTL_ENDPOINTS``, or ``localhost:2379`` if that is not set.
+            default is ``ETCDCTL_ENDPOINTS``, or else ``localhost:2379``, followed by the ports 22379 and
+            32379 if the default ``tercet cluster`` or the cluster of port 2379 runs there.
         timeout: The timeout of each request, and of opening a watch, in seconds, > 0.
         user: The user name, if the cluster has authentication enabled.
         password: The user's password.
@@ -71,18 +76,26 @@ def connect(
         world = CURRENT_WORLD.get(None) or client_world("client")
     environment = world.environment
     urls = _endpoint_urls(environment, endpoints)
+    identity = ClusterIdentity()
+    if urls is None:
+        urls = [DEFAULT_ENDPOINT, *LOCAL_FALLBACKS]
+        identity = ClusterIdentity(LOCAL_FALLBACKS)
     tls = _tls(environment, cacert, cert, key, insecure_skip_tls_verify)
     # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
     if tls is not None and any(read_url(url).secure is not False for url in urls):
         ClientCredentials(world, tls).context()  # report unusable files now instead of after the timeout
     login = _login(environment, user, password)
     keepalive = KeepaliveParams(wait_for_settings=True, probe=timeout * PROBE_FRACTION)
-    client = RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive)
+    client = RpcClient(
+        world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive, identity=identity
+    )
     return Client(client, auto_sync_interval)
 
 
-def _endpoint_urls(environment: Mapping[str, str], endpoints: tuple[str | Iterable[str], ...]) -> list[str]:
-    """Flatten the endpoint arguments of ``connect`` into single addresses, or return the default ones."""
+def _endpoint_urls(
+    environment: Mapping[str, str], endpoints: tuple[str | Iterable[str], ...]
+) -> list[str] | None:
+    """Return the single addresses of the arguments or of ``ETCDCTL_ENDPOINTS``; None if both are omitted."""
     texts: list[str] = []
     for argument in endpoints:
         if isinstance(argument, str):
@@ -90,7 +103,9 @@ def _endpoint_urls(environment: Mapping[str, str], endpoints: tuple[str | Iterab
         else:
             texts.extend(argument)
     if not endpoints or texts == [""]:
-        texts = [environment.get("ETCDCTL_ENDPOINTS") or DEFAULT_ENDPOINT]
+        texts = [environment.get("ETCDCTL_ENDPOINTS", "")]
+        if texts == [""]:
+            return None
     addresses = [address.strip() for address in ",".join(texts).split(",")]
     return [address for address in addresses if address]
 

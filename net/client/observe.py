@@ -12,7 +12,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from .encoding import Span
 from .rpc.channel import GrpcChannel
 from .rpc.client import RpcClient
-from .rpc.errors import Compacted, NotProcessed, Unreachable
+from .rpc.errors import ClusterMismatch, Compacted, NotProcessed, Unreachable
 from .rpc.retry import RETRY_SECONDS
 
 __all__ = ["Observer", "is_transient"]
@@ -102,6 +102,8 @@ class Observer(Generic[View]):
 
 def is_transient(error: TercetError) -> bool:
     """Return whether reading the state again later may succeed."""
+    if isinstance(error, ClusterMismatch):
+        return False
     if isinstance(error, RpcError) and error.code == Status.UNAVAILABLE:
         return True
     return isinstance(error, (Compacted, NotProcessed, OutcomeUnknown, Unreachable))

@@ -32,7 +32,13 @@ if TYPE_CHECKING:
     from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
     from tercet.net.client.recipes.queue import Job, Queue
     from tercet.net.client.recipes.registry import Registry
-    from tercet.net.client.rpc.errors import ClusterRestored, Compacted, SessionExpired, Unreachable
+    from tercet.net.client.rpc.errors import (
+        ClusterMismatch,
+        ClusterRestored,
+        Compacted,
+        SessionExpired,
+        Unreachable,
+    )
     from tercet.net.client.rpc.values import Member, Status
     from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
     from tercet.net.client.sync import SyncClient, SyncTransaction, connect_sync
@@ -52,6 +58,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Client",
+    "ClusterMismatch",
     "ClusterRestored",
     "Compacted",
     "Conflict",
@@ -121,7 +128,13 @@ _EXPORTS = {
     "sim.violation": ("PropertyViolation",),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
     "jepsen_like.testing.simulate": ("simulate",),
-    "net.client.rpc.errors": ("ClusterRestored", "Compacted", "SessionExpired", "Unreachable"),
+    "net.client.rpc.errors": (
+        "ClusterMismatch",
+        "ClusterRestored",
+        "Compacted",
+        "SessionExpired",
+        "Unreachable",
+    ),
     "net.client.leadership": ("Leadership",),
     "net.client.state_machines": ("EventsLost", "NamedSubscription", "Subscription"),
     "net.statemachine.errors": ("StateMachineError",),

@@ -10,6 +10,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import PROBE_FRACTION, KeepaliveParams
+from tercet.net.client.rpc.identity import ClusterIdentity
 from tercet.net.real.client_world import client_world
 from tercet.net.real.world import RealNetwork
 from tercet.net.world import World
@@ -27,10 +28,12 @@ def world() -> World:
 
 
 @asynccontextmanager
-async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIterator[RpcClient]:
+async def connect(
+    settings: Settings, endpoints: Sequence[str] = (), identity: ClusterIdentity | None = None
+) -> AsyncIterator[RpcClient]:
     """Yield a client, authenticated if a user is set, for commands that outlive ``--command-timeout``.
 
-    ``endpoints`` overrides the endpoints in ``settings``.
+    ``endpoints`` overrides the endpoints in ``settings``. See ``open_client`` for ``identity``.
 
     Raises:
         Failure: Authentication failed.
@@ -49,6 +52,7 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
             wait_for_settings=True,
             probe=max(timeout * PROBE_FRACTION, 1e-3),
         ),
+        identity=identity,
     )
     client.on_unreachable = log_cause  # a watch or a lock waits for a connection indefinitely
     client.receive_limit = settings.receive_limit

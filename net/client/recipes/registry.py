@@ -18,6 +18,7 @@ from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import REVOKE_SECONDS, Lease, check_ttl, open_lease
 from ..observe import Observer, is_transient
 from ..rpc.client import RpcClient
+from ..rpc.errors import ClusterMismatch
 from ..rpc.values import Put
 from .health import HealthCheck, HealthMonitor
 from .ownership import watch_while
@@ -184,22 +185,25 @@ class Registration:
 
     async def _keep_registered(self) -> None:
         """Write the entry, and write it again whenever it disappears, until cancelled."""
-        client, failing = self._client, False
+        client = self._client
+        reported: TercetError | None = None  # the last report of the current outage
         while True:
             try:
                 async with open_lease(client, self._ttl) as lease:
                     self._lease = lease
                     done = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
                     self._written.set()
-                    failing = False
+                    reported = None
                     self._report("registered")
                     await watch_while(client, self._key, done.header.revision, lease.ttl)
             except TercetError as error:  # once registered, retry even after a rejection such as a full quota
                 retry = self._monitor is not None and (is_transient(error) or error == LEASE_NOT_FOUND)
                 if not (retry or self._written.is_set()):
                     raise
-                if not failing:
-                    failing = True
+                # A restored cluster starts during an outage, and its error needs action.
+                is_replaced = isinstance(error, ClusterMismatch) and not isinstance(reported, ClusterMismatch)
+                if reported is None or is_replaced:
+                    reported = error
                     self._report(f"retrying: {error}")
             await client.world.clock.sleep(PAUSE_SECONDS)
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .client import RpcClient, open_client
     from .connection import KeepaliveParams
     from .errors import (
+        ClusterMismatch,
         ClusterRestored,
         Compacted,
         ConnectionLost,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from .watch import Watch
 
 __all__ = [
+    "ClusterMismatch",
     "ClusterRestored",
     "Compacted",
     "Compare",
@@ -81,6 +83,7 @@ _EXPORTS = {
     "client": ("RpcClient", "open_client"),
     "connection": ("KeepaliveParams",),
     "errors": (
+        "ClusterMismatch",
         "ClusterRestored",
         "Compacted",
         "ConnectionLost",

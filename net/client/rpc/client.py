@@ -4,6 +4,8 @@ A request that has not been sent is retried on the next endpoint until its timeo
 response is retried too, because reads are idempotent. A write is not, unless the caller marks it idempotent
 (see the planted bug retry-non-idempotent): it raises ``OutcomeUnknown``, and the caller decides. All I/O goes
 through the ``World`` interfaces, so the same client drives real and simulated clusters.
+
+A client with a ``ClusterIdentity`` treats an endpoint of another cluster like one that it cannot connect to.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -29,7 +32,8 @@ from tercet.net.world import Connection, World
 from .channel import GrpcChannel
 from .commands import CommandSender
 from .connection import DEFAULT_KEEPALIVE, GrpcConnection, KeepaliveParams
-from .errors import NotProcessed, Unreachable
+from .errors import ClusterMismatch, NotProcessed, Unreachable
+from .identity import ClusterIdentity, OtherCluster, cluster_id_of, identity_queries
 from .lease import LeaseCalls
 from .range_stream import RANGE_STREAM, may_be_long
 from .retry import RETRY_SECONDS, RetryState, wants_token
@@ -80,6 +84,7 @@ def open_client(
     tls: ClientTls | None = None,
     login: tuple[str, str] | None = None,
     keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
+    identity: ClusterIdentity | None = None,
 ) -> RpcClient:
     """Create a client, to be used in ``async with``.
 
@@ -91,9 +96,17 @@ def open_client(
             a scheme use plaintext, and ``https`` endpoints are verified against the system's CAs.
         login: The user name and password, if authentication is enabled; see ``RpcClient.log_in``.
         keepalive: The dial and keepalive timeouts, which are independent of the timeouts of calls.
+        identity: Keeps the client with the cluster of its first response. None: use any server that responds,
+            as etcdctl does.
     """
     return RpcClient(
-        world, endpoints, request_timeout=request_timeout, tls=tls, login=login, keepalive=keepalive
+        world,
+        endpoints,
+        request_timeout=request_timeout,
+        tls=tls,
+        login=login,
+        keepalive=keepalive,
+        identity=identity,
     )
 
 
@@ -109,6 +122,7 @@ class RpcClient(LeaseCalls):
         tls: ClientTls | None = None,
         login: tuple[str, str] | None = None,
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
+        identity: ClusterIdentity | None = None,
     ) -> None:
         if not endpoints or request_timeout < 0:
             raise ValueError(
@@ -122,6 +136,7 @@ class RpcClient(LeaseCalls):
         self._dialer = Dialer(world, tls, protocols=("h2",))
         self._login = login
         self._keepalive = keepalive
+        self._identity = identity
         #: Sent with every call: the token obtained by ``log_in``.
         self.metadata: tuple[tuple[str, str], ...] = ()
         self.receive_limit: float = math.inf  # bytes per response message, on later connections
@@ -557,15 +572,35 @@ class RpcClient(LeaseCalls):
 
         The client turns to the next endpoint when an attempt fails or has taken ``KeepaliveParams.dial``.
         A slow attempt continues, even after its caller has timed out, and the first one to succeed wins.
+
+        Raises:
+            ClusterMismatch: Every endpoint has been tried, and more than half belong to another cluster.
         """
         self.check_loop()
         current = self._current
         if current is not None and current.usable:
             return current
         async with self._connecting:
+            attempts = 0
             while (current := self.current_connection) is None:
+                if attempts >= len(self._endpoints) and self._is_cluster_replaced():
+                    raise ClusterMismatch(
+                        f"the cluster was restored or replaced: {self._describe_endpoints()}"
+                    )
                 await self._dial_next()
+                attempts += 1
             return current
+
+    def _is_cluster_replaced(self) -> bool:
+        """Return whether more than half of the endpoints belong to another cluster.
+
+        Fewer may be addresses that were given away, so a watch keeps waiting for the client's own cluster.
+        """
+        if self._identity is None:
+            return False
+        urls = [url for url in self.endpoints if url not in self._identity.fallbacks]
+        others = [url for url in urls if isinstance(self._dial_errors.get(url), OtherCluster)]
+        return 2 * len(others) > len(urls)
 
     async def _dial_next(self) -> None:
         """Start an attempt on the next endpoint, and wait until it is time for another one."""
@@ -614,11 +649,17 @@ class RpcClient(LeaseCalls):
                     self._adopt(channel, url, position)
         except OSError as error:
             if not scope.cancel_called:
-                self._dial_errors[url] = error
+                self._record_dial_error(url, error)
         finally:
             if self._dials.get(key) is scope:
                 del self._dials[key]
             ended.set()
+
+    def _record_dial_error(self, url: str, error: OSError) -> None:
+        # ``on_unreachable`` has usually reported the outage before the restored cluster starts.
+        if isinstance(error, OtherCluster) and not isinstance(self._dial_errors.get(url), OtherCluster):
+            self.world.probe.log("warn", "skipping an endpoint of another cluster", url=url, error=str(error))
+        self._dial_errors[url] = error
 
     def _adopt(self, channel: GrpcChannel, url: str, position: int) -> None:
         """Make a new connection the current one, and cancel the other attempts."""
@@ -642,7 +683,48 @@ class RpcClient(LeaseCalls):
         self._nursery.start_soon(channel.run)
         if self._keepalive.wait_for_settings:
             await channel.wait_for_settings()
+        identity = self._identity
+        if identity is None:
+            return channel
+        if not identity.needs_check(url):
+            channel.on_cluster_id = partial(self._on_first_response, identity, channel, url)
+            return channel
+        try:
+            identity.check(url, await self._query_cluster_id(channel))
+        except BaseException:
+            channel.close()
+            raise
         return channel
+
+    async def _query_cluster_id(self, channel: GrpcConnection) -> int:
+        """Return the cluster ID of a new connection's server. Raise ``ConnectionError`` if it sends none."""
+        cause = "the response has none"
+        for path, metadata in identity_queries(self.metadata):
+            try:
+                cluster_id = cluster_id_of(path, await channel.unary(path, b"", metadata))
+            except TercetError as error:
+                cause = str(error)
+                if isinstance(error, OutcomeUnknown):  # a proxy without members would delay each query
+                    break
+            else:
+                if cluster_id:
+                    return cluster_id
+        raise ConnectionError(f"cannot read the cluster ID: {cause}")
+
+    def _on_first_response(
+        self, identity: ClusterIdentity, channel: GrpcConnection, url: str, cluster_id: int
+    ) -> None:
+        """Handle the cluster ID of a connection that was opened before the client had received any.
+
+        There are several such connections if the first server responds only after the client has left it.
+        """
+        is_first = not identity.cluster_id
+        try:
+            identity.check(url, cluster_id)
+        except OtherCluster as error:
+            channel.close(str(error))
+        if is_first and channel is not self._current:
+            self.rotate()  # the current connection has not been checked
 
     def _open_channel(self, connection: Connection, authority: str) -> GrpcConnection:
         """Wrap a new transport connection in a gRPC channel."""

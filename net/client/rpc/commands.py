@@ -26,7 +26,7 @@ from tercet.net.world import World
 
 from .batcher import CALL, ClientSession
 from .channel import GrpcChannel
-from .errors import NotProcessed, SessionExpired, Unreachable
+from .errors import ClusterMismatch, NotProcessed, SessionExpired, Unreachable
 from .retry import RETRY_SECONDS, RetryState
 
 __all__ = ["OPEN_SESSION", "CommandSender"]
@@ -255,6 +255,8 @@ class CommandSender:
                 timeout = max(0.0, deadline - clock.monotonic()) * share
                 try:
                     response = await self._client.call(OPEN_SESSION, request, read, timeout, idempotent=True)
+                except ClusterMismatch:
+                    raise
                 except (OutcomeUnknown, Unreachable, NotProcessed) as error:
                     if share == 1:
                         raise Unreachable(f"{'.'.join(command)} was not sent: {error}") from error

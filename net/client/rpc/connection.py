@@ -14,6 +14,7 @@ server gets at least two such round trips to respond to a PING.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple, cast
@@ -29,6 +30,7 @@ from tercet.net.world import Connection, World
 from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
+from .identity import cluster_id_of
 from .retry import timeout_error
 
 __all__ = ["DEFAULT_KEEPALIVE", "PROBE_FRACTION", "GrpcConnection", "KeepaliveParams"]
@@ -103,6 +105,9 @@ class GrpcConnection(GrpcChannel):
         self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
+        #: Called once, with the first cluster ID in a response, before the response's caller runs.
+        self.on_cluster_id: Callable[[int], None] | None = None
+        self._paths: dict[Call, str] = {}  # the methods of the open calls, while ``on_cluster_id`` is set
         self._flush()
 
     async def wait_for_settings(self) -> None:
@@ -129,6 +134,8 @@ class GrpcConnection(GrpcChannel):
         if not stream_id:
             raise NotProcessed("the connection has reached its stream limit")
         call = self._calls[stream_id] = Call(self, stream_id)
+        if self.on_cluster_id is not None:
+            self._paths[call] = path
         return call
 
     def pump(self, call: Call) -> None:
@@ -223,6 +230,7 @@ class GrpcConnection(GrpcChannel):
         self._greeted.set()
         self._connection.close()
         self._probed.clear()
+        self._paths.clear()
         calls, self._calls = self._calls, {}
         for call in calls.values():
             call.finish(ConnectionLost(reason))
@@ -245,6 +253,8 @@ class GrpcConnection(GrpcChannel):
         if kind == "data":
             call.feed(cast("bytes", value))
             self._framing.replenish_window(stream_id, call.unread)
+            if self._paths and call.messages:
+                self._report_cluster_id(call)
             if call.abandoned:
                 self.cancel(call)
         elif kind == "headers":
@@ -255,6 +265,15 @@ class GrpcConnection(GrpcChannel):
             self._handle_reset(call, cast("int", value))
         else:
             self.pump(call)
+
+    def _report_cluster_id(self, call: Call) -> None:
+        """Call ``on_cluster_id`` if the call's newest message has a cluster ID."""
+        cluster_id = cluster_id_of(self._paths[call], call.messages[-1])
+        report = self.on_cluster_id
+        if cluster_id and report is not None:
+            self.on_cluster_id = None
+            self._paths.clear()
+            report(cluster_id)
 
     def _handle_reset(self, call: Call, code: int) -> None:
         if code == ErrorCode.REFUSED_STREAM:
@@ -270,6 +289,8 @@ class GrpcConnection(GrpcChannel):
 
     def _drop(self, call: Call, error: TercetError | None) -> None:
         self._calls.pop(call.stream_id, None)
+        if self._paths:
+            self._paths.pop(call, None)
         request = self._probed.pop(call, None)
         if request is not None and error is None:  # a member that is starting delays its SETTINGS
             self._round_trip = min(self._round_trip, self._received_at - request.started_at)

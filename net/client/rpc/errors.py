@@ -14,6 +14,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
 __all__ = [
+    "ClusterMismatch",
     "ClusterRestored",
     "Compacted",
     "ConnectionLost",
@@ -40,6 +41,22 @@ class Unreachable(Rejected):
                 await client.get("greeting")
         except tercet.Unreachable:
             print("is the cluster running?")
+    """
+
+
+class ClusterMismatch(Unreachable):
+    """The client's endpoints now belong to another cluster than the one that sent its first response.
+
+    A restore from a backup with another cluster token or other peer URLs has this effect. The client raises
+    it if no endpoint has its cluster ID and more than half have another one. The request was never sent.
+    The message names both IDs. Only a new client follows the other cluster.
+
+    Example::
+
+        try:
+            await db.put("greeting", "hello")
+        except tercet.ClusterMismatch:
+            print("the cluster was restored or replaced: connect again if that was intended")
     """
 
 

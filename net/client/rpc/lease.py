@@ -13,7 +13,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from .channel import GrpcChannel
-from .errors import RequestTimedOut
+from .errors import ClusterMismatch, RequestTimedOut
 from .protocols import Caller
 from .retry import LEARNERS_MAX, RETRY_SECONDS
 from .values import LeaseGrant, LeaseState
@@ -229,7 +229,10 @@ class KeepAlive:
             async with trio.open_nursery() as attempts:
                 while not attempts.cancel_scope.cancel_called:
                     await self._client.wait_for_application()
-                    connection = await self._client.connection()
+                    try:
+                        connection = await self._client.connection()
+                    except ClusterMismatch:  # the client's own cluster may return before the lease expires
+                        continue
                     failed = trio.Event()
                     attempts.start_soon(self._attempt, left, failed, attempts.cancel_scope)
                     with clock.timeout(hedge_delay) as late:

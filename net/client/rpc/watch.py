@@ -6,7 +6,8 @@ middle of a revision.
 
 After a restore from a backup, the same revisions name other changes. Three checks detect that:
 
-1. A response carries another cluster ID.
+1. A response carries another cluster ID. A client that stays with its cluster raises ``ClusterMismatch``
+   before that, unless a proxy has switched clusters behind its connection.
 2. The member is below a revision that the watch has reached, and a linearizable read confirms it. A member
    that only lags returns a revision that is high enough.
 3. A new stream starts at the last delivered event instead of the resume revision. It must repeat that event,
@@ -26,7 +27,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from .channel import Call, GrpcChannel
-from .errors import ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
+from .errors import ClusterMismatch, ClusterRestored, Compacted, ConnectionLost, NotProcessed, WatchCancelled
 from .protocols import Caller
 from .values import Event, KeyValue, WatchBatch, event_of
 
@@ -126,6 +127,7 @@ class Watch:
         """Return the next batch, without a time limit. A cancelled call loses no batch.
 
         Raises:
+            ClusterMismatch: The endpoints now belong to another cluster.
             ClusterRestored: The cluster has another history than the watch has seen; the watch is over.
             Compacted: Undelivered revisions were compacted; the watch is over.
             WatchCancelled: The server ended the watch permanently.
@@ -204,6 +206,8 @@ class Watch:
                 if not self._client.stream_may_reopen(error):
                     raise
                 message = None
+            except ClusterMismatch:
+                raise
             except TercetError:
                 message = None
             response = None if message is None else rpc.WatchResponse.FromString(message)

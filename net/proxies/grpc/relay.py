@@ -20,7 +20,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS, Method
 from tercet.net.client.rpc.channel import Call, GrpcChannel
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.client.rpc.errors import NotProcessed
+from tercet.net.client.rpc.errors import ClusterMismatch, NotProcessed
 
 from ...call import StreamCall, StreamHandler, UnaryHandler
 from .namespace import Namespace
@@ -164,7 +164,10 @@ class Relay:
     async def _connect(self) -> GrpcChannel:
         connection: GrpcChannel | None = None
         with self._client.world.clock.timeout(CONNECT_SECONDS):
-            connection = await self._client.connection()
+            try:
+                connection = await self._client.connection()
+            except ClusterMismatch as error:
+                raise RpcRejected(Status.UNAVAILABLE, f"the proxy has no endpoint: {error}") from None
         if connection is None:
             raise _UNREACHABLE.with_traceback(None)
         return connection

@@ -10,6 +10,7 @@ import trio
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
+from tercet.net.client.rpc.identity import ClusterIdentity
 from tercet.net.server.http.connection import make_router_handler, only_http
 from tercet.net.server.limits import server_limits
 from tercet.net.server.mux import ClientServer
@@ -75,8 +76,12 @@ async def run_proxy(
         await listeners.open(front_config)
         address = listeners.client[0].address
         world.probe.log("info", "listening for gRPC proxy client requests", address=address)
+        # The proxy's clients check only their own connections, so they would not notice another cluster.
+        identity = ClusterIdentity()
         async with (
-            open_client(world, config.endpoints, tls=config.tls, keepalive=config.keepalive) as client,
+            open_client(
+                world, config.endpoints, tls=config.tls, keepalive=config.keepalive, identity=identity
+            ) as client,
             trio.open_nursery() as nursery,
         ):
             client.on_unreachable = lambda causes: world.probe.log("warn", causes)

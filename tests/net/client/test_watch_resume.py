@@ -40,7 +40,7 @@ def disconnect(setting: ClusterEnv, member: str = "n1") -> None:
 
 
 async def save_snapshot(db: tercet.Client) -> bytes:
-    call = (await db._client.connection()).start("/etcdserverpb.Maintenance/Snapshot")
+    call = (await db._client.connection()).start("/etcdserverpb.Maintenance/Snapshot", db._client.metadata)
     call.send(b"", end=True)
     snapshot = b""
     while (message := await call.receive()) is not None:
@@ -165,7 +165,6 @@ def restored_watch(token: str, later_writes: int, evidence: str, *, delivered: b
 @pytest.mark.parametrize(
     ("token", "later_writes", "evidence", "delivered", "missed"),
     [
-        pytest.param("other", 10, "cluster ID changed", False, False, id="new-id"),
         pytest.param(SAME_TOKEN, 1, "revision went back from 7 to 3", False, False, id="lower-revision"),
         pytest.param(SAME_TOKEN, 10, "events before revision 9", True, False, id="overtaken-undone"),
         pytest.param(SAME_TOKEN, 10, "events before revision 8", False, True, id="overtaken-missed"),

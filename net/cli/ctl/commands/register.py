@@ -6,6 +6,7 @@ import trio
 
 from tercet.net.client.recipes.health import HealthCheck, HealthMonitor
 from tercet.net.client.recipes.registry import Registration, instance_value
+from tercet.net.client.rpc.identity import ClusterIdentity
 from tercet.net.common import portable
 from tercet.net.discovery.instance import parse_instance
 
@@ -64,7 +65,7 @@ async def _register(context: Context, settings: Settings) -> None:
     supervisor = Supervisor(command, _stop_signal(context), context.seconds("grace-period"), report)
     async with supervisor.handle_signals():
         with supervisor.starting:
-            async with connect(settings) as client:
+            async with connect(settings, identity=ClusterIdentity()) as client:
                 registration = Registration(client, key, value, context.number("ttl"), monitor, report)
                 await trio.lowlevel.checkpoint_if_cancelled()  # a signal has arrived during the login
                 supervisor.start(context.environment)
