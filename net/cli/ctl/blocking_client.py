@@ -27,6 +27,7 @@ from tercet.net.client.rpc.errors import (
     rpc_error,
 )
 from tercet.net.client.rpc.framing import ClientFraming, Event, FramingError
+from tercet.net.client.rpc.identity import ClusterIdentity, cluster_id_of, identity_queries
 from tercet.net.client.rpc.range_stream import RANGE_STREAM
 from tercet.net.client.rpc.response import Reply, framed
 from tercet.net.client.rpc.retry import RETRY_SECONDS, RetryState
@@ -82,9 +83,13 @@ class BlockingClient:
     Args:
         settings: The connection settings.
         endpoints: Overrides the endpoints in ``settings``.
+        identity: Keeps the clients that share it with one cluster. None: use any server, as etcdctl does.
     """
 
-    def __init__(self, settings: Settings, endpoints: Sequence[str] = ()) -> None:
+    def __init__(
+        self, settings: Settings, endpoints: Sequence[str] = (), identity: ClusterIdentity | None = None
+    ) -> None:
+        self._identity = identity
         self._settings = settings
         self._given = endpoints or settings.endpoints
         self._endpoints = dialable(self._given)
@@ -151,13 +156,16 @@ class BlockingClient:
         idempotent = path in READS or path.endswith("/Authenticate")
         attempts = RetryState(path, request.SerializeToString(), idempotent)
         try:
-            return self._call_with_retries(attempts, deadline, response_deadline)
+            response = self._call_with_retries(attempts, deadline, response_deadline)
         except _DeadlineExceeded:
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
             if attempts.last is None:
                 raise unreachable from None
             raise attempts.last from (unreachable if self._unreachable else None)
+        if self._identity is not None and not self._identity.cluster_id:
+            self._identity.cluster_id = cluster_id_of(path, response)
+        return response
 
     def _call_with_retries(self, retry: RetryState, deadline: float, response_deadline: float) -> bytes:
         """Retry until there is a response or a non-retryable error."""
@@ -182,7 +190,7 @@ class BlockingClient:
         while self._connection is None or not self._connection.usable:
             url = self._endpoints[self._next % len(self._endpoints)]
             try:
-                self._connection = _Connection.open(self._settings, self._resolver, url, deadline)
+                self._connection = self._open(url, deadline)
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
                 given = self._given[self._next % len(self._given)]
@@ -192,6 +200,30 @@ class BlockingClient:
                 time.sleep(min(_remaining(deadline), RETRY_SECONDS))
         self._unreachable.clear()
         return self._connection
+
+    def _open(self, url: str, deadline: float) -> _Connection:
+        """Connect to a server of the client's cluster. Raises ``OSError`` or ``_DeadlineExceeded``."""
+        connection = _Connection.open(self._settings, self._resolver, url, deadline)
+        if self._identity is not None and self._identity.needs_check(url):
+            try:
+                self._identity.check(url, self._query_cluster_id(connection, deadline))
+            except BaseException:
+                connection.close()
+                raise
+        return connection
+
+    def _query_cluster_id(self, connection: _Connection, deadline: float) -> int:
+        """Return the cluster ID of a new connection's server. Raise ``ConnectionError`` if it sends none."""
+        cause = "the response has none"
+        for path, metadata in identity_queries(self._metadata):
+            try:
+                cluster_id = cluster_id_of(path, connection.unary(path, b"", metadata, deadline))
+            except TercetError as error:
+                cause = str(error)
+            else:
+                if cluster_id:
+                    return cluster_id
+        raise ConnectionError(f"cannot read the cluster ID: {cause}")
 
     def _why_unreachable(self) -> str:
         reasons = "; ".join(f"{url}: {why}" for url, why in self._unreachable.items())

@@ -1,6 +1,6 @@
 """``tercet top``: a live terminal view of a cluster's members.
 
-It only uses MemberList, Status and Authenticate, so it also works with etcd clusters.
+It only uses MemberList, Status, Authenticate and an empty Txn, so it also works with etcd clusters.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.password_prompt import read_password
+from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
 from tercet.net.server.console.fault_tolerance import fault_tolerance
 from tercet.net.tls.settings import ClientTls
@@ -32,6 +33,7 @@ from .settings import Settings
 
 __all__ = ["ClusterStatus", "StatusPoller", "render", "top"]
 
+DEFAULT_ENDPOINTS = ("127.0.0.1:2379", *LOCAL_FALLBACKS)
 TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
 # Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
@@ -65,9 +67,13 @@ class ClusterStatus:
 
 
 class StatusPoller:
-    """Polls a cluster. It remembers the members, so the original endpoint may fail."""
+    """Polls a cluster. It remembers the members, so the original endpoint may fail.
 
-    def __init__(self, settings: Settings) -> None:
+    It stays with the cluster of its first response. See ``ClusterIdentity`` for ``fallbacks``.
+    """
+
+    def __init__(self, settings: Settings, fallbacks: tuple[str, ...] = ()) -> None:
+        self._identity = ClusterIdentity(fallbacks)
         self._login = settings.login  # the user's name and password, or None
         #: Has the latest token instead of the login, so that a new connection does not log in again.
         self._settings = settings._replace(login=None)
@@ -85,6 +91,9 @@ class StatusPoller:
             self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
             list_error = error
+            # A paused member uses up the whole timeout, so the next poll starts at another endpoint.
+            first, *others = self._settings.endpoints
+            self._settings = self._settings._replace(endpoints=(*others, first))
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
             results = list(pool.map(self._fetch_status, self._members))
         states = {}
@@ -121,7 +130,7 @@ class StatusPoller:
 
         A login needs a quorum and hashes the password, so later polls reuse its token.
         """
-        with BlockingClient(self._settings, endpoints) as client:
+        with BlockingClient(self._settings, endpoints, self._identity) as client:
             try:
                 return client.call(path, request, response_type)
             except RpcError as error:
@@ -129,10 +138,10 @@ class StatusPoller:
                     raise
         name, password = self._login
         login = rpc.AuthenticateRequest(name=name, password=password)
-        with BlockingClient(self._settings._replace(token=""), endpoints) as client:
+        with BlockingClient(self._settings._replace(token=""), endpoints, self._identity) as client:
             response = client.call("/etcdserverpb.Auth/Authenticate", login, rpc.AuthenticateResponse)
         self._settings = self._settings._replace(token=response.token)
-        with BlockingClient(self._settings, endpoints) as client:
+        with BlockingClient(self._settings, endpoints, self._identity) as client:
             return client.call(path, request, response_type)
 
     def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
@@ -209,8 +218,8 @@ def _row(
 
 
 @click.command("top")
-@click.option("--endpoints", default=["127.0.0.1:2379"], multiple=True, show_default=True,
-              envvar="ETCDCTL_ENDPOINTS",
+@click.option("--endpoints", multiple=True, envvar="ETCDCTL_ENDPOINTS",
+              show_default="127.0.0.1:2379, or another member of `tercet cluster`",
               help="Comma-separated endpoints; the other members are discovered.")  # fmt: skip
 @click.option("--cacert", default="", envvar="ETCDCTL_CACERT", help="CA file to verify the members.")
 @click.option("--cert", default="", envvar="ETCDCTL_CERT", help="Client certificate file.")
@@ -237,7 +246,11 @@ def top(
     once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
     timeout = max(interval, ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS)
     urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
-    poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)))
+    fallbacks: tuple[str, ...] = ()
+    if not endpoints:
+        urls = DEFAULT_ENDPOINTS
+        fallbacks = LOCAL_FALLBACKS
+    poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)), fallbacks)
     status = poller.poll()
     if once:
         console.print(render(status))
