@@ -176,7 +176,7 @@ class _BridgeThread(TrioThread):
             slot = slots.open(deadline.interval, deferred is None)
             wake = partial(slots.wake, slot)
             try:
-                source.waiters.add(wake)
+                source.waiters[wake] = None
                 if condition():
                     loop.call_soon(_resolve, slot, False)
                 woken = await slot
@@ -187,7 +187,7 @@ class _BridgeThread(TrioThread):
                 woken = slot.result()
             finally:
                 slots.close(slot)
-                source.waiters.discard(wake)
+                source.waiters.pop(wake, None)
             if condition():
                 return
             if not woken:
@@ -375,7 +375,7 @@ class _Scope(HeldScope):
 
     async def enter(self) -> Any:
         """Return the scope's value, or raise its error. After a cancellation the scope is not held."""
-        self.waiters.add(partial(_on_asyncio, self._loop, self._cancel_body_if_lost))
+        self.waiters[partial(_on_asyncio, self._loop, self._cancel_body_if_lost)] = None
         self.start()
         await self.thread.wait_for(self, lambda: self.entered or self.is_done())
         if self.lost or self._is_closed_by_client:  # before this task could run

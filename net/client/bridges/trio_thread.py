@@ -106,10 +106,11 @@ class Notifier:
     """An object whose state changes on Trio. ``waiters`` has a function for each wait, which wakes it."""
 
     def __init__(self) -> None:
-        self.waiters: set[Callable[[], object]] = set()
+        # A set would wake them in the order of their addresses, which a simulated run cannot replay.
+        self.waiters: dict[Callable[[], object], None] = {}
 
     def notify(self) -> None:
-        """Wake all waits."""
+        """Wake all waits, oldest first."""
         for wake in self.waiters.copy():
             wake()
 
@@ -448,7 +449,7 @@ class BlockingWait:
         wake, deadline = partial(self.post, _do_nothing), Deadline(self._thread)
         try:
             for source in sources:
-                source.waiters.add(wake)
+                source.waiters[wake] = None
             while not condition():
                 try:
                     function = self._slot.get(timeout=deadline.interval)
@@ -457,7 +458,7 @@ class BlockingWait:
                 function()
         finally:
             for source in sources:
-                source.waiters.discard(wake)
+                source.waiters.pop(wake, None)
 
     def run(
         self,
