@@ -1110,6 +1110,7 @@ def _install_stand_ins(stack: ExitStack, kernel: Kernel, barrier: Barrier) -> No
 
     stack.enter_context(_patches().applied())
     stack.enter_context(thread_locks.simulated_locks(kernel))
+    stack.enter_context(thread_locks.without_coverage_lock())
     # If the run starts a command, the import system is patched to give it its own modules. Undo that too.
     stack.callback(current_commands().close)
 

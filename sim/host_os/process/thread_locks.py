@@ -20,7 +20,7 @@ import queue
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
 from os.path import basename
@@ -50,6 +50,7 @@ __all__ = [
     "new_reentrant_lock",
     "set_methods",
     "simulated_locks",
+    "without_coverage_lock",
 ]
 
 #: Like system calls, acquisitions are free up to a number. It is larger, because they are more frequent.
@@ -1013,6 +1014,22 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
         # A lock in a module outlives the run, and would block the next run or test.
         for hold in table.held.values():
             _force_release(hold.lock)
+
+
+@contextmanager
+def without_coverage_lock() -> Iterator[None]:
+    """Keep the tracers that coverage.py creates for new threads from using its lock, in the body.
+
+    They call it from C, so that each call would count as one of the traced function, and could preempt its
+    thread. The run would then differ from one without coverage. Simulated threads take turns anyway.
+    """
+    collector_class = getattr(sys.modules.get("coverage.collector"), "Collector", None)
+    with ExitStack() as stack:
+        for collector in getattr(collector_class, "_collectors", ()):
+            if hasattr(collector, "data_lock"):
+                stack.callback(setattr, collector, "data_lock", collector.data_lock)
+                collector.data_lock = None
+        yield
 
 
 def _replace_methods() -> None:
