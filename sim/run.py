@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -34,6 +34,7 @@ from .checkers.raft_probes import ProbeStep
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
+from .engine.seeds import SchedulerHook
 from .engine.stalls import interrupt_stalls
 from .faults.catalog import Schedule, generate_schedule
 from .faults.client_faults import client_names
@@ -223,6 +224,7 @@ def run_simulation(
     has_failed: Callable[[], bool] | None = None,
     hypothetical: bool = True,
     entry_bytes: int | None = None,
+    threads: bool = False,
 ) -> Result:
     """Run one deterministic simulation, checking the properties of the Raft paper's figure 3 at every step.
 
@@ -246,6 +248,7 @@ def run_simulation(
         hypothetical: Also check events that the run does not have (``Violation.is_hypothetical``).
         entry_bytes: In a run with a lasting fault, the size of the largest entry that the clients write.
             It enables ``checkers.buffers`` and ``checkers.defragmentation``; None omits them.
+        threads: Let the clients run threads and asyncio (``sim.host_os``), which slows the run down.
     """
     if knobs is None:
         knobs = generate_knobs(seed)
@@ -260,6 +263,7 @@ def run_simulation(
         trace=trace,
         full_log=full_log,
         hypothetical=hypothetical,
+        scheduler_hook=_host_scheduler() if threads else None,
     )
     if entry_bytes is not None:
         simulation.cluster.listeners += (
@@ -278,7 +282,8 @@ def run_simulation(
     with override_knobs(knobs), suppress(_Stalled), watchdog:
         # These errors end the run early too, but they are findings, so they become violations in its result.
         try:
-            simulation.run(run.main, drill, until, has_failed)
+            with _operating_system(simulation.sim) if threads else nullcontext():
+                simulation.run(run.main, drill, until, has_failed)
         except Escape as error:
             simulation.report(Violation(Checker.ISOLATION, "no escape", str(error)))
         except (Livelock, SimulationStuck) as error:
@@ -286,6 +291,25 @@ def run_simulation(
         except RunawayCall as error:
             simulation.report(Violation(Checker.LIVENESS, "bounded step", str(error), "", simulation.sim.now))
     return run.result(seed, nodes, changes, time.process_time() - started)
+
+
+def _host_scheduler() -> SchedulerHook:
+    """Return the hook that pauses and kills the tasks of threads together with their host."""
+    from .host_os.scheduler_hook import HostScheduler  # imported lazily: most runs do not need ``host_os``
+
+    return HostScheduler()
+
+
+def _operating_system(sim: SimWorld) -> AbstractContextManager[None]:
+    """Return the scope in which a run has simulated threads, which the seed preempts at their calls."""
+    from .host_os import kernel, patches, preemption  # imported lazily, as above
+
+    def report_crash(_thread: str, error: BaseException) -> None:
+        sim.failures.append((sim.engine.now, kernel.current_process().host.name, error))
+
+    run_kernel = kernel.Kernel(sim, report_crash)
+    run_kernel.preemptor.plan(preemption.Preempt.CALLS, ())
+    return patches.installed(run_kernel)
 
 
 def _voters(cluster: Cluster) -> int:

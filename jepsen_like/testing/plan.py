@@ -46,7 +46,7 @@ _P_STALLS = 0.33  # threads and processes also stall; only in a run that may hav
 
 
 class TestPlan(msgspec.Struct, frozen=True):
-    """A seed, a fault schedule, and whether to use PCT (``sim.testbed.scheduler_hook.Priorities``)."""
+    """A seed, a fault schedule, and whether to use PCT (``sim.host_os.scheduler_hook.Priorities``)."""
 
     __test__ = False  # keeps pytest from collecting this class
 

@@ -12,7 +12,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     network  process
     fs
     io
-    kernel
+    kernel  scheduler_hook
     host_thread
     process_state
     waiting  nodes  ownership  preemption  disk_errors  durations

@@ -35,6 +35,7 @@ from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
 from ..host_os.kernel import current_process
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import signals
+from ..host_os.scheduler_hook import HostScheduler, Priorities
 from ..host_os.servers.programs import require_valid_servers
 from ..host_os.servers.relay import Relay, running_servers
 from ..schedules import require_valid_schedule
@@ -51,7 +52,6 @@ from .fault_handle import FaultHandle
 from .host import CommandLine, Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
 from .own_code import own_frame, responsible_line
-from .scheduler_hook import HostScheduler, Priorities
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

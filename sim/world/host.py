@@ -203,7 +203,7 @@ class Host:
 
         ``disk`` and ``network`` crash before the operation takes effect, and ``sync`` just before it
         completes. ``point`` crashes at any failpoint, and a failpoint's name only at that one. ``step``
-        pauses the host before a task runs (``sim.testbed.scheduler_hook``). ``disk-error`` fails a disk
+        pauses the host before a task runs (``sim.host_os.scheduler_hook``). ``disk-error`` fails a disk
         operation with EIO or ENOSPC.
         """
         self._armed[operation] = count

@@ -17,9 +17,9 @@ import trio
 
 from ..engine.engine import Engine, seconds_to_ns
 from ..engine.seeds import Shuffle, throw_into
-from ..host_os.host_thread import polling_sleep_seconds
-from ..host_os.preemption import ORIGINS, TESTED
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
+from .host_thread import polling_sleep_seconds
+from .preemption import ORIGINS, TESTED
 
 __all__ = ["HostScheduler", "Priorities"]
 
