@@ -32,6 +32,7 @@ from tercet.sim.faults.knobs import KNOBS, generate_knobs
 
 from ..workloads.pacing import Pacing
 from ..workloads.registry import WORKLOADS, faults_for, knobs_for
+from .bridge_runs import with_bridges
 from .event_faults import EVENTS, faults_at, lost_response
 from .lasting import LASTING_FAULTS, MEMBERS_MIN
 from .plan import Plan, without_impossible_faults
@@ -173,7 +174,9 @@ class Design:
         if not self._template.features:  # a workload that the user has requested runs in full
             plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
         schedule = tuple(sorted((*schedule, *triggered), key=lambda fault: fault.at))
-        return without_impossible_faults(replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs))
+        plan = replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs)
+        plan = with_bridges(plan, self._runs, may_add=not self._template.workloads)
+        return without_impossible_faults(plan)
 
     def _features(self) -> tuple[str, ...]:
         pick, weights = self._coverage.pick, _WEIGHTS if self._runs > OPENING_RUNS else {}

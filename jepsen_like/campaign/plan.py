@@ -240,6 +240,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             options=options,
             upgrade=workload.upgrade,
             knobs=knobs,
+            threads=any(WORKLOADS[name].needs_threads for name in plan.features),
             mixed_settings=plan.mixed_settings,
             until=plan.until,
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,

@@ -9,6 +9,7 @@ from tercet.core.suggest import unknown_name_message
 
 from . import (
     auto_compaction,
+    bridges,
     clients,
     corruption_check,
     deferred_work,
@@ -38,7 +39,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits, slowness,
+        deferred_work, liveness, shared_limits, slowness, bridges,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

@@ -106,6 +106,9 @@ def require_supported(plan: Plan) -> None:
         )
     if plan.mutation:
         raise ValueError("--mutation: bugs can be planted only in the simulator")
+    for name in plan.features:
+        if WORKLOADS[name].needs_threads:
+            raise ValueError(f"--workload {name} runs only in the simulator: omit --against")
     options, names = workload_for(_supported_plan(plan)).options, ",".join(plan.workloads)
     if not options.keys() <= _FLAGS | {"machines"}:
         raise ValueError(f"--workload {names} needs member options that --against does not support")

@@ -46,6 +46,7 @@ class Workload(msgspec.Struct, frozen=True):
         drawn: Whether campaigns select it by default.
         weight: How often they select it, relative to the other main workloads or feature workloads.
         needs_final: Whether a feature workload makes most of its checks in its final iteration.
+        needs_threads: Whether it runs threads or asyncio, and so needs the simulated operating system.
         summary: What it does or checks, in Markdown, for docs/faults.md.
         checks: The property that a feature workload's checks verify, unless they name their own.
         explanation: The guarantee that a report shows for its violations; "" shows ``summary``.
@@ -68,6 +69,7 @@ class Workload(msgspec.Struct, frozen=True):
     drawn: bool = True
     weight: int = 1
     needs_final: bool = False
+    needs_threads: bool = False
     summary: str = ""
     checks: str = ""
     explanation: str = ""

@@ -22,16 +22,17 @@ from tercet.net.client.rpc.watch import Watch
 
 from ..workload import feature_workload
 from .base import FeatureClient, Indeterminate
-from .client_api.session import open_session
+from .client_api.session import Session, open_session
 from .client_api.streams import KEEPALIVE, Streams
 from .kv_model import KvModel
 
-__all__ = ["run_watchers"]
+__all__ = ["check_streams", "run_watchers"]
 
 #: Some names are prefixes or immediate successors of others, so that ranges nest, overlap and touch.
 _NAMES: Final = (b"a", b"a\0", b"aa", b"ab", b"a\xff", b"a\xff\xff", b"b", b"ba", b"bb", b"c", b"d", b"\xff")
 _PREFIXES: Final = (b"", b"", b"a", b"a", b"a\xff", b"b", b"c")  # of the public client's streams
 _STEPS: Final = (10, 22)
+_STREAM_STEPS: Final = 8  # of ``check_streams``
 _PADDINGS: Final = ((0,), (0, 0, 250))  # choices of padding bytes, so that an idle watch falls behind
 _WATCHES_MAX: Final = (4, 14)  # enough for every rotation in the member's interval tree
 _OPEN_ENDED_FRACTION: Final = 0.06  # of the ranges; they also receive the events of other workloads
@@ -82,6 +83,23 @@ async def run_watchers(feature: FeatureClient) -> None:
             for watcher in iteration.watchers:
                 await watcher.watch.__aexit__()
     feature.deferred_check = iteration.finish
+
+
+async def check_streams(feature: FeatureClient, session: Session) -> None:
+    """Run only the steps that change keys and follow them with the public client of ``session``."""
+    rng = feature.rng
+    iteration = _Iteration(feature)
+    streams = Streams(session, iteration.keys, iteration.put)
+    steps = (iteration.put_some, iteration.delete, streams.glance, streams.follow, streams.resume)
+    try:
+        for _ in range(2):
+            await streams.open(iteration.keys.prefix + rng.choice(_PREFIXES))
+        for _ in range(_STREAM_STEPS):
+            await rng.choice(steps)()
+        await iteration.put_all()
+        await streams.catch_up()
+    finally:
+        await streams.close()
 
 
 async def _run_steps(feature: FeatureClient, iteration: _Iteration, streams: Streams) -> None:

@@ -8,10 +8,10 @@ observer sees leaders in order, and only values that they proclaimed.
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 import trio
@@ -37,11 +37,14 @@ from .lock_cancel import run_lock_cancel
 from .lock_eviction import run_eviction, run_waiter_eviction
 from .lock_waiters import check_waiters
 
-__all__ = ["run_lock"]
+__all__ = ["LAST_SECONDS", "acquire", "check_hold", "run_lock"]
+
+#: Keeps the body of a holder busy for the given seconds.
+Work: TypeAlias = Callable[[float], Awaitable[None]]
 
 _TTL: Final = 2
 _TIMEOUTS: Final = (0.1, 0.3, 4.0)  # acquire timeouts in seconds; a waiter that gives up leaves the queue
-_LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
+LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock within this time
 _HOLD_MS: Final = 600
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
 _SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
@@ -93,7 +96,7 @@ async def run_lock(feature: FeatureClient) -> None:
     if kind == "election" and rng.random() < _OBSERVERS:
         kind = "observe"
     name = f"g/lock/{'election' if kind == 'observe' else kind}"
-    state = feature.recorder.shared.setdefault(name, _LockState(size=2 if kind == "semaphore" else 1))
+    state = _state_of(feature, name, kind)
     client = feature.context.client(request_timeout=2.0, login=LOGIN)
     async with Client(client) as db:
         if kind == "observe":
@@ -103,15 +106,15 @@ async def run_lock(feature: FeatureClient) -> None:
             await _count_concurrently(feature, db, name, state)
             return
         with feature.clock.timeout(
-            _LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
+            LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
         ) as waiting:
             by_service = rng.random() < 0.4
             async with _enter(db, client, name, kind, f"{feature.context.number}", by_service) as held:
                 waiting.deadline = float("inf")
                 way = "etcd's service" if by_service and kind != "semaphore" else "the client library"
-                await _hold(feature, db, name, held, state, way)
+                await check_hold(feature, db, name, kind, held, way, feature.clock.sleep)
         if waiting.cancelled_caught:
-            feature.check(not feature.is_final, f"{name} could not be acquired within {_LAST_SECONDS:g} s")
+            feature.check(not feature.is_final, f"{name} could not be acquired within {LAST_SECONDS:g} s")
             raise Indeterminate("another client held the lock")
 
 
@@ -133,16 +136,29 @@ def _slot(feature: FeatureClient) -> int:
     return first + int(feature.now / _SLOT_SECONDS)
 
 
+def _state_of(feature: FeatureClient, name: str, kind: str) -> _LockState:
+    new_state = _LockState(size=2 if kind == "semaphore" else 1)
+    state: _LockState = feature.recorder.shared.setdefault(name, new_state)
+    return state
+
+
 def _enter(
     db: Client, client: RpcClient, name: str, kind: str, value: str, by_service: bool
 ) -> AbstractAsyncContextManager[LockHandle]:
     if by_service and kind != "semaphore":
         return _lock_by_service(client, name) if kind == "lock" else _lead_by_service(client, name, value)
+    return acquire(db, name, kind, value)
+
+
+def acquire(
+    db: Client, name: str, kind: str, value: str, wait: float | None = None
+) -> AbstractAsyncContextManager[LockHandle]:
+    """Return the scope of a "lock", a "semaphore" or an "election". A leader proclaims ``value``."""
     if kind == "lock":
-        return db.lock(name, ttl=_TTL)
+        return db.lock(name, ttl=_TTL, wait=wait)
     if kind == "semaphore":
-        return db.semaphore(name, 2, ttl=_TTL)
-    return db.election(name).campaign(value, ttl=_TTL)
+        return db.semaphore(name, 2, ttl=_TTL, wait=wait)
+    return db.election(name).campaign(value, ttl=_TTL, wait=wait)
 
 
 @asynccontextmanager
@@ -151,7 +167,7 @@ async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHa
     async with open_lease(client, _TTL) as lease:
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
         read = lockpb.LockResponse.FromString
-        key = (await client.call("/v3lockpb.Lock/Lock", request, read, _LAST_SECONDS)).key
+        key = (await client.call("/v3lockpb.Lock/Lock", request, read, LAST_SECONDS)).key
         found = await client.get(key)
         if found.kvs:
             yield LockHandle(key, found.kvs[0].create_revision, lease)
@@ -164,7 +180,7 @@ async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIte
     async with open_lease(client, _TTL) as lease:
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
         read = electionpb.CampaignResponse.FromString
-        leader = (await client.call("/v3electionpb.Election/Campaign", request, read, _LAST_SECONDS)).leader
+        leader = (await client.call("/v3electionpb.Election/Campaign", request, read, LAST_SECONDS)).leader
         yield _ServiceLeaderHandle(LockHandle(leader.key, leader.rev, lease), client, leader)
         resign = electionpb.ResignRequest(leader=leader)
         await client.call("/v3electionpb.Election/Resign", resign, electionpb.ResignResponse.FromString)
@@ -195,10 +211,14 @@ class _ServiceLeaderHandle(LeaderHandle):
             raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {found.kv.value!r}")
 
 
-async def _hold(
-    feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState, way: str
+async def check_hold(
+    feature: FeatureClient, db: Client, name: str, kind: str, held: LockHandle, way: str, work: Work
 ) -> None:
-    """Hold the lock for a while and make fenced writes. ``way`` names the API that acquired it."""
+    """Hold the lock for a while and make fenced writes. ``way`` names the API that acquired it.
+
+    It awaits only ``db``, ``held`` and ``work``, so it also runs on asyncio and in a blocking thread.
+    """
+    state = _state_of(feature, name, kind)
     number, token = feature.context.number, held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
@@ -208,7 +228,7 @@ async def _hold(
             if not feature.clocks_jump:
                 _check_acquisition(feature, name, token, state)
             state.highest = max(state.highest, token)
-            await _use(feature, db, name, held, state)
+            await _use(feature, db, name, held, state, work)
         finally:
             del state.inside[number]
 
@@ -223,10 +243,12 @@ def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _Lo
     )
 
 
-async def _use(feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState) -> None:
+async def _use(
+    feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState, work: Work
+) -> None:
     number, token = feature.context.number, held.revision
     try:
-        if isinstance(held, LeaderHandle):
+        if hasattr(held, "proclaim"):  # a ``LeaderHandle``, or the proxy of a bridge for one
             values = state.proclaimed.setdefault(token, {str(number)})
             values.add(value := f"{number}, busy")
             await held.proclaim(value)
@@ -234,7 +256,7 @@ async def _use(feature: FeatureClient, db: Client, name: str, held: LockHandle, 
         if state.size == 1:
             await _write(feature, db, name, held, state)
         # In the final iteration, all clients arrive at about the same time and must wait.
-        await feature.clock.sleep((_HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)) / 1000)
+        await work((_HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)) / 1000)
         await _count(feature, db, name, held, state)
     except Conflict as error:
         lost = feature.clocks_jump or not held.lease.remaining

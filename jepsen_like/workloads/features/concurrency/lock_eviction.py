@@ -7,6 +7,7 @@ Each iteration uses a name of its own, so the eviction does not disturb the mutu
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final
@@ -22,7 +23,7 @@ from tercet.sim.faults.operator import LOGIN
 from ..base import FeatureClient
 from .holders import revoke
 
-__all__ = ["run_eviction", "run_waiter_eviction"]
+__all__ = ["check_eviction", "evict", "run_eviction", "run_waiter_eviction"]
 
 _TTL: Final = 3
 #: Seconds that the body runs after the eviction; with 0 it races with the watch event.
@@ -36,15 +37,35 @@ _ENQUEUE_SECONDS: Final = 0.1
 
 
 async def run_eviction(feature: FeatureClient) -> None:
-    """Acquire a lock, a semaphore or leadership, have it taken away, and check how the scope ends."""
+    """Run ``check_eviction`` with the Trio client."""
+
+    async def evict_and_stay(_: Client, held: LockHandle, seconds: float) -> None:
+        await evict(feature, held)
+        if seconds:
+            await feature.clock.sleep(seconds)
+
+    client = Client(feature.context.client(request_timeout=2.0, login=LOGIN))
+    await check_eviction(feature, client, evict_and_stay)
+
+
+async def check_eviction(
+    feature: FeatureClient,
+    client: AbstractAsyncContextManager[Client],
+    evict_and_stay: Callable[[Client, LockHandle, float], Awaitable[None]],
+) -> None:
+    """Acquire a lock, a semaphore or leadership, have it taken away, and check how the scope ends.
+
+    It awaits only its arguments, so it also runs on asyncio and in a blocking thread.
+
+    Args:
+        evict_and_stay: The body of the scope. It returns the given seconds after ``evict`` has returned.
+    """
     name = feature.name()
     stay = _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAYS)
-    async with Client(feature.context.client(request_timeout=2.0, login=LOGIN)) as db:
+    async with client as db:
         try:
             async with _acquire(feature, db, name) as held:
-                await _evict(feature, held)
-                if stay:
-                    await feature.clock.sleep(stay)
+                await evict_and_stay(db, held, stay)
                 feature.check(
                     not feature.is_final, f"the holder of {name} still runs {stay:g} s after its eviction"
                 )
@@ -74,7 +95,7 @@ async def run_waiter_eviction(feature: FeatureClient) -> None:
                 async with db.lock(name, ttl=_TTL) as held:
                     await check_key(held.key)
 
-    async def evict() -> None:
+    async def delete_keys() -> None:
         await feature.clock.sleep(_ENQUEUE_SECONDS)
         await db.delete(prefix=f"{name}/")
 
@@ -82,7 +103,7 @@ async def run_waiter_eviction(feature: FeatureClient) -> None:
     async with Client(client) as db, db.lease(_TTL) as lease:
         await enqueue_contender(client, f"{name}/".encode(), lease)
         with feature.clock.timeout(_CANCEL_SECONDS):  # the deletion may fail
-            await feature.concurrently(wait, evict)
+            await feature.concurrently(wait, delete_keys)
 
 
 async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
@@ -106,7 +127,7 @@ def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncCont
             return db.election(name).campaign("", ttl=_TTL, wait=0)
 
 
-async def _evict(feature: FeatureClient, held: LockHandle) -> None:
+async def evict(feature: FeatureClient, held: LockHandle) -> None:
     """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
     operator, key = feature.client, held.key.decode()
     if feature.rng.random() < 0.5:
