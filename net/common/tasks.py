@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from typing import TypeVarTuple
 
 import trio
 
-__all__ = ["Tasks", "in_background"]
+__all__ = ["ShieldedTasks", "Tasks", "in_background"]
+
+Ts = TypeVarTuple("Ts")
 
 
 @asynccontextmanager
@@ -39,6 +42,39 @@ async def in_background(task: Callable[[], Awaitable[object]]) -> AsyncIterator[
         await manager.__aexit__(None, None, None)
     if errors:
         raise errors[0]
+
+
+class ShieldedTasks:
+    """Background tasks of ``nursery`` that only ``cancel`` ends, which the nursery's owner must call.
+
+    A cancel scope around a block also cancels the tasks of the block's nursery. These tasks continue instead,
+    so that the cleanup of the body can still use them.
+    """
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._scopes: dict[trio.CancelScope, None] = {}  # not a set, whose order differs between runs
+        self._is_cancelled = False
+
+    def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *arguments: *Ts) -> None:
+        """Start a task, like ``trio.Nursery.start_soon``."""
+        self._nursery.start_soon(self._run, function, arguments, name=function)
+
+    @trio.lowlevel.enable_ki_protection
+    def cancel(self) -> None:
+        """Cancel the nursery with all present and future tasks."""
+        self._is_cancelled = True
+        self._nursery.cancel_scope.cancel()
+        for scope in self._scopes:
+            scope.shield = False
+
+    async def _run(self, function: Callable[[*Ts], Awaitable[object]], arguments: tuple[*Ts]) -> None:
+        with trio.CancelScope(shield=not self._is_cancelled) as scope:
+            self._scopes[scope] = None
+            try:
+                await function(*arguments)
+            finally:
+                del self._scopes[scope]
 
 
 class Tasks:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import gc
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -162,14 +162,15 @@ async def _run(
             request_timeout=timeout, login=login,
         )  # fmt: skip
         client.ping_application = ping_application
-        async with Client(client) as db:
-            db._leadership = LeadershipSource(running.node)
-            try:
-                yield db
-            except Exception as error:
-                if running.node.is_stopping and is_client_error(error):
-                    await trio.sleep_forever()  # the member's task is about to raise the real cause
-                raise
+        with embedded.shielded():
+            async with Client(client) as db:
+                db._leadership = LeadershipSource(running.node)
+                try:
+                    yield db
+                except Exception as error:
+                    if running.node.is_stopping and is_client_error(error):
+                        await trio.sleep_forever()  # the member's task is about to raise the real cause
+                    raise
 
 
 def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: World | None) -> _EmbeddedMember:
@@ -220,6 +221,16 @@ class _EmbeddedMember:
         self._args = args
         self._running: RunningMember | None = None
         self._ready = trio.Event()
+        self._cancel_scope = trio.CancelScope()  # of ``run``
+
+    @contextmanager
+    def shielded(self) -> Iterator[None]:
+        """Keep the member running during the body, so that a cancelled body can still release its locks."""
+        self._cancel_scope.shield = True
+        try:
+            yield
+        finally:
+            self._cancel_scope.shield = False
 
     async def wait_ready(self) -> RunningMember:
         """Wait until the member is ready and has a state at least as new as before its restart."""
@@ -237,7 +248,8 @@ class _EmbeddedMember:
     async def run(self) -> None:
         """Run the member until cancelled. Raise ``MemberStopped`` if it stops for any other reason."""
         try:
-            await run_member(self.world, self.config, task_status=self)
+            with self._cancel_scope:
+                await run_member(self.world, self.config, task_status=self)
         except (OSError, TercetError) as problem:
             steps = recovery_steps(problem, self.world.disk, self.config, command, self._args)
             raise MemberStopped("\n".join(filter(None, (describe(problem), steps)))) from problem

@@ -14,6 +14,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError, unimplemented
 from tercet.net.call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.server.traffic.monitor import EMBEDDED, traffic_of
 from tercet.net.world import World
 
@@ -49,22 +50,22 @@ class LocalClient(RpcClient):
     async def connection(self) -> GrpcChannel:
         """Return the in-process channel. Never blocks."""
         if self._current is None or not self._current.usable:
-            assert self._nursery is not None, "the client must be entered first"
-            self._current = LocalChannel(self.world, self._methods, self._nursery)
+            assert self._tasks is not None, "the client must be entered first"
+            self._current = LocalChannel(self.world, self._methods, self._tasks)
         return self._current
 
 
 class LocalChannel(GrpcChannel):
-    """A channel that dispatches calls to ``methods``. Their tasks run in ``nursery``."""
+    """A channel that dispatches calls to ``methods``. Their handlers run in ``tasks``."""
 
     is_behind = False  # responses are handed to the caller without buffering
 
-    def __init__(self, world: World, methods: Methods, nursery: trio.Nursery) -> None:
+    def __init__(self, world: World, methods: Methods, tasks: ShieldedTasks) -> None:
         super().__init__(world.clock)
         #: Records the unary calls.
         self.traffic = traffic_of(methods)
         self._methods = methods
-        self._nursery = nursery
+        self._tasks = tasks
 
     def start(self, path: str, metadata: Metadata = ()) -> Call:
         """Open a call. Its handler starts with the first message."""
@@ -72,12 +73,12 @@ class LocalChannel(GrpcChannel):
             raise NotProcessed("the in-process channel has been retired")
         unary = self._methods.unary.get(path)
         if unary is not None:
-            return UnaryCall(self, path, unary, dict(metadata), self._nursery)
+            return UnaryCall(self, path, unary, dict(metadata), self._tasks)
         stream = self._methods.stream.get(path)
         if stream is not None:
-            return StreamingCall(self, stream, dict(metadata), self._nursery)
+            return StreamingCall(self, stream, dict(metadata), self._tasks)
         service, _, method = path[1:].partition("/")
-        rejected = UnaryCall(self, path, _noop_handler, {}, self._nursery)
+        rejected = UnaryCall(self, path, _noop_handler, {}, self._tasks)
         rejected.finish(unimplemented(service, method))
         return rejected
 
@@ -111,18 +112,18 @@ def _noop_handler(_: object) -> None:
 class UnaryCall(Call):
     """A unary call, shared by the client and the handler (``net.call.UnaryCall``)."""
 
-    __slots__ = ("_handler", "_nursery", "_path", "_started", "message", "metadata", "scope")
+    __slots__ = ("_handler", "_path", "_started", "_tasks", "message", "metadata", "scope")
 
     client_common_name = ""  # there is no certificate; users authenticate with a token
     deadline = None  # the client cancels the call when it times out
 
     def __init__(
         self, calls: LocalChannel, path: str, handler: UnaryHandler | UnaryTask, metadata: Mapping[str, str],
-        nursery: trio.Nursery,
+        tasks: ShieldedTasks,
     ) -> None:  # fmt: skip
         super().__init__(calls, 0)
         self._handler = handler
-        self._nursery = nursery
+        self._tasks = tasks
         self._path = path
         self._started = 0.0  # the monotonic time of ``send``
         self.scope: trio.CancelScope | None = None  # of the handler's task, if it has one
@@ -140,7 +141,7 @@ class UnaryCall(Call):
             self._started = traffic.now()
         if isinstance(self._handler, UnaryTask):
             self.scope = trio.CancelScope()
-            self._nursery.start_soon(self._serve, self._handler, self.scope)
+            self._tasks.start_soon(self._serve, self._handler, self.scope)
         else:
             self._handler(self)
 
@@ -186,10 +187,10 @@ class UnaryCall(Call):
 class StreamingCall(Call):
     """The client side of a streaming call."""
 
-    __slots__ = ("_handler", "_nursery", "arrived", "half_closed", "inbox", "metadata", "scope", "writable")
+    __slots__ = ("_handler", "_tasks", "arrived", "half_closed", "inbox", "metadata", "scope", "writable")
 
     def __init__(
-        self, calls: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], nursery: trio.Nursery
+        self, calls: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], tasks: ShieldedTasks
     ) -> None:
         super().__init__(calls, 0)
         self.metadata = metadata
@@ -199,7 +200,7 @@ class StreamingCall(Call):
         self.writable = trio.lowlevel.ParkingLot()
         self.scope = trio.CancelScope()
         self._handler: StreamHandler | None = handler  # None once it has started
-        self._nursery = nursery
+        self._tasks = tasks
 
     def send(self, message: bytes, *, end: bool = False) -> None:
         """Send a request. ``end`` half-closes the stream after it."""
@@ -208,7 +209,7 @@ class StreamingCall(Call):
         self.arrived.unpark()
         if self._handler is not None and not self.ended:
             handler, self._handler = self._handler, None
-            self._nursery.start_soon(self._serve, handler)
+            self._tasks.start_soon(self._serve, handler)
 
     def close_sending(self) -> None:
         """Half-close the stream."""

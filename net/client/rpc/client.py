@@ -25,6 +25,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.dial import Address, Dialer, read_url
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import Connection, World
@@ -153,20 +154,21 @@ class RpcClient(LeaseCalls):
         self._dials: dict[tuple[str, bool], trio.CancelScope] = {}
         self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
         self._nurseries: AbstractAsyncContextManager[trio.Nursery]
-        self._nursery: trio.Nursery | None = None
+        #: The dials and connections. They outlast a cancellation of the body, whose cleanup revokes leases.
+        self._tasks: ShieldedTasks | None = None
         self._loop: trio.lowlevel.TrioToken | None = None
 
     async def __aenter__(self) -> RpcClient:
         self._loop = current_trio_token()
         self._nurseries = trio.open_nursery()
-        self._nursery = await self._nurseries.__aenter__()
+        self._tasks = ShieldedTasks(await self._nurseries.__aenter__())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        assert self._nursery is not None
-        self._nursery.cancel_scope.cancel()
+        assert self._tasks is not None
+        self._tasks.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
         await self._nurseries.__aexit__(None, None, None)
         return False
@@ -384,9 +386,9 @@ class RpcClient(LeaseCalls):
 
         Source: ``AutoSyncInterval`` of etcd's Go client.
         """
-        assert self._nursery is not None, "the client must be entered first"
+        assert self._tasks is not None, "the client must be entered first"
         self._follows_members = True
-        self._nursery.start_soon(self._poll_members, interval)
+        self._tasks.start_soon(self._poll_members, interval)
 
     async def _poll_members(self, interval: float) -> None:
         while True:
@@ -604,7 +606,7 @@ class RpcClient(LeaseCalls):
 
     async def _dial_next(self) -> None:
         """Start an attempt on the next endpoint, and wait until it is time for another one."""
-        assert self._nursery is not None, "the client must be entered first"
+        assert self._tasks is not None, "the client must be entered first"
         previous = self._current
         position = self._next
         self._next += 1  # if the caller times out here, the next call starts elsewhere
@@ -617,7 +619,7 @@ class RpcClient(LeaseCalls):
         if key in self._dials:
             self._dials[key].cancel()
         scope = self._dials[key] = trio.CancelScope()
-        self._nursery.start_soon(self._run_dial, key, scope, authority, lap, position, ended)
+        self._tasks.start_soon(self._run_dial, key, scope, authority, lap, position, ended)
         with self.world.clock.timeout(self._keepalive.dial):
             await ended.wait()
         if self.current_connection is not None:
@@ -679,8 +681,8 @@ class RpcClient(LeaseCalls):
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""
         channel = self._open_channel(await self._dialer.dial(url, first_address=lap), authority)
-        assert self._nursery is not None, "the client must be entered first"
-        self._nursery.start_soon(channel.run)
+        assert self._tasks is not None, "the client must be entered first"
+        self._tasks.start_soon(channel.run)
         if self._keepalive.wait_for_settings:
             await channel.wait_for_settings()
         identity = self._identity
