@@ -14,17 +14,20 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
 
+from ..common.tasks import in_background
 from ..world import Clock
 from .rpc.client import RpcClient
 from .rpc.errors import Unreachable
 from .rpc.lease import KeepAlive, trusted_until
 from .rpc.retry import RETRY_SECONDS
+from .rpc.values import LeaseGrant
 
 __all__ = ["Lease", "LeaseLost", "check_ttl", "hold_by_lease", "open_lease", "unrenewed_lease"]
 
 Resource = TypeVar("Resource")
 
-#: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
+#: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt. A
+#: cancellation also waits so long for a grant that is in flight.
 #: Fixed: it bounds the delay of a cancellation. A second attempt has the client's timeout.
 REVOKE_SECONDS = 1.0
 
@@ -94,7 +97,7 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     clock = client.world.clock
     await client.wait_for_application()
     requested_at = clock.monotonic()
-    granted = await client.lease_grant(ttl, idempotent=True)
+    granted = await _grant(client, ttl)
     until = trusted_until(requested_at, granted.ttl)
     if until <= clock.monotonic():  # the grant may have waited for a slow lookup before it was even sent
         with suppress(TercetError), clock.timeout(granted.ttl):
@@ -173,6 +176,34 @@ def check_ttl(ttl: int) -> None:
     """Raise ``ValueError`` unless ``ttl`` is a valid time to live."""
     if not isinstance(ttl, int) or ttl < 1:
         raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
+
+
+async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
+    """Grant a lease. A cancellation waits up to ``REVOKE_SECONDS`` for a response that may be in flight.
+
+    Only the response has the lease's ID, without which the caller could not revoke it.
+    """
+    request = trio.CancelScope(shield=True)
+    delay = trio.CancelScope(shield=True)
+
+    async def forward_cancellation() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            if client.current_connection is not None and not delay.cancel_called:
+                with delay:
+                    await client.world.clock.sleep(REVOKE_SECONDS)
+            request.cancel()
+
+    await trio.lowlevel.checkpoint_if_cancelled()
+    async with in_background(forward_cancellation):
+        try:
+            with request:
+                return await client.lease_grant(ttl, idempotent=True)
+        finally:
+            delay.cancel()
+    await trio.lowlevel.checkpoint()  # raises the cancellation
+    raise Unreachable("the request for a lease was cancelled")
 
 
 async def _revoke(client: RpcClient, lease_id: int) -> bool | None:
