@@ -4,8 +4,8 @@ exits.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from math import inf
 from typing import TypeVar
 
@@ -22,7 +22,7 @@ from .rpc.lease import KeepAlive, trusted_until
 from .rpc.retry import RETRY_SECONDS
 from .rpc.values import LeaseGrant
 
-__all__ = ["Lease", "LeaseLost", "check_ttl", "hold_by_lease", "open_lease", "unrenewed_lease"]
+__all__ = ["Lease", "LeaseLost", "check_ttl", "first_write", "hold_by_lease", "open_lease", "unrenewed_lease"]
 
 Resource = TypeVar("Resource")
 
@@ -170,6 +170,17 @@ async def unrenewed_lease(client: RpcClient, ttl: int) -> AsyncIterator[int]:
     except Rejected:
         await _revoke(client, granted.id)
         raise
+
+
+@contextmanager
+def first_write(lease: Lease) -> Iterator[None]:
+    """Raise ``LeaseLost`` if the write that begins a block is rejected because ``lease`` is already gone."""
+    try:
+        yield
+    except RpcRejected as error:
+        if error != LEASE_NOT_FOUND:
+            raise
+        raise LeaseLost(f"lease {lease.id:x} expired or was revoked before the body started") from error
 
 
 def check_ttl(ttl: int) -> None:

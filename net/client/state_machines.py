@@ -28,7 +28,7 @@ from tercet.net.statemachine.subscriptions import check_name, pseudo_method_name
 
 from .conflict import Conflict
 from .encoding import decode
-from .lease import check_ttl
+from .lease import LeaseLost, check_ttl
 from .observe import is_transient
 from .recipes.mutex import LockHandle, WaitQueue
 from .rpc.client import RpcClient
@@ -353,7 +353,10 @@ class NamedSubscription(Subscription[E]):
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held
             try:
-                position = await self._send(rpc.SubscriptionRequest.OPEN, self._since)
+                try:
+                    position = await self._send(rpc.SubscriptionRequest.OPEN, self._since)
+                except Conflict as error:
+                    raise LeaseLost(str(error)) from error
                 self._after = self._delivered = self._acknowledged = position
                 yield
             finally:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from ..encoding import decode, encode, prefix_span
-from ..lease import LeaseLost, open_lease
+from ..lease import LeaseLost, first_write, open_lease
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, KeyValue, Put
@@ -31,7 +31,8 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
     if not 1 <= parties <= PARTIES_MAX:
         raise ValueError(f"parties must be between 1 and {PARTIES_MAX}, got {parties}")
     async with open_lease(client, ttl) as lease:
-        handle = await enqueue_contender(client, encode(name) + b"/", lease)
+        with first_write(lease):
+            handle = await enqueue_contender(client, encode(name) + b"/", lease)
         barrier = _Barrier(client, encode(name) + b"/", parties)
         revision = await barrier.begin(handle.key)
         async with guard_key(client, owned_key(handle)):

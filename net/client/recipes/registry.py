@@ -15,7 +15,7 @@ from tercet.core.rpc_errors import LEASE_NOT_FOUND
 from tercet.net.common.tasks import in_background
 
 from ..encoding import Reader, encode, prefix_span, reader_of
-from ..lease import REVOKE_SECONDS, Lease, check_ttl, open_lease
+from ..lease import REVOKE_SECONDS, Lease, check_ttl, first_write, open_lease
 from ..observe import Observer, is_transient
 from ..rpc.client import RpcClient
 from ..rpc.errors import ClusterMismatch
@@ -191,13 +191,14 @@ class Registration:
             try:
                 async with open_lease(client, self._ttl) as lease:
                     self._lease = lease
-                    done = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
+                    with first_write(lease):
+                        done = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
                     self._written.set()
                     reported = None
                     self._report("registered")
                     await watch_while(client, self._key, done.header.revision, lease.ttl)
             except TercetError as error:  # once registered, retry even after a rejection such as a full quota
-                retry = self._monitor is not None and (is_transient(error) or error == LEASE_NOT_FOUND)
+                retry = self._monitor is not None and is_transient(error)
                 if not (retry or self._written.is_set()):
                     raise
                 # A restored cluster starts during an outage, and its error needs action.
