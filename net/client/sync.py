@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, Protocol, Self, TypeVa
 
 from ..real.world import RealClock
 from .bridges.blocking_bridge import BlockingProxy, Connector
+from .bridges.trio_thread import CannotWait
 from .client import Client
 from .connect import connect
 from .lease import Lease
@@ -66,7 +67,13 @@ class SyncClient:
         self._proxy = BlockingProxy(self._connector, lambda session: session.value)
 
     def __enter__(self) -> Self:
-        self._connector.session()
+        try:
+            self._connector.session()
+        except CannotWait:  # the session may serve other threads
+            raise
+        except BaseException:  # such as KeyboardInterrupt, after which no ``__exit__`` ends the thread
+            self._connector.stop()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:

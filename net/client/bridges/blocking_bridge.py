@@ -174,8 +174,12 @@ class Connector(Unpicklable):
         return session
 
     def close(self) -> None:
-        """End this process's session and wait for its thread."""
+        """Like ``stop``, and start no further session."""
         self._closed = True
+        self.stop()
+
+    def stop(self) -> None:
+        """End this process's session and wait for its thread."""
         _stop_own(self._sessions, _Session.stop)
 
 

@@ -217,11 +217,20 @@ class TrioThread(Notifier, Unpicklable):
             self._end(None)
 
     def stop(self) -> None:
-        """Cancel all tasks, and wait for the loop to end if it can."""
+        """Cancel all tasks, and wait for the thread if it can. Only a second interrupt ends the wait."""
         self.request_stop()
+        try:
+            self._wait_for_exit()
+        except BaseException:
+            self._wait_for_exit()
+            raise
+
+    def _wait_for_exit(self) -> None:
         with suppress(CannotWait, Stalled):
             self.check_alive()
             BlockingWait(self).until(lambda: self.ended, self)
+        # Also if the loop has ended before ``check_alive``. A finalizer can get here on the thread itself.
+        if self.ended and not sys.is_finalizing() and self._thread is not threading.current_thread():
             self.join()
 
     def join(self) -> None:
