@@ -91,6 +91,7 @@ MARKERS = {
             "tests/core/test_wal.py",
             "tests/net/auth/test_matrix.py",
             "tests/net/cli/ctl/test_import_time.py",
+            "tests/net/client/blocks/",
             "tests/net/client/test_call_batching.py",
             "tests/net/client/test_machine_features.py",
             "tests/net/embed/test_embedded.py",

@@ -64,7 +64,7 @@ def _command_line(pid: int) -> str:
     return arguments.replace(b"\0", b" ").decode(errors="replace").strip()
 
 
-def _may_stay(thread: threading.Thread) -> bool:
+def may_stay(thread: threading.Thread) -> bool:
     # Before Python 3.13, the object for a thread that `threading` did not start outlives that thread.
     if isinstance(thread, threading._DummyThread):
         return True
@@ -148,7 +148,7 @@ class LeakCheck:
 
     def _leftovers(self) -> list[str]:
         threads = [thread for thread in threading.enumerate() if thread not in self._older_threads]
-        leftovers = [_describe(thread) for thread in threads if not _may_stay(thread)]
+        leftovers = [_describe(thread) for thread in threads if not may_stay(thread)]
         for pid in sorted(_child_ids() - self._older_children):
             command = _command_line(pid)
             if command and not any(part in command for part in IDLE_PROCESSES):

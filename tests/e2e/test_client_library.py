@@ -243,21 +243,6 @@ def test_asyncio_bridge_propagates_errors_cancellation_and_callbacks(cluster: Cl
     asyncio.run(main())
 
 
-def test_asyncio_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> None:
-    async def main() -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        async with connect(cluster) as db:
-            with pytest.raises(tercet.LeaseLost):
-                async with db.lock("l", ttl=TTL) as held:
-                    await asyncio.to_thread(cluster.etcdctl, "lease", "revoke", f"{held.lease.id:x}")
-                    await asyncio.sleep(TIMEOUT)
-            assert task.cancelling() == 0
-            assert await db.get("l") is None
-
-    asyncio.run(main())
-
-
 def test_asyncio_blocked_loop_loses_its_lock_and_registration(cluster: Cluster) -> None:
     async def take_over() -> None:
         async with connect(cluster) as db, db.lock("hung", wait=TIMEOUT):

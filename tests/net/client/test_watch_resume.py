@@ -280,19 +280,6 @@ def test_short_timeouts_and_reconnects_lose_no_event_and_no_view() -> None:
     with_cluster(test)
 
 
-def test_cancelled_entry_to_a_watch_closes_its_stream() -> None:
-    async def test(setting: ClusterEnv) -> None:
-        async with setting.connect() as db:
-            await db.put("a", "1")
-            with setting.sim.world_for("app").clock.timeout(0.0001):
-                async with db.watch("a"):
-                    raise AssertionError("the response cannot have arrived yet")
-            connection = db._client._current
-            assert connection is not None and connection.idle
-
-    with_cluster(test)
-
-
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_watch_continues_if_a_member_times_out_while_it_checks_the_token(
     is_cancelled: bool, monkeypatch: pytest.MonkeyPatch

@@ -63,14 +63,12 @@ class Service:
         await trio.sleep_forever()
 
     @asynccontextmanager
-    async def scope(self, *, exit_hangs: bool = False) -> AsyncIterator[None]:
+    async def scope(self) -> AsyncIterator[None]:
         try:
             with self._body:
                 self.entered.set()
                 yield
                 self.exiting.set()
-                if exit_hangs:
-                    await trio.sleep_forever()
             if self._body.cancel_called:
                 raise Lost
         finally:
@@ -148,21 +146,6 @@ async def test_wait_for_around_anext_loses_no_item(service: Service, proxy: Any)
 
 
 @bridged
-async def test_timeout_as_a_scope_is_entered_exits_the_scope(service: Service, proxy: Any) -> None:
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(None) as timeout:
-
-            def expire() -> None:
-                block_until(service.entered)
-                timeout.reschedule(0)
-
-            asyncio.get_running_loop().call_soon(expire)
-            async with proxy.scope():
-                await asyncio.Event().wait()
-    assert service.exited.is_set()
-
-
-@bridged
 async def test_cancellation_as_a_scope_is_entered_is_delivered_once(service: Service, proxy: Any) -> None:
     async def enter() -> None:
         async with proxy.scope():
@@ -174,21 +157,6 @@ async def test_cancellation_as_a_scope_is_entered_is_delivered_once(service: Ser
     await asyncio.wait([task])
     assert task.cancelled() and task.cancelling() == 1
     assert service.exited.is_set()
-
-
-@bridged
-async def test_cancellation_interrupts_the_exit_of_a_scope(service: Service, proxy: Any) -> None:
-    """The exit of a barrier waits for the other parties, and renews its lease meanwhile."""
-
-    async def use() -> None:
-        async with proxy.scope(exit_hangs=True):
-            pass
-
-    task = asyncio.create_task(use())
-    await asyncio.to_thread(block_until, service.exiting)
-    task.cancel()
-    await asyncio.wait([task])
-    assert task.cancelled() and service.exited.is_set()
 
 
 @bridged
@@ -259,17 +227,6 @@ def test_closing_with_a_scope_in_an_abandoned_generator_cancels_no_task() -> Non
             assert await anext(generator) == 1
 
     asyncio.run(main())
-
-
-def test_cancelled_connect_leaves_no_thread() -> None:
-    async def main() -> None:
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0), AsyncioScope(Service()):
-                await asyncio.Event().wait()
-
-    before = set(threading.enumerate())
-    asyncio.run(main())
-    assert not [thread for thread in set(threading.enumerate()) - before if thread.name == "tercet"]
 
 
 @bridged
@@ -507,18 +464,6 @@ async def test_anyio_scope_waits_for_the_release_without_spinning(service: Servi
     service.may_release.set()
     assert await task
     assert is_loop_idle
-
-
-def test_cancelled_anyio_scope_leaves_no_thread() -> None:
-    async def main() -> None:
-        with anyio.CancelScope() as scope:
-            bridge = AsyncioScope(Service())
-            async with bridge:
-                scope.cancel()
-                await forever()
-        assert bridge.thread.ended
-
-    asyncio.run(main())
 
 
 def test_closing_cancels_the_body_of_another_task_and_then_releases_its_scope() -> None:

@@ -1,0 +1,173 @@
+"""The contract of every block ("What a block guarantees" in docs/client.md), at every suspension point.
+
+Each test runs a block once to list its points (see ``trial``), and then once for each point. ``runs`` has the
+checks. To check a new block, add it to ``BLOCKS``. To check another way to cancel, add it to ``RUNTIMES``.
+
+To save time, the runtimes of one library divide the points of a block among themselves. With
+``EVERY_POINT=1``, which ``make test-blocks`` sets, each of them takes all points.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+import tercet
+from tercet.net.client import lease
+from tercet.net.client.bridges.asyncio_bridge import _BridgeThread
+from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
+from tercet.net.client.recipes import registry
+from tercet.net.client.rpc import lease as rpc_lease
+
+from .member import BOUND, TTL, Member, Ticked, Ticker, member_options
+from .runs import Block, FailingRun, LossRun, Run, Setting
+from .runtimes import RUNTIMES, Runtime
+
+
+def _next_item(_: object, items: Any) -> Any:
+    return anext(items) if hasattr(type(items), "__anext__") else next(items)
+
+
+_LOCK = Block(lambda db: db.lock("block", ttl=TTL), on_loss="raises")
+_REGISTRATION = Block(lambda db: db.registry("block").register("me", ttl=TTL), on_loss="recovers")
+BLOCKS = {
+    "client": Block(lambda run: run.open_parent("client"), lambda _, db: db.get("plain"), parent=""),
+    "member": Block(lambda run: run.open_parent("member"), lambda _, db: db.get("plain"), parent=""),
+    "lease": Block(lambda db: db.lease(TTL), lambda db, own: db.put("key", "", lease=own), on_loss="raises"),
+    "lock": _LOCK,
+    "contended_lock": replace(_LOCK, rival_leaves_in="entering"),
+    "semaphore": Block(lambda db: db.semaphore("block", 2, ttl=TTL), on_loss="raises"),
+    "election": Block(
+        lambda db: db.election("block").campaign("me", ttl=TTL),
+        lambda _, leader: leader.proclaim("still me"),
+        on_loss="raises",
+    ),
+    "job": Block(lambda db: db.queue("jobs").take(ttl=TTL), prepare=Member.add_job, on_loss="raises"),
+    "barrier": Block(lambda db: db.barrier("block", 2, ttl=TTL), rival_leaves_in="leaving", on_loss="raises"),
+    "watch": Block(lambda db: db.watch("plain", since=1), _next_item),
+    "subscription": Block(lambda db: db.subscribe(Ticker, Ticked, since=0), _next_item),
+    "named_subscription": Block(
+        lambda db: db.subscribe(Ticker, Ticked, name="reader", ttl=TTL), _next_item, on_loss="raises"
+    ),
+    "registration": _REGISTRATION,
+    "client_and_lock": replace(_LOCK, cancels_parent=True, on_loss=""),
+    "client_and_registration": replace(_REGISTRATION, cancels_parent=True, on_loss=""),
+    # The data directory persists, so a lock that one run leaves behind makes the next raise `NotAcquired`.
+    "member_and_lock": Block(
+        lambda db: db.lock("block", ttl=TTL, wait=0), parent="member", cancels_parent=True
+    ),
+}
+
+
+#: The blocks of the first tier of tests.
+_CHEAP_BLOCKS = {"client", "lock", "client_and_lock"}
+_LEASED_BLOCKS = [name for name, block in BLOCKS.items() if block.on_loss]
+
+
+@pytest.fixture(scope="module")
+def setting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setting]:
+    with ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(lease, "REVOKE_SECONDS", BOUND / 2)  # a busy host must not make a revocation fail
+        options = stack.enter_context(member_options(tmp_path_factory.mktemp("member")))
+        embedded_options = stack.enter_context(member_options(tmp_path_factory.mktemp("embedded")))
+        member = stack.enter_context(Member(options))
+        with tercet.connect_sync(member.url, timeout=60) as db:
+            db.put("plain", "")
+        yield Setting(member, embedded_options)
+
+
+@pytest.fixture
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the client notice a loss, and recover from it, without waiting."""
+    monkeypatch.setattr(rpc_lease, "RENEWAL_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(lease, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(registry, "PAUSE_SECONDS", 0.001)
+
+
+def for_each(blocks: Iterable[str], runtimes: Iterable[str]) -> pytest.MarkDecorator:
+    """Parametrize a test with a block, a runtime, and the slice of the points that this runtime takes."""
+    cases = []
+    for block in blocks:
+        for name in runtimes:
+            library = RUNTIMES[name].library
+            if "member" in block and library == "blocking":
+                continue  # there is no blocking embedded member
+            peers = [peer for peer in runtimes if RUNTIMES[peer].library == library]
+            share = slice(peers.index(name), None, len(peers))
+            if os.environ.get("EVERY_POINT") == "1":
+                share = slice(None)
+            marks = [] if block in _CHEAP_BLOCKS else [pytest.mark.costly]
+            cases.append(
+                pytest.param(BLOCKS[block], RUNTIMES[name], share, id=f"{block}-{name}", marks=marks)
+            )
+    return pytest.mark.parametrize(("block", "runtime", "share"), cases)
+
+
+def check_points(kind: type[Run], setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
+    """Run a block undisturbed, and then once for each point of that run that is in ``share``."""
+    undisturbed = kind(setting, block, runtime, None)
+    undisturbed.execute()
+    is_any_disturbed = False
+    for point, phase in list(undisturbed.trial.points.items())[share]:
+        run = kind(setting, block, runtime, point)
+        try:
+            run.execute()
+        except BaseException as error:
+            error.add_note(f"disturbed at {point} ({phase})")
+            raise
+        is_any_disturbed |= bool(run.trial.disturbed_in)
+    assert is_any_disturbed, "no run has reached its point"
+
+
+@for_each(BLOCKS, RUNTIMES)
+def test_cancellation(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
+    check_points(Run, setting, block, runtime, share)
+
+
+@pytest.mark.usefixtures("short_pauses")
+@for_each(_LEASED_BLOCKS, ["trio", "anyio_on_trio", "timeout", "anyio_on_asyncio", "interrupt"])
+def test_loss(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
+    check_points(LossRun, setting, block, runtime, share)
+
+
+@for_each(BLOCKS, ["trio", "timeout", "interrupt"])
+def test_exception(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
+    FailingRun(setting, block, runtime, None).execute()
+
+
+# The suite finds planted faults.
+
+
+@pytest.mark.usefixtures("short_pauses")
+def test_planted_single_cancellation_after_a_loss_is_found(
+    setting: Setting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RepeatedCancellation, "_begin_burst", RepeatedCancellation._cancel)
+    monkeypatch.setattr(LossRun, "CANCELLATION_SECONDS", 0.2)
+    with pytest.raises(AssertionError, match="the body still runs after the loss"):
+        check_points(LossRun, setting, BLOCKS["lock"], RUNTIMES["timeout"], slice(None))
+
+
+def test_planted_cleanup_that_anyio_cancels_is_found(
+    setting: Setting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    older_threads = set(threading.enumerate())
+    monkeypatch.setattr(_BridgeThread, "wait_for_cleanup", _BridgeThread.until)
+    with pytest.raises(AssertionError, match="remain after the block"):
+        check_points(Run, setting, BLOCKS["client_and_lock"], RUNTIMES["anyio_on_asyncio"], slice(None))
+    for thread in set(threading.enumerate()) - older_threads:
+        if thread.name == "tercet":
+            thread.join()
+
+
+def test_planted_abandoned_grant_is_found(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease, "_grant", lambda client, ttl: client.lease_grant(ttl))
+    with pytest.raises(AssertionError, match="leases remain after the block"):
+        check_points(Run, setting, BLOCKS["lease"], RUNTIMES["trio"], slice(None))
