@@ -214,11 +214,13 @@ def test_learner_serves_status_defragment_and_serializable_reads() -> None:
         harness.member.is_learner = True
         for method, request in [
             ("Cluster/MemberList", rpc.MemberListRequest()), ("Cluster/MemberAdd", add()),
-            ("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5)), ("KV/Txn", rpc.TxnRequest()),
+            ("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5)),
+            ("KV/Txn", rpc.TxnRequest(compare=[rpc.Compare(key=b"k")])),
             ("KV/Compact", rpc.CompactionRequest()), ("Maintenance/HashKV", rpc.HashKVRequest()),
         ]:  # fmt: skip
             assert (await harness.complete(method, request)).status == FOR_LEARNER
         assert harness.request("Maintenance/Status", rpc.StatusRequest()).isLearner
+        assert harness.request("KV/Txn", rpc.TxnRequest()).succeeded
         assert harness.request("KV/Range", rpc.RangeRequest(key=b"k", serializable=True)).count == 0
         assert harness.call("KV/Range", rpc.RangeRequest(key=b"k")).status == FOR_LEARNER
         async with trio.open_nursery() as nursery:
