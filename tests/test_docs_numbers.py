@@ -18,7 +18,7 @@ from tercet.core.raft.state import Config
 from tercet.core.v2 import store as v2_store
 from tercet.core.wire import peer
 from tercet.core.wire.http2.limits import Http2Limits
-from tercet.jepsen_like.campaign import concrete, design, guided, plan
+from tercet.jepsen_like.campaign import bridge_runs, concrete, design, guided, plan
 from tercet.jepsen_like.testing import crash_search, distinct_failures, placement, search, shrinking
 from tercet.jepsen_like.workloads.features import base as feature_base
 from tercet.net import (
@@ -391,6 +391,8 @@ def campaigns_phrases() -> list[str]:
         f"| The first {design.OPENING_RUNS} |",
         f"The first {design.COVERING_RUNS} that",
         f"one run in {design.LASTING_EVERY} has a",
+        f"| One in {bridge_runs.BRIDGES_EVERY} that",
+        f"one run in {bridge_runs.FOCUSED_EVERY} has `client-bridges`",
         f"for {design._EVENT_RUN_MS / 1000:g} seconds",
         f"about {design._FOCUS_FRACTION:.0%} of the turns",
         f"Each of {len(mixed_settings.SHARED_LIMITS)} limits",

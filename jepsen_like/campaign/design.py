@@ -140,6 +140,7 @@ class Design:
         self._template, self._seconds = template, seconds
         self._sizes = {str(size): weight for size, weight in (Counter(sizes) or _SIZES).items()}
         self._coverage = _Coverage(focus)
+        self._focus = focus
         self._runs = 0
 
     def plan(self, seed: int) -> Plan:
@@ -175,7 +176,7 @@ class Design:
             plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
         schedule = tuple(sorted((*schedule, *triggered), key=lambda fault: fault.at))
         plan = replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs)
-        plan = with_bridges(plan, self._runs, may_add=not self._template.workloads)
+        plan = with_bridges(plan, self._runs, self._focus, may_add=not self._template.workloads)
         return without_impossible_faults(plan)
 
     def _features(self) -> tuple[str, ...]:
