@@ -45,9 +45,12 @@ APPLICATION_TESTS ?= web_applications task_queues django_bugs
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
+# The newest release, on which `make test-ecosystem` checks the client's blocks. asyncio's cancellation differs between releases.
+NEWEST_PYTHON := 3.15
+BLOCK_TESTS := tests/net/client/blocks
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -60,7 +63,8 @@ help:
 	@echo "make simulate-servers   test the drivers of PostgreSQL and Redis in the simulator"
 	@echo "make simulate-current-servers  the same with the newest servers; needs micromamba"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
-	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.15 that is on the path"
+	@echo "make test-blocks    cancel every block of the client at every suspension point, in every way"
+	@echo "make test-pythons   run the quick tests, test-blocks and a cluster on each of Python 3.11 to 3.15 that is on the path"
 	@echo "make nightly        run a campaign with new seeds, the zoo, published applications, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
@@ -110,6 +114,7 @@ test-ecosystem:
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m ecosystem $(PYTEST_ARGS)
 	@$(MAKE) --no-print-directory simulate-packages PACKAGE_TESTS='servers clusters' PYTEST_ARGS=
 	@$(MAKE) --no-print-directory simulate-servers PYTEST_ARGS=
+	@$(MAKE) --no-print-directory test-newest-python PYTEST_ARGS=
 
 # These packages configure logging when they are imported, so they get their own process.
 simulate-packages: $(VENV)/published/.installed
@@ -163,16 +168,33 @@ test-pythons:
 	@summary=; status=0; for python in $(PYTHONS); do \
 		venv=build/$$(basename $$python); \
 		if ! $$python -c '' 2>/dev/null; then result="skipped, not on the path"; \
-		elif $(MAKE) --no-print-directory PYTHON=$$python VENV=$$venv fast && \
+		elif $(MAKE) --no-print-directory PYTHON=$$python VENV=$$venv fast test-blocks && \
 			$$venv/bin/pytest -q --timeout $(TEST_TIMEOUT) $(CLUSTER_TESTS); then result=passed; \
 		else result=FAILED; status=1; fi; \
 		summary="$$summary$$python: $$result\n"; \
 	done; printf "$$summary"; \
 	case "$$summary" in *passed*) exit $$status;; *) exit 1;; esac
 
+test-blocks: $(VENV)/.dev-installed
+	EVERY_POINT=1 $(BIN)/pytest -q -n 2 --timeout $(TEST_TIMEOUT) $(BLOCK_TESTS) $(PYTEST_ARGS)
+
+# Without micromamba, the interpreter is missing. As for a test, that is an error only in CI.
+test-newest-python: $(VENV)/python$(NEWEST_PYTHON)/.installed
+	@if [ -e $< ] || [ "$$CI" = true ]; then \
+		$(<D)/bin/python -m pytest -q -n 2 --timeout $(TEST_TIMEOUT) -m 'not costly' $(BLOCK_TESTS) $(PYTEST_ARGS); \
+	else echo "no micromamba: the client's blocks are not checked on Python $(NEWEST_PYTHON)"; fi
+
+$(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VENV)/.dev-installed
+	@if command -v micromamba >/dev/null; then \
+		rm -rf $(@D) && \
+		micromamba create --quiet --yes --no-pyc --prefix $(abspath $(@D)) --channel conda-forge python=$(NEWEST_PYTHON) pip && \
+		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile -c constraints.txt \
+			-e . anyio hypothesis pytest-timeout pytest-trio pytest-xdist && touch $@; \
+	fi
+
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
-	@$(MAKE) --no-print-directory -j 1 --keep-going new-seeds zoo simulate-applications upstream soak
+	@$(MAKE) --no-print-directory -j 1 --keep-going new-seeds zoo test-blocks simulate-applications upstream soak
 
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed
