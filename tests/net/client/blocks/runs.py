@@ -133,14 +133,14 @@ class Run:
         parent = self.open_parent(self._block.parent)
         with self._checking_the_process():
             if self._block.cancels_parent:
-                await self._runtime.cancellable(partial(self._program, parent))
-                self._check_released()
+                with self._checking_the_release():
+                    await self._runtime.cancellable(partial(self._program, parent))
                 return
             async with parent as db:
                 if self._block.parent:
                     await db.get("plain")  # the connection belongs to the parent
-                await self._runtime.cancellable(partial(self._program, nullcontext(db)))
-                self._check_released()
+                with self._checking_the_release():
+                    await self._runtime.cancellable(partial(self._program, nullcontext(db)))
 
     async def _program(self, parent: Any, cancel: Callable[[], object]) -> None:
         async with parent as db:
@@ -181,16 +181,14 @@ class Run:
         parent = self.open_parent(self._block.parent)
         with self._checking_the_process(), interrupter.following_the_caller():
             if self._block.cancels_parent:
-                with suppress(KeyboardInterrupt), parent as db:
+                with self._checking_the_release(), suppress(KeyboardInterrupt), parent as db:
                     self._use_block_blocking(db)
-                self._check_released()
                 return
             with parent as db:
                 if self._block.parent:
                     db.get("plain")
-                with suppress(KeyboardInterrupt):
+                with self._checking_the_release(), suppress(KeyboardInterrupt):
                     self._use_block_blocking(db)
-                self._check_released()
 
     def _use_block_blocking(self, db: Any) -> None:
         self._manager = self._block.open(db)  # a reference, so that no finalizer does the block's cleanup
@@ -227,12 +225,16 @@ class Run:
         """A second ``KeyboardInterrupt`` ends the wait for the cleanup. Otherwise the block must wait."""
         return BOUND if self._is_blocking and self._runtime.is_repeated else 0.0
 
-    def _check_released(self) -> None:
-        """Check what the member holds, and the tasks of the client."""
-        if not self._block.parent or self._block.cancels_parent:
-            check_none_remains("threads", self._new_threads, self._grace_seconds)
-        check_none_remains("keys", self._member.keys, self._grace_seconds)
-        check_none_remains("leases", self._member.leases, self._grace_seconds)
+    @contextmanager
+    def _checking_the_release(self) -> Iterator[None]:
+        """After the body, which contains the block: check what the member holds, and the client's tasks."""
+        closes_client = self._block.cancels_parent or not self._block.parent
+        with nullcontext() if closes_client or self._grace_seconds else self.trial.pausing_after_the_block():
+            yield
+            if closes_client:
+                check_none_remains("threads", self._new_threads, self._grace_seconds)
+            check_none_remains("keys", self._member.keys, self._grace_seconds)
+            check_none_remains("leases", self._member.leases, self._grace_seconds)
         check_none_remains("watches", self._member.watch_streams, BOUND)  # no response confirms their end
         check_none_remains("Trio tasks", self._block_tasks, BOUND)
         assert self._seconds < BOUND, f"the block took {self._seconds:.1f} s"

@@ -61,6 +61,9 @@ class Trial(trio.abc.Instrument):
         self._labels: dict[trio.lowlevel.Task, str] = {}
         self._counts: Counter[object] = Counter()
         self._reacted = threading.Event()
+        self._may_continue = threading.Event()  # the bridge's thread, after the block
+        self._may_continue.set()
+        self._has_ended = False
 
     @contextmanager
     def block(self) -> Iterator[None]:
@@ -70,7 +73,17 @@ class Trial(trio.abc.Instrument):
             yield
         finally:
             self.phase = ""
+            self._has_ended = True
             self.caller_has_reacted()
+
+    @contextmanager
+    def pausing_after_the_block(self) -> Iterator[None]:
+        """Pause the bridge's thread from the end of the block on, so that a late release cannot pass."""
+        self._may_continue.clear()
+        try:
+            yield
+        finally:
+            self._may_continue.set()
 
     def reach(self, task: str, edge: str) -> None:
         """Record a point, and disturb the run if it is due."""
@@ -120,6 +133,8 @@ class Trial(trio.abc.Instrument):
         self.tasks.discard(task)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        if self._has_ended and self.thread is not None:
+            self._may_continue.wait()
         if task in self._labels:
             self.reach(self._labels[task], "resumes")
 
