@@ -357,6 +357,34 @@ def test_learner_serves_serializable_reads_and_queries(login: dict[str, str]) ->
     run(lambda world: world.clients[0].run(first, world), clients=2)
 
 
+def test_cancel_scope_around_a_member_and_its_lock_releases_the_lock() -> None:
+    """The cleanup of the body takes longer than a shutdown, which must wait for it."""
+    has_stopped = trio.Event()
+    is_over = trio.Event()
+
+    async def program() -> None:
+        name = CURRENT_PROCESS.get().host.name
+        if name == "c1":
+            with trio.CancelScope() as scope:
+                async with member(name) as db, db.lock("l", ttl=60):
+                    scope.cancel()
+                    with trio.CancelScope(shield=True):
+                        await trio.sleep(3)
+            has_stopped.set()
+            return
+        async with member(name) as db:
+            if name == "c2":
+                await has_stopped.wait()
+                assert not await db.range(prefix="l/")
+                is_over.set()
+            await is_over.wait()
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.run_clients(program)
+
+    run(test, clients=3)
+
+
 def test_body_exception_propagates_and_stops_the_member() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         with pytest.raises(ZeroDivisionError):
