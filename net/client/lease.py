@@ -13,12 +13,13 @@ import trio
 
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcRejected
+from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..common.tasks import in_background
 from ..world import Clock
+from .rpc.channel import LateResponse
 from .rpc.client import RpcClient
 from .rpc.errors import Unreachable
-from .rpc.lease import KeepAlive, trusted_until
+from .rpc.lease import GRANT_PATH, KeepAlive, trusted_until
 from .rpc.retry import RETRY_SECONDS
 from .rpc.values import LeaseGrant
 
@@ -26,8 +27,7 @@ __all__ = ["Lease", "LeaseLost", "check_ttl", "first_write", "hold_by_lease", "o
 
 Resource = TypeVar("Resource")
 
-#: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt. A
-#: cancellation also waits so long for a grant that is in flight.
+#: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
 #: Fixed: it bounds the delay of a cancellation. A second attempt has the client's timeout.
 REVOKE_SECONDS = 1.0
 
@@ -190,31 +190,17 @@ def check_ttl(ttl: int) -> None:
 
 
 async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
-    """Grant a lease. A cancellation waits up to ``REVOKE_SECONDS`` for a response that may be in flight.
-
-    Only the response has the lease's ID, without which the caller could not revoke it.
-    """
-    request = trio.CancelScope(shield=True)
-    delay = trio.CancelScope(shield=True)
-
-    async def forward_cancellation() -> None:
+    """Grant a lease. After a cancellation, take up to ``REVOKE_SECONDS`` to learn its ID and revoke it."""
+    with LateResponse(GRANT_PATH) as late:
         try:
-            await trio.sleep_forever()
-        finally:
-            if client.current_connection is not None and not delay.cancel_called:
-                with delay:
-                    await client.world.clock.sleep(REVOKE_SECONDS)
-            request.cancel()
-
-    await trio.lowlevel.checkpoint_if_cancelled()
-    async with in_background(forward_cancellation):
-        try:
-            with request:
-                return await client.lease_grant(ttl, idempotent=True)
-        finally:
-            delay.cancel()
-    await trio.lowlevel.checkpoint()  # raises the cancellation
-    raise Unreachable("the request for a lease was cancelled")
+            return await client.lease_grant(ttl, idempotent=True)
+        except trio.Cancelled:
+            clock = client.world.clock
+            with trio.CancelScope(shield=True), clock.timeout(REVOKE_SECONDS), suppress(TercetError):
+                response = await late.receive()
+                if response is not None:
+                    await client.lease_revoke(rpc.LeaseGrantResponse.FromString(response).ID)
+            raise
 
 
 async def _revoke(client: RpcClient, lease_id: int) -> bool | None:

@@ -6,7 +6,8 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from contextvars import ContextVar
+from typing import Final, Self
 
 import trio
 
@@ -17,7 +18,7 @@ from .batcher import CallBatcher
 from .errors import message_too_large, rpc_error
 from .response import Reply, framed
 
-__all__ = ["Call", "GrpcChannel"]
+__all__ = ["Call", "GrpcChannel", "LateResponse"]
 
 #: The largest request whose server is probed. On a slow link, a PING would wait behind a larger one.
 PROBED_BYTES_MAX: Final = 16 << 10
@@ -107,6 +108,43 @@ class Call(Reply):
             self._drained.set()
 
 
+class LateResponse:
+    """A context manager that keeps the body's unary call of the method ``path`` open if that is cancelled.
+
+    The request may still take effect, and the caller may need the response to undo it. A task that waited for
+    the response in the background would do the same, but would slow down every call that is not cancelled.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._call: Call | None = None
+        self._response: bytes | None = None
+
+    def __enter__(self) -> Self:
+        self._outer = _LATE_RESPONSE.get()
+        _LATE_RESPONSE.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _LATE_RESPONSE.set(self._outer)
+        if self._call is not None:
+            self._call.cancel()
+
+    def keep(self, call: Call, response: bytes | None) -> None:
+        """Take over a cancelled call, with its response if that has been received."""
+        self._call = call
+        self._response = response
+
+    async def receive(self) -> bytes | None:
+        """Return the response of the cancelled call, or None if there was no call. Raises as ``unary``."""
+        if self._call is None or self._response is not None:
+            return self._response
+        return await self._call.receive()
+
+
+_LATE_RESPONSE: ContextVar[LateResponse | None] = ContextVar("late_response", default=None)
+
+
 class GrpcChannel(ABC):
     """The transport of a client's calls: an HTTP/2 connection, or direct calls to an embedded member."""
 
@@ -157,6 +195,8 @@ class GrpcChannel(ABC):
         call.is_retryable = is_retryable
         if is_retryable and len(message) <= PROBED_BYTES_MAX:
             self.probe_during(call, path)
+        response: bytes | None = None
+        is_kept = False
         try:
             call.send(message, end=True)
             if call.ended:  # only an embedded member responds synchronously
@@ -165,8 +205,14 @@ class GrpcChannel(ABC):
             if response is None or await call.receive() is not None:
                 raise rpc_error(13, "a unary call must return exactly one message")
             return response
+        except trio.Cancelled:
+            late = _LATE_RESPONSE.get()
+            if late is not None and late.path == path:
+                late.keep(call, response)
+                is_kept = True
+            raise
         finally:
-            if not call.ended:
+            if not call.ended and not is_kept:
                 call.cancel()
 
     async def concatenated_stream(

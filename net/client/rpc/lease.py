@@ -18,8 +18,9 @@ from .protocols import Caller
 from .retry import LEARNERS_MAX, RETRY_SECONDS
 from .values import LeaseGrant, LeaseState
 
-__all__ = ["KeepAlive", "LeaseCalls", "trusted_until"]
+__all__ = ["GRANT_PATH", "KeepAlive", "LeaseCalls", "trusted_until"]
 
+GRANT_PATH: Final = "/etcdserverpb.Lease/LeaseGrant"
 KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 #: The fraction of a TTL that the holder relies on. The rest covers clock drift and the holder's last steps.
 TRUSTED_FRACTION: Final = 0.9
@@ -53,7 +54,7 @@ class LeaseCalls(Caller):
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
         response = await self.call(
-            "/etcdserverpb.Lease/LeaseGrant",
+            GRANT_PATH,
             request,
             rpc.LeaseGrantResponse.FromString,
             timeout,
