@@ -319,6 +319,7 @@ class NamedSubscription(Subscription[E]):
         self._name, self._since, self._ttl = name, since, ttl
         self._after = None
         self._held: LockHandle | None = None
+        self._was_cancelled = False  # the last turn ended with a cancellation, as it does after a loss
         self._turn: AbstractAsyncContextManager[None] | None = None
         self._delivered = 0  # the number of the last delivered event
         self._acknowledged = 0
@@ -352,6 +353,7 @@ class NamedSubscription(Subscription[E]):
         lock = WaitQueue(self._client, f"machine/{self._machine}/{pseudo_method_name(self._name)}")
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held
+            self._was_cancelled = False
             try:
                 try:
                     position = await self._send(rpc.SubscriptionRequest.OPEN, self._since)
@@ -359,6 +361,9 @@ class NamedSubscription(Subscription[E]):
                     raise LeaseLost(str(error)) from error
                 self._after = self._delivered = self._acknowledged = position
                 yield
+            except trio.Cancelled:
+                self._was_cancelled = True
+                raise
             finally:
                 self._held = None
                 self._fetched.clear()
@@ -397,6 +402,8 @@ class NamedSubscription(Subscription[E]):
         await super()._fetch()
 
     def _require_turn(self) -> LockHandle:
+        if self._was_cancelled:  # with a bridge, the body can make a call before it learns of the loss
+            raise LeaseLost(f"this consumer of {self._name!r} has lost its turn")
         if self._held is None:
             raise RuntimeError("use a named subscription inside `async with db.subscribe(...) as events:`")
         return self._held

@@ -12,7 +12,8 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -140,6 +141,17 @@ def test_loss(setting: Setting, block: Block, runtime: Runtime, share: slice) ->
 @for_each(BLOCKS, ["trio", "timeout", "interrupt"])
 def test_exception(setting: Setting, block: Block, runtime: Runtime, share: slice) -> None:
     FailingRun(setting, block, runtime, None).execute()
+
+
+def test_named_subscription_raises_lease_lost_in_a_body_that_outlasts_its_turn(setting: Setting) -> None:
+    """The points reach this order only if the bridge's thread outruns the caller."""
+    with tercet.connect_sync(setting.member.url, timeout=60) as db, ThreadPoolExecutor(1) as other_thread:
+        subscription = db.subscribe(Ticker, Ticked, name="late", ttl=TTL)
+        with pytest.raises(tercet.LeaseLost), subscription as events:
+            setting.member.revoke_leases()
+            with suppress(tercet.LeaseLost):
+                db.sleep(BOUND)
+            other_thread.submit(next, events).result()
 
 
 # The suite finds planted faults.
