@@ -93,8 +93,9 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tercet.sim.world.backend.DEFRAGMENT_STEP_BYTES", 20_000)
 
 
-@pytest.mark.usefixtures("small_steps")
-def test_defragment_includes_the_commits_between_its_steps_and_outruns_them(machine: Machine) -> None:
+def test_defragment_includes_the_commits_between_its_steps_and_outruns_them(
+    machine: Machine, small_steps: None
+) -> None:
     async def body(world: World) -> None:
         path = f"{machine.folder}/backend"
         backend = world.disk.open_backend(path)
@@ -128,10 +129,9 @@ def test_defragment_includes_the_commits_between_its_steps_and_outruns_them(mach
     machine.run(body)
 
 
-@pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("interruption", ["cancel", "close"])
 def test_defragment_that_is_interrupted_between_steps_changes_nothing(
-    machine: Machine, interruption: str
+    machine: Machine, small_steps: None, interruption: str
 ) -> None:
     async def body(world: World) -> None:
         path = f"{machine.folder}/backend"
