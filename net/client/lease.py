@@ -18,7 +18,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from ..world import Clock
 from .rpc.channel import LateResponse
 from .rpc.client import RpcClient
-from .rpc.errors import Unreachable
+from .rpc.errors import ClusterMismatch, Unreachable
 from .rpc.lease import GRANT_PATH, KeepAlive, trusted_until
 from .rpc.retry import RETRY_SECONDS
 from .rpc.values import LeaseGrant
@@ -148,6 +148,8 @@ async def hold_by_lease(
                 acquired = True
                 yield found
             return
+        except ClusterMismatch:
+            raise
         except (OutcomeUnknown, Unreachable, RpcRejected) as error:
             rejected = (
                 isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND

@@ -18,7 +18,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected
 from ..encoding import decode, encode
 from ..lease import Lease, LeaseLost, hold_by_lease
 from ..rpc.client import RpcClient
-from ..rpc.errors import Compacted, Unreachable
+from ..rpc.errors import ClusterMismatch, Compacted, Unreachable
 from ..rpc.prefix import prefix_end
 from ..rpc.retry import RETRY_SECONDS
 from ..rpc.values import Compare, Get, GetResult, KeyValue, Put
@@ -189,7 +189,7 @@ class WaitQueue:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
                     await self._wait_for_release(*before)
-            except LeaseLost:
+            except (ClusterMismatch, LeaseLost):
                 raise
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +35,16 @@ OPERATIONS: dict[str, Callable[[tercet.Client], Awaitable[object]]] = {
     "views": lambda db: anext(db.views(prefix="a")),
     "lock": lambda db: db.lock("a").__aenter__(),
     "state machine": lambda db: db.call("counter.add", 1),
+}
+
+#: The blocks that wait under a lease.
+WAITERS: dict[str, Callable[[tercet.Client], AbstractAsyncContextManager[object]]] = {
+    "lock": lambda db: db.lock("a", ttl=60),
+    "lock with a limit": lambda db: db.lock("a", ttl=60, wait=14),
+    "lock with a short TTL": lambda db: db.lock("a", ttl=2),
+    "semaphore": lambda db: db.semaphore("a", 1, ttl=60),
+    "election": lambda db: db.election("a").campaign("me", ttl=60),
+    "job": lambda db: db.queue("jobs").take(ttl=60),
 }
 
 
@@ -189,6 +200,30 @@ def test_lock_holder_loses_its_lease_after_a_restore_with_another_id() -> None:
                 async with db.lock("a", ttl=10):  # the snapshot contains the lease and the key
                     await restore_snapshot(env, await save_snapshot(db), "other")
                     await env.sim.sleep(30)
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize("recipe", WAITERS)
+def test_waiter_raises_after_a_restore_with_another_id(recipe: str) -> None:
+    async def test(env: ClusterEnv) -> None:
+        async with env.connect() as db, trio.open_nursery() as nursery:
+            errors: list[tercet.TercetError] = []
+
+            async def wait() -> None:
+                try:
+                    async with WAITERS[recipe](db):
+                        raise AssertionError("the holder has not left")
+                except tercet.TercetError as error:
+                    errors.append(error)
+
+            holder = await db._client.lease_grant(600)
+            await db._client.put(b"a/%x" % holder.id, b"", lease=holder.id)
+            nursery.start_soon(wait)
+            await env.sim.sleep(1)
+            await restore_snapshot(env, await save_snapshot(db), "other")
+            await env.sim.sleep(15)
+            assert [type(error) for error in errors] == [tercet.ClusterMismatch]
 
     with_cluster(test)
 
