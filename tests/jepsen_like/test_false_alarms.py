@@ -38,7 +38,7 @@ PLANS: Final = {
     "slow startup": Plan(
         seed=19_000_023, nodes=5, seconds=5.0, clients=3, workloads=("watch", "signed-tokens"),
         knobs={}, pause_ms=1000,
-        schedule=(Fault(3537, "slow-disk", 500, ("n4",), 20_000), Fault(3714, "power-cut", 200, ("n4",))),
+        schedule=(Fault(3537, "slow-disk", 500, ("n4",), 24_000), Fault(3714, "power-cut", 200, ("n4",))),
     ),
     "compacted watch": Plan(
         seed=19_000_042, nodes=5, seconds=8.0, clients=2, workloads=("mix", "leases", "auto-compaction"),
