@@ -104,14 +104,30 @@ class RepeatedCancellation:
             return
         self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
         self._left_in_burst = CANCELLATIONS_PER_BURST
-        children = [] if self.is_shielded() else _awaited_tasks(self._task)
+        children = self._anyio_children() if self.is_shielded() else _awaited_tasks(self._task)
         self._cancel_and_await_step()
         # A child can miss its one cancellation. A ``TaskGroup`` would then wait for it without a limit, and
         # ``gather`` would leave it running.
         for child in children:
             if child not in self._children:
                 self._children.add(child)
-                RepeatedCancellation.of_whole_task(child).start()
+                self._for_child(child).start()
+
+    def _anyio_children(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks of the AnyIO task groups that the code to be cancelled has opened.
+
+        A task passes a cancellation on to them only once it has left its shield. Until then, the children of
+        a body that waits in ``anyio.to_thread.run_sync`` would keep working without the lock.
+        """
+        own_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
+        others = asyncio.all_tasks(self._task.get_loop()) - {self._task}
+        return _by_name([other for other in others if not own_scopes.isdisjoint(_anyio_scopes(other))])
+
+    def _for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
+        """Return a cancellation that also respects the AnyIO shields that ``child`` has entered already."""
+        cancellation = RepeatedCancellation(child)
+        cancellation._outer_scopes = self._outer_scopes
+        return cancellation
 
     def _after_pause(self) -> None:
         if self._watched is not None and self._watched.remove_done_callback(self._after_step):
@@ -196,8 +212,12 @@ def _awaited_tasks(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
         callbacks = getattr(other, "_callbacks", None) or ()
         if any(_resolves(callback, future) for callback, _ in callbacks):
             children.append(other)
-    # ``all_tasks`` is ordered by address, which a simulated run cannot replay. Task-9 precedes Task-10.
-    return sorted(children, key=lambda child: (len(child.get_name()), child.get_name()))
+    return _by_name(children)
+
+
+def _by_name(tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
+    """Sort tasks, Task-9 before Task-10. ``all_tasks`` is ordered by address, which no run can replay."""
+    return sorted(tasks, key=lambda task: (len(task.get_name()), task.get_name()))
 
 
 def _resolves(callback: object, future: asyncio.Future[Any]) -> bool:

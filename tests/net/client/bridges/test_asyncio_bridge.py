@@ -390,6 +390,32 @@ async def test_only_an_anyio_shield_in_the_body_delays_its_cancellation(service:
 
 
 @bridged
+async def test_shield_in_the_body_does_not_protect_the_other_tasks_of_an_anyio_group(
+    service: Service, proxy: Any
+) -> None:
+    inner_ended = anyio.Event()
+    outer_ended = anyio.Event()
+
+    async def work(ended: anyio.Event) -> None:
+        try:
+            await forever()
+        finally:
+            ended.set()
+
+    async with anyio.create_task_group() as outer_group:
+        outer_group.start_soon(work, outer_ended)
+        with pytest.raises(Lost):
+            async with proxy.scope(), anyio.create_task_group() as inner_group:
+                inner_group.start_soon(work, inner_ended)
+                with anyio.move_on_after(10, shield=True) as shield:  # as in ``anyio.to_thread.run_sync``
+                    service.lose()
+                    await inner_ended.wait()
+        assert not shield.cancelled_caught
+        assert not outer_ended.is_set()
+        outer_group.cancel_scope.cancel()
+
+
+@bridged
 async def test_failed_task_group_does_not_hide_a_later_loss(service: Service, proxy: Any) -> None:
     async def fail() -> None:
         raise KeyError
