@@ -47,6 +47,11 @@ BYTES_PER_SECOND: Final = 64 << 20
 #: Give up after this many consecutive connections without progress.
 ATTEMPTS_MAX: Final = 5
 RETRY_SECONDS: Final = 0.2  # Fixed: a pause between attempts, which limits none of them
+#: A receiver that has lost its chunks this often in one transfer probably has no room for them.
+RESTARTS_MAX: Final = 2
+#: The pause after such a transfer has failed. It frees the link, and lets the leader defragment, which it
+#: does not while a view is open. Fixed: it ends no wait, and spans several polls of ``DefragSchedule``.
+PAUSE_SECONDS: Final = 15.0
 #: Peer timeouts for which the receiver may be silent. It acknowledges every second even if its disk is slow.
 IDLE_TIMEOUTS: Final = 5
 #: Timeout for a receiver that acknowledges but makes no progress. Fixed: it limits one chunk, not the
@@ -131,6 +136,11 @@ class SnapshotSender:
                 probe.count("etcd_network_snapshot_send_success", To=to)
                 probe.observe("etcd_network_snapshot_send_total_duration_seconds", elapsed, To=to)
                 probe.log("info", "sent database snapshot", to=to, bytes=transfer.bytes, seconds=elapsed)
+            elif transfer is not None and transfer.restarts >= RESTARTS_MAX:
+                transfer.close()
+                transfer = None
+                probe.log("warn", "peer cannot save a snapshot; pausing, check its log and disk", to=to)
+                await clock.sleep(PAUSE_SECONDS)  # Raft requests the next transfer right after the report
         except (OSError, _Unreadable) as error:  # attempt() handles connection errors
             probe.log("warn", "cannot read the snapshot to be sent", to=to, error=str(error))
         finally:
@@ -173,6 +183,7 @@ class _Transfer:
         self.offer = SnapshotOffer(snapshot_id, replace(request, meta=meta))
         self.bytes = 0  # key and value bytes read so far
         self.attempts = 0  # connections since the last progress
+        self.restarts = 0  # times that the receiver has lost its chunks
         self._max_acked = 0  # highest acknowledged chunk count
         self._ack_received = trio.Event()  # set on each acknowledgment
         self._resumed = False  # the first acknowledgment arrived on this connection
@@ -295,6 +306,7 @@ class _Transfer:
         if self._next - len(self._window) <= acked <= self._next:
             self._acknowledge(acked)
         elif acked == 0:
+            self.restarts += 1
             self._chunks.close()
             self._begin_reading()
         else:

@@ -268,10 +268,42 @@ def test_snapshot_that_does_not_fit_leaves_free_space_and_raises_no_alarm() -> N
             assert least_free_bytes > 50_000
             await client.put(b"key", b"value")
         disk.capacity = None
-        await sim.sleep(10)
+        await sim.sleep(20)  # includes the leader's pause
         assert cluster.nodes[follower].applied_index == cluster.nodes[leader].applied_index
 
     knobs = {"net.peers.snapshot_send.CHUNK_BYTES": 3_000, "net.peers.snapshot_receive.COMMIT_CHUNKS": 1}
+    with override_knobs(knobs):
+        in_cluster(test, snapshot_count=10, snapshot_catchup_entries=3, wal_segment_bytes=_SEGMENT_BYTES)
+
+
+@pytest.mark.costly
+def test_leader_pauses_between_snapshots_that_do_not_fit() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        follower, leader = a_follower(cluster)
+        disk = sim.host(follower).disk
+        cluster.shut_down(follower)
+        await sim.sleep(2)
+        async with cluster.client("c1", (cluster.client_url(leader),)) as client:
+            for number in range(30):
+                await client.put(b"key%02d" % (number % 10), _VALUE)
+                await sim.sleep(0.1)
+            await sim.sleep(2)
+            assert cluster.needs_snapshot(follower)
+            disk.capacity = disk.used() + 300_000
+            cluster.start_one(follower)
+            await sim.sleep(1)
+            await compact(client)
+        await sim.sleep(20)
+        assert logged(sim, "failed to save a snapshot", follower)
+        assert logged(sim, "finished defragment", leader)
+        offers = sum(text.startswith("sending database snapshot") for _, _, text, _ in sim.host(leader).lines)
+        assert offers <= 2
+
+    knobs = {
+        "net.peers.snapshot_send.CHUNK_BYTES": 3_000,
+        "net.peers.snapshot_receive.COMMIT_CHUNKS": 1,
+        "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 100_000,
+    }
     with override_knobs(knobs):
         in_cluster(test, snapshot_count=10, snapshot_catchup_entries=3, wal_segment_bytes=_SEGMENT_BYTES)
 
