@@ -729,3 +729,20 @@ def test_request_of_32_mib_is_forwarded_replicated_and_sent_in_a_snapshot() -> N
     in_cluster(
         test, members=2, max_request_bytes=32 << 20, snapshot_count=10, snapshot_catchup_entries=2, **LOOSE
     )
+
+
+def test_member_that_never_learns_of_the_commit_still_confirms_its_own_removal() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        removed = next(name for name in cluster.names if name != leader)
+        removed_id = cluster.nodes[removed].member_id
+        await sim.sleep(2)  # until all members are connected
+        # The other two commit the removal and disconnect before this member has acknowledged the entry.
+        sim.host(removed).disk.slow_factor = 200
+        async with cluster.client("c1", (url(removed),)) as client:
+            remaining = await client.remove_member(removed_id)
+        assert len(remaining) == 2
+        assert removed_id not in [member.id for member in remaining]
+        assert cluster.nodes[removed].machine.members.get(removed_id), "it must not have applied the removal"
+
+    in_cluster(test, strict_reconfig_check=False)

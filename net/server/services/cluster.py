@@ -14,6 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+import trio
+
 from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.members import MemberCommand, MemberView, added_member, added_member_id, list_body
@@ -23,6 +25,7 @@ from tercet.net.flags.flag_values import check_url
 from tercet.net.node.future import wait_applied
 
 from ...common.address import read_url
+from ...common.tasks import in_background
 from ...config import MemberConfig
 from ...parts import MemberParts
 from ...world import World
@@ -99,10 +102,29 @@ class ClusterService:
         if self._node.leader_id == request.ID and self._others(request.ID):
             with suppress(RpcError):  # without the transfer, the failover is only slower
                 await self._leader.wait("member/step-aside", payload, caller.call, final=(STEPPED_DOWN,))
-        applied = await caller.propose_change(MemberCommand.REMOVE, payload)
+        if self._node.member_id == request.ID:
+            applied = await self._remove_local_member(caller)
+        else:
+            applied = await caller.propose_change(MemberCommand.REMOVE, payload)
         if len(self._node.machine.members.voters()) == 1:
             await self._wait_until_last_voter_has_saved()
         return Reply(0, applied.parts)
+
+    async def _remove_local_member(self, caller: Caller) -> Reply:
+        """Propose this member's removal, and return when it has applied that or a voter has reported it."""
+        node = self._node
+
+        async def cancel_when_reported() -> None:
+            await node.removal_confirmed.wait()
+            proposing.cancel()
+
+        # The other voters may commit the removal before this member has acknowledged the entry. The leader
+        # then sends it nothing more, so it never applies the entry, and learns of its removal by redialing.
+        with trio.CancelScope() as proposing:
+            async with in_background(cancel_when_reported):
+                return await caller.propose_change(MemberCommand.REMOVE, caller.call.message)
+        remaining = [member.message() for member in node.members() if member.id != node.member_id]
+        return Reply(0, [rpc.MemberListResponse(members=remaining).SerializeToString()])
 
     async def _wait_until_last_voter_has_saved(self) -> None:
         """Wait until the only remaining voter has saved an applied removal, or raise TIMEOUT.
