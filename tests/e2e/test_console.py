@@ -303,6 +303,10 @@ import('/ui/scripts/api.js').then(async (api) => {
 
 @pytest.mark.parametrize(("gap_ms", "outcome"), [(30_000, 5), (90_000, "failed")])
 def test_response_may_take_any_time_while_it_keeps_arriving(
-    page: Browser, gap_ms: int, outcome: object
+    cluster: Cluster, browser: Browser, gap_ms: int, outcome: object
 ) -> None:
-    assert page.evaluate(f"(gap => {SLOW_BODY.strip()})({gap_ms})") == outcome
+    # Not the fixture ``page``: it waits for the members, which need a login once a test has enabled auth.
+    browser.open("about:blank")
+    browser.open(f"http://{cluster.members[0].endpoint}/ui")
+    browser.wait("location.pathname.startsWith('/ui') && document.readyState === 'complete'")
+    assert browser.evaluate(f"(gap => {SLOW_BODY.strip()})({gap_ms})") == outcome
