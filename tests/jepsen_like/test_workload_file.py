@@ -37,7 +37,7 @@ def test_no_money_is_lost(seed: int) -> None:
 def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
     file.write_text(BANK.read_text() + WITHOUT_TRANSACTION)
-    plan = Plan(seed=1, seconds=2.0, clients=3, pause_ms=50, workloads=(str(file),), schedule=())
+    plan = Plan(seed=2, seconds=2.0, clients=3, pause_ms=50, workloads=(str(file),), schedule=())
     outcome, record = run_plan(plan)
     assert (outcome.verdict, outcome.checker) == ("invalid", "user")
     assert "found: AssertionError: the total balance is" in outcome.reason

@@ -117,7 +117,7 @@ def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, cra
 def test_injected_power_losses_produce_torn_records() -> None:
     """Guard against the tests above passing vacuously."""
     torn = 0
-    for seed in range(120):
+    for seed in range(240):
         trial = CrashRun(seed)
         trial.sim.run(trial.run, "sync", 1 + seed % 12, 0)
         assert trial.recovered is not None
