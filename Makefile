@@ -55,7 +55,7 @@ NIGHTLY_MINUTES ?= 30
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
-	@echo "make fast           lint and the quick tests: Python only, under a minute"
+	@echo "make fast           lint and the quick tests: Python only, a few minutes on two cores"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
 	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also guides and long searches"
 	@echo "make simulate-packages  run published Python servers, queues and clusters in the simulator, under faults"
