@@ -288,7 +288,7 @@ hypothesis-zoo: $(VENV)/.run-installed
 	$(BIN)/python -m tercet.jepsen_like.zoo.hypothesis_search $(ZOO_ARGS)
 
 simulate-zoo: $(VENV)/.run-installed
-	$(BIN)/python -m tests.jepsen_like.testing.systems $(ZOO_ARGS)
+	$(BIN)/python -m tests.sim.search.systems $(ZOO_ARGS)
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:

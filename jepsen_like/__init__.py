@@ -11,7 +11,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     testing
     real
     campaign
-    checkers  shrink
+    checkers
     workloads
     history  mutations  file_hints
 """

@@ -1,12 +1,13 @@
 """Deterministic simulation: a virtual clock, network and disks, driven by a seed and a fault schedule.
 
-This package runs one simulation or one model check, and checks members from the inside. Workloads, checkers
-of client histories, and searches over many simulated runs belong in ``jepsen_like``.
+This package runs simulations and model checks, checks members from the inside, and implements
+``tercet.simulate``. Workloads, checkers of client histories, and campaigns belong in ``jepsen_like``.
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
+    search
     model  testbed  run  commands
-    schedules  simulation
+    schedules  shrink  simulation
     checkers  host_os  trace_recorder
     faults
     cluster  timeline

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import msgspec
 
-__all__ = ["Checker", "PropertyViolation", "Violation"]
+__all__ = ["Checker", "NothingToCheck", "PropertyViolation", "Violation"]
 
 
 class Checker(StrEnum):
@@ -50,6 +50,10 @@ class Violation(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.property}{f' on {self.host}' if self.host else ''}: {self.detail}"
+
+
+class NothingToCheck(ValueError):
+    """No call of a history has succeeded. A simulated test discards such a run, as ``assume`` does."""
 
 
 class PropertyViolation(AssertionError):

@@ -19,7 +19,6 @@ from tercet.core.v2 import store as v2_store
 from tercet.core.wire import peer
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign import bridge_runs, concrete, design, guided, plan
-from tercet.jepsen_like.testing import crash_search, distinct_failures, placement, search, shrinking
 from tercet.jepsen_like.workloads.features import base as feature_base
 from tercet.net import (
     channel,
@@ -104,6 +103,7 @@ from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.servers import lockstep, relay
 from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
 from tercet.sim.model.lab.scenarios import store as store_scenarios
+from tercet.sim.search import crash_search, distinct_failures, placement, search, shrinking
 from tercet.sim.testbed import call_log
 from tercet.sim.world import backend as simulated_backend
 from tercet.sim.world import user_code

@@ -17,9 +17,9 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from tercet.sim.shrink import Shrunk
 from tercet.sim.violation import Checker, Violation
 
-from ..shrink import Shrunk
 from .concrete import find_concrete
 from .dask_pool import DaskPool
 from .guided import GuidedSearch

@@ -1,6 +1,6 @@
 """Minimize a failing plan by delta debugging: its workloads, faults, clients, operations and knobs.
 
-The passes for faults are in ``jepsen_like.shrink``. Runs stop shortly after the time of the known violation.
+The passes for faults are in ``sim.shrink``. Runs stop shortly after the time of the known violation.
 
 A workload generates its operations as it runs, so they cannot be removed from a list. The shrinker instead
 makes workloads idle during intervals of decreasing length, which keeps the others near their times.
@@ -15,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from ..shrink import Shrinker, Shrunk, replaced, simpler_faults
+from tercet.sim.shrink import Shrinker, Shrunk, replaced, simpler_faults
+
 from ..workloads.recorder import Activity, Idle
 from .plan import Plan, RunResult, without_impossible_faults
 

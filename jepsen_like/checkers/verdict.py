@@ -15,14 +15,10 @@ import msgspec
 
 from ..history.format import Operation, Watch
 
-__all__ = ["EXIT_CODES", "Budget", "Limits", "NothingToCheck", "Status", "Verdict", "worst"]
+__all__ = ["EXIT_CODES", "Budget", "Limits", "Status", "Verdict", "worst"]
 
 Status: TypeAlias = Literal["valid", "invalid", "unknown"]
 EXIT_CODES: dict[str, int] = {"valid": 0, "invalid": 1, "unknown": 2}
-
-
-class NothingToCheck(ValueError):
-    """No call of a history has succeeded. A simulated test discards such a run, as ``assume`` does."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):

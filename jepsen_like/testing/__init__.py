@@ -1,5 +1,4 @@
-"""Simulation testing for users' Trio code: find a failure, shrink it, report it and replay it.
+"""Jepsen's tools for users' tests: ``tercet.History``, ``tercet.strategies`` and ``tercet.LocalCluster``.
 
-This is the implementation of ``tercet.simulate`` and ``tercet.strategies``. The simulated hosts belong in
-``sim.testbed`` and ``sim.host_os``.
+``tercet.simulate``, with its search and its runner, belongs in ``sim.search``.
 """

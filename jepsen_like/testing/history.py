@@ -33,7 +33,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.sim.testbed.client_calls import format_call, format_value, report_call
 from tercet.sim.timeline import CallEvent
-from tercet.sim.violation import PropertyViolation
+from tercet.sim.violation import NothingToCheck, PropertyViolation
 from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..checkers.choices import choose, explore
@@ -41,7 +41,7 @@ from ..checkers.greedy import search_greedily
 from ..checkers.instances import copier, fingerprint
 from ..checkers.linearizable import check_linearizable
 from ..checkers.models import IMPOSSIBLE, MODELS, Impossible, State, register_state
-from ..checkers.verdict import Budget, Limits, NothingToCheck, Verdict
+from ..checkers.verdict import Budget, Limits, Verdict
 from ..history.format import Operation, Outcome, Term
 
 __tracebackhide__ = True  # pytest shows only the test's frames

@@ -18,6 +18,7 @@ from tercet.sim.cluster import member_names
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, describe_schedule
 from tercet.sim.faults.client_faults import client_names
 from tercet.sim.faults.knobs import generate_knobs
+from tercet.sim.search.hypothesis_calls import target_coverage
 from tercet.sim.violation import PropertyViolation, Violation
 
 from ..campaign.explanations import explain_verdict
@@ -26,7 +27,6 @@ from ..campaign.plan import Plan, Record, RunResult, run_plan, timeline_of
 from ..history.format import Operation
 from ..workloads.scripted import Script, Step
 from .history import require_decided
-from .hypothesis_calls import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 

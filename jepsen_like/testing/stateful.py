@@ -29,12 +29,12 @@ from tercet.sim.cluster import Cluster, member_names
 from tercet.sim.engine.escape_guard import harness
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.host_os.isolation.loop_thread import context_for_thread
+from tercet.sim.search.failure_report import format_test_timeline
+from tercet.sim.search.hypothesis_calls import target_coverage
 from tercet.sim.testbed.world import SimulatedWorld
 
 from . import strategies
-from .failure_report import format_test_timeline
 from .history import History
-from .hypothesis_calls import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.cluster import member_names
 from tercet.sim.faults.catalog import KINDS, Environment, Fault, Schedule, generate_fault, parse_kinds
+from tercet.sim.search.placement import DrawnRandom, weighted_kinds
 
 from ..workloads.generator import GENERATORS
-from .placement import DrawnRandom, weighted_kinds
 from .scripted import ClusterConfig, Step, Workload
 
 __all__ = ["clusters", "fault_schedules", "faults", "workloads"]

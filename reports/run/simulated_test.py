@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.jepsen_like.testing.failure_report import format_fault_count, format_source, pending_waits
-from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
+from tercet.sim.search.failure_report import format_fault_count, format_source, pending_waits
+from tercet.sim.search.runs import SimulationResult
 from tercet.sim.timeline import (
     CallEvent,
     CrashEvent,

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from tercet.jepsen_like.history.format import Operation
     from tercet.jepsen_like.testing.history import History
     from tercet.jepsen_like.testing.local_cluster import LocalCluster
-    from tercet.jepsen_like.testing.simulate import simulate
     from tercet.net.client.client import Client
     from tercet.net.client.conflict import Conflict
     from tercet.net.client.connect import connect
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
     from tercet.net.statemachine.errors import StateMachineError
     from tercet.net.statemachine.table import Table
     from tercet.sim.faults.kind import Fault
+    from tercet.sim.search.simulate import simulate
     from tercet.sim.testbed.host import SimulatedHost
     from tercet.sim.testbed.world import SimulatedWorld
     from tercet.sim.violation import PropertyViolation
@@ -127,7 +127,7 @@ _EXPORTS = {
     "jepsen_like.testing.history": ("History",),
     "sim.violation": ("PropertyViolation",),
     "jepsen_like.testing.local_cluster": ("LocalCluster",),
-    "jepsen_like.testing.simulate": ("simulate",),
+    "sim.search.simulate": ("simulate",),
     "net.client.rpc.errors": (
         "ClusterMismatch",
         "ClusterRestored",

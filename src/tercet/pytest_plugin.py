@@ -22,7 +22,7 @@ import pytest
 
 if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
-    from tercet.jepsen_like.testing.runner import PytestSession
+    from tercet.sim.search.runner import PytestSession
 
 __all__ = [
     "disable_assert_rewriting",
@@ -179,7 +179,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Register each simulated test with Hypothesis, now that all of its decorators have been applied."""
     test = getattr(item, "obj", None)
     if hasattr(test, "tercet_simulation"):
-        from tercet.jepsen_like.testing.simulate import register_with_hypothesis
+        from tercet.sim.search.simulate import register_with_hypothesis
 
         function = getattr(test, "__func__", test)  # a test in a class is a bound method
         register_with_hypothesis(function)
@@ -206,9 +206,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     simulation = _simulation_of(item)
     if simulation is None:
         return
-    from tercet.jepsen_like.testing.budget import Shard
-    from tercet.jepsen_like.testing.summary import Summary
     from tercet.sim.host_os import patches
+    from tercet.sim.search.budget import Shard
+    from tercet.sim.search.summary import Summary
 
     patches.prepare()
     option = item.config.getoption
@@ -243,10 +243,10 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
     """
     from multiprocessing.connection import Connection
 
-    from tercet.jepsen_like.testing.fixtures import Fixtures
-    from tercet.jepsen_like.testing.fork_server import ForkServer
-    from tercet.jepsen_like.testing.progress_line import ProgressLine
-    from tercet.jepsen_like.testing.runner import PytestSession
+    from tercet.sim.search.fixtures import Fixtures
+    from tercet.sim.search.fork_server import ForkServer
+    from tercet.sim.search.progress_line import ProgressLine
+    from tercet.sim.search.runner import PytestSession
 
     option = item.config.getoption
     session = PytestSession(

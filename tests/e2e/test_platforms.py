@@ -52,7 +52,7 @@ NOT_ON_WINDOWS = {"trio.lowlevel.FdStream", "trio.open_unix_socket", "select.sel
 #: Modules that manage processes. They run only after ``require_unix``, but Windows imports them.
 UNIX_ONLY = (
     "net/cli/cluster/", "net/real/user_code.py", "net/real/watchdog.py",
-    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py", "jepsen_like/testing/fork_server.py",
+    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py", "sim/search/fork_server.py",
     "jepsen_like/bench/failover.py", "sim/host_os/commands/subprocesses.py",
 )  # fmt: skip
 #: These use ``os.open`` for text, where newline translation is harmless.
@@ -75,7 +75,7 @@ ALLOWED |= {
 ALLOWED |= {
     "sim/host_os/commands/output.py: os.open",
     "sim/host_os/fs/procfs.py: /proc",
-    "jepsen_like/testing/fork_server.py: /proc",
+    "sim/search/fork_server.py: /proc",
 }
 #: Simulated servers raise an error on other systems before these modules run.
 ALLOWED |= {

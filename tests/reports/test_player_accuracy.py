@@ -12,8 +12,6 @@ import pytest
 
 import tercet
 from tercet.core.trace import Conditions, Note, Trace, read_trace
-from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.lessons.lesson import course, load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, play_of
@@ -22,6 +20,8 @@ from tercet.reports.player.what_if import Branch, WhatIfRequest, what_if
 from tercet.reports.trace.text import lines_of
 from tercet.reports.trace.view import view_of
 from tercet.sim.model.transcript.messages import MessageTracker
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.timeline import NoteEvent
 
 from .browser import Browser, needs_browser

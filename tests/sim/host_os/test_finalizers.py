@@ -23,7 +23,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.jepsen_like.testing.runs import NotAwaited
+from tercet.sim.search.runs import NotAwaited
 from tercet.sim.testbed.world import SimulatedWorld
 
 pytestmark = pytest.mark.filterwarnings("error")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import tercet
-from tercet.jepsen_like.testing.plan import read_plan
+from tercet.sim.search.plan import read_plan
 from tercet.sim.testbed.world import SimulatedWorld
 
 

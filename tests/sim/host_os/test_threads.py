@@ -26,12 +26,12 @@ import trio
 import trio.lowlevel
 
 import tercet
-from tercet.jepsen_like.testing.plan import TestPlan, read_plan
-from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.preemption import Preempt, Preemptor
 from tercet.sim.host_os.process.thread_locks import Deadlock
+from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
 from .thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import tercet
-from tercet.jepsen_like.testing.plan import read_plan
+from tercet.sim.search.plan import read_plan
 
 
 def received(faults: str) -> tuple[list[tuple[bytes, float]], list[str]]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tercet.jepsen_like.testing.plan import read_plan
+from tercet.sim.search.plan import read_plan
 
 
 def finds(error: Any, match: str, *, faults_max: int) -> Callable[[Any], Callable[[], None]]:

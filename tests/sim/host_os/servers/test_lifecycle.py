@@ -14,12 +14,12 @@ import pytest
 import trio
 
 import tercet
-from tercet.jepsen_like.testing.crash_points import crash_points
-from tercet.jepsen_like.testing.plan import TestPlan
-from tercet.jepsen_like.testing.runs import WorldConfig, run_test
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.servers import lockstep
 from tercet.sim.host_os.servers.programs import ServerError
+from tercet.sim.search.crash_points import crash_points
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.runs import WorldConfig, run_test
 
 needs_servers = pytest.mark.needs("psql", "redis-server", "cc")
 

@@ -13,7 +13,8 @@ from os.path import basename
 from textwrap import wrap
 
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.timeline import (
+
+from ..timeline import (
     FaultEvent,
     PreemptionEvent,
     ProgramCallEvent,
@@ -24,7 +25,6 @@ from tercet.sim.timeline import (
     relevant_events,
     shorten,
 )
-
 from .distinct_failures import DistinctFailure, raising_line
 from .plan import TestPlan
 from .runs import SimulationResult

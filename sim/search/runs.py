@@ -18,12 +18,12 @@ import msgspec
 from msgspec.structs import replace
 
 from tercet.net.statemachine.base import StateMachine
-from tercet.sim.host_os.isolation.watchdog import ProgramHung
-from tercet.sim.host_os.preemption import Preemption, Preemptor
-from tercet.sim.testbed.nemesis import HostIo
-from tercet.sim.testbed.world import SimulatedWorld
-from tercet.sim.timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 
+from ..host_os.isolation.watchdog import ProgramHung
+from ..host_os.preemption import Preemption, Preemptor
+from ..testbed.nemesis import HostIo
+from ..testbed.world import SimulatedWorld
+from ..timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 from .hypothesis_calls import is_rejection, observe_hypothesis_calls
 from .plan import TestPlan
 

@@ -30,13 +30,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
 
-from tercet.sim.host_os import patches
-from tercet.sim.host_os.commands.import_cache import ImportCache, WarmUp
-from tercet.sim.host_os.commands.main import Commands
-from tercet.sim.host_os.kernel import Kernel
-from tercet.sim.host_os.preemption import Preemptor
-from tercet.sim.testbed.world import SavedWorld, SimulatedWorld
-
+from ..host_os import patches
+from ..host_os.commands.import_cache import ImportCache, WarmUp
+from ..host_os.commands.main import Commands
+from ..host_os.kernel import Kernel
+from ..host_os.preemption import Preemptor
+from ..testbed.world import SavedWorld, SimulatedWorld
 from .error_transfer import (
     ClassDescription,
     ErrorDescription,

@@ -20,12 +20,11 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, count, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
-from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Fault
-from tercet.sim.faults.kind import CALL_FAULTS
-from tercet.sim.testbed.nemesis import HostIo
-from tercet.sim.timeline import CrashEvent
-
+from ..engine.seeds import stream
+from ..faults.catalog import Fault
+from ..faults.kind import CALL_FAULTS
+from ..testbed.nemesis import HostIo
+from ..timeline import CrashEvent
 from .runs import SimulationResult
 from .stages import POWER_CUTS
 

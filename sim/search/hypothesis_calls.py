@@ -17,7 +17,7 @@ from hypothesis.errors import InvalidArgument, StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.reporting import with_reporter
 
-from ..checkers.verdict import NothingToCheck
+from ..violation import NothingToCheck
 
 __all__ = [
     "HypothesisCalls",

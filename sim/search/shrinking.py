@@ -22,10 +22,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Fault
-from tercet.sim.host_os.preemption import Preempt
 
+from ..engine.seeds import stream
+from ..faults.catalog import Fault
+from ..host_os.preemption import Preempt
 from ..shrink import shrink_schedule
 from .fork_server import cpu_seconds
 from .plan import TestPlan, sorted_by_time

@@ -16,9 +16,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from itertools import cycle, islice
 from typing import Final, NamedTuple
 
-from tercet.sim.faults.catalog import Fault
-from tercet.sim.faults.kind import CALL_FAULTS
-
+from ..faults.catalog import Fault
+from ..faults.kind import CALL_FAULTS
 from .budget import SearchBudget, Shard
 from .crash_points import (
     CrashPoint,

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import settings
 
 import tercet
-from tercet.jepsen_like.testing.plan import read_plan
+from tercet.sim.search.plan import read_plan
 
 from ...test_pytest_plugin import run_pytest
 

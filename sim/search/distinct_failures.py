@@ -12,10 +12,10 @@ from typing import Final
 import msgspec
 
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.host_os.preemption import ORIGINS, TESTED
-from tercet.sim.testbed.own_code import is_own
-from tercet.sim.timeline import SourceLine
 
+from ..host_os.preemption import ORIGINS, TESTED
+from ..testbed.own_code import is_own
+from ..timeline import SourceLine
 from .runs import SimulationResult
 
 __all__ = ["DistinctFailure", "DistinctFailures", "error_signature", "raising_line"]

@@ -24,7 +24,7 @@ from itertools import islice
 from types import CodeType, FrameType, MemberDescriptorType, TracebackType
 from typing import Any, Final, NamedTuple, cast
 
-from tercet.sim.testbed.own_code import is_own
+from ..testbed.own_code import is_own
 
 __all__ = [
     "ClassDescription",

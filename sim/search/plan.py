@@ -25,9 +25,10 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from tercet.core.suggest import unknown_name_message
-from tercet.sim.faults.catalog import Fault, Schedule
-from tercet.sim.host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
-from tercet.sim.schedules import format_fault, read_fault
+
+from ..faults.catalog import Fault, Schedule
+from ..host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
+from ..schedules import format_fault, read_fault
 
 __all__ = ["FileSystem", "TestPlan", "choose_preemption", "read_plan", "sorted_by_time"]
 

@@ -32,11 +32,11 @@ from hypothesis import is_hypothesis_test
 from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
-from tercet.sim.faults.catalog import Environment, parse_kinds
-from tercet.sim.host_os.preemption import Preempt, Preemption
-from tercet.sim.host_os.servers.programs import require_valid_servers
-from tercet.sim.schedules import require_valid_schedule
 
+from ..faults.catalog import Environment, parse_kinds
+from ..host_os.preemption import Preempt, Preemption
+from ..host_os.servers.programs import require_valid_servers
+from ..schedules import require_valid_schedule
 from .budget import Shard
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak

@@ -15,9 +15,9 @@ import pytest
 import trio
 
 import tercet
-from tercet.jepsen_like.testing.failure_report import pending_waits
-from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import WorldConfig, run_test
+from tercet.sim.search.failure_report import pending_waits
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.timeline import RequestEvent
 
 pytestmark = pytest.mark.needs("psql", "redis-server", "cc")

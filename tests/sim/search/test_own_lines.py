@@ -17,9 +17,9 @@ import trio
 from hypothesis import settings
 
 import tercet
-from tercet.jepsen_like.testing import search
-from tercet.jepsen_like.testing.plan import TestPlan
-from tercet.jepsen_like.testing.runs import WorldConfig, run_test
+from tercet.sim.search import search
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.runs import WorldConfig, run_test
 
 #: Like a database, it makes its calls from many lines.
 LIBRARY = "from pathlib import Path\ndef save(name):\n" + "    Path(name).write_text('x')\n" * 10

@@ -42,9 +42,8 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from msgspec.structs import replace
 
-from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule
-
+from ..engine.seeds import stream
+from ..faults.catalog import Schedule
 from .budget import SearchBudget, Shard
 from .crash_search import CrashSearch
 from .distinct_failures import DistinctFailures, error_signature

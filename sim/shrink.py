@@ -2,7 +2,7 @@
 
 Simulation is deterministic, so one run decides whether a smaller plan fails in the same way. Each pass tries
 one kind of reduction, and the passes repeat until none succeeds or the budget is spent. This module works on
-any plan with a schedule. ``campaign.shrink`` adds the passes for workloads and knobs.
+any plan with a schedule. Campaigns add the passes for workloads and knobs.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from tercet.sim.ddmin import ddmin
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule
+from .ddmin import ddmin
+from .faults.catalog import KINDS, Fault, Schedule
 
 __all__ = ["HasSchedule", "Shrinker", "Shrunk", "faults_of", "replaced", "shrink_schedule", "simpler_faults"]
 

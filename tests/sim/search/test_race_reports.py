@@ -21,12 +21,12 @@ from hypothesis import settings
 from msgspec.structs import replace
 
 import tercet
-from tercet.jepsen_like.testing import search
-from tercet.jepsen_like.testing.budget import SearchBudget
-from tercet.jepsen_like.testing.failure_report import format_failure
-from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.run.simulated_test import render_test_page
+from tercet.sim.search import search
+from tercet.sim.search.budget import SearchBudget
+from tercet.sim.search.failure_report import format_failure
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.timeline import (
     CrashEvent,
     FaultEvent,

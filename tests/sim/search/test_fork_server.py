@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import tercet
-from tercet.jepsen_like.testing.error_transfer import describe_error, exception_classes, rebuild_error
-from tercet.jepsen_like.testing.progress_line import ProgressLine
+from tercet.sim.search.error_transfer import describe_error, exception_classes, rebuild_error
+from tercet.sim.search.progress_line import ProgressLine
 
 PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
 

@@ -16,10 +16,10 @@ import pytest
 import trio
 
 import tercet
-from tercet.jepsen_like.testing.failure_report import format_failure
-from tercet.jepsen_like.testing.plan import read_plan
-from tercet.jepsen_like.testing.runs import SimulationResult, WorldConfig, run_test
 from tercet.reports.run.simulated_test import render_test_page
+from tercet.sim.search.failure_report import format_failure
+from tercet.sim.search.plan import read_plan
+from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed import traffic
 from tercet.sim.timeline import FaultEvent, ProgramCallEvent, RequestEvent, TimelineEvent, relevant_events
 

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.engine.escape_guard import Escape
 
+from ..engine.escape_guard import Escape
 from .plan import TestPlan
 from .runs import RunPlan, SimulationResult
 

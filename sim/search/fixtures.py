@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from tercet.sim.host_os import patches
+from ..host_os import patches
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 

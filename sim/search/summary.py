@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Final
 
-from tercet.sim.timeline import SourceLine
-
+from ..timeline import SourceLine
 from .crash_points import CrashPoint
 from .runs import SimulationResult
 from .stages import POWER_CUTS

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from hypothesis.errors import FailedHealthCheck, Unsatisfiable
 
 import tercet
-from tercet.jepsen_like.testing.earlier_runs import StateLeaked
-from tercet.jepsen_like.testing.plan import TestPlan, read_plan
-from tercet.jepsen_like.testing.runs import SimulationResult
-from tercet.jepsen_like.testing.shrinking import shrink
-from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.search.earlier_runs import StateLeaked
+from tercet.sim.search.plan import TestPlan, read_plan
+from tercet.sim.search.runs import SimulationResult
+from tercet.sim.search.shrinking import shrink
+from tercet.sim.search.simulate import register_with_hypothesis
 
 
 @settings(max_examples=5)
@@ -356,7 +356,7 @@ def test_long_timeline_keeps_early_faults_and_the_calls_that_contradict_each_oth
 
 
 def test_shrinking_makes_no_run_after_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tercet.jepsen_like.testing.shrinking._SHRINK_CPU_SECONDS", -1.0)
+    monkeypatch.setattr("tercet.sim.search.shrinking._SHRINK_CPU_SECONDS", -1.0)
     plan = TestPlan(7, (Fault(0, "pause", 9, ("c1",)),))
     failed = SimulationResult(plan=plan, error=ValueError(), digest="", seconds=1, hosts=("c1",), timeline=[])
     assert shrink(lambda plan: pytest.fail("a run was made"), failed) is failed

@@ -37,11 +37,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, split_dns
-from tercet.sim.faults.kind import CALL_FAULTS, DNS
-from tercet.sim.testbed.nemesis import HostIo
-
+from ..engine.seeds import stream
+from ..faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, split_dns
+from ..faults.kind import CALL_FAULTS, DNS
+from ..testbed.nemesis import HostIo
 from .plan import sorted_by_time
 from .runs import SimulationResult
 
