@@ -1,4 +1,4 @@
-"""The table of everything that a run replaces, and the code that installs and restores it.
+"""Install the stand-ins of ``stand_ins`` for a run, and restore the originals afterwards.
 
 A replaced function calls its stand-in only in the thread that has the turn. Other threads, and references
 that outlive the run, get the real behavior. ``sim.engine.escape_guard`` rejects the remaining system calls.
@@ -12,67 +12,53 @@ run. In the body of ``harness()``, all calls reach the real system.
 
 from __future__ import annotations
 
-import dbm.dumb
 import gc
 import importlib._bootstrap
-import logging
 import os
 import pkgutil
-import random
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import cache, partial, update_wrapper
-from itertools import count
 from types import FunctionType, MethodDescriptorType
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
 
 import trio
 
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
-from ..world.host import ProcessDied
+from ..engine.escape_guard import harness, is_guarded_thread
 from . import trio_api
-from .commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
 from .commands.main import current_commands
 from .databases import sqlite
-from .fs import directories, file_objects, files, locks, memory_map, metadata
-from .io import buffering, descriptors, polling
+from .fs import file_objects
+from .io import descriptors
 from .isolation import mocking
 from .isolation.barrier import Barrier, supervisor_connection
 from .isolation.loop_thread import LoopThread
-from .isolation.real_calls import unlisted_calls
 from .isolation.rebinding import Reference, ReferenceFinder
 from .isolation.watchdog import watch
-from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
-from .network import sockets, tls
+from .kernel import Kernel, end_call
 from .process import (
-    alarms,
     environment,
-    family,
     finalizers,
     hashes,
-    queries,
-    shutdown,
-    signals,
     thread_locks,
-    threads,
 )
-from .servers import libpq
+from .stand_ins import (
+    ADAPTERS,
+    MAY_USE_REAL_FILES,
+    STABLY_HASHED_CLASSES,
+    STAND_INS,
+    SYSTEM_MODULE,
+    ClassStandIn,
+    ConditionalStandIn,
+    FreshValue,
+    stand_ins_by_name,
+)
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["STAND_INS", "installed", "prepare", "remove_leftovers"]
+__all__ = ["installed", "prepare", "remove_leftovers"]
 
-#: Code that uses the real disk on behalf of the test runner or of Tercet itself.
-_REAL_DISK_USERS: Final = (
-    "_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem",
-    "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
-)  # fmt: skip
-_IMPORT_SYSTEM: Final = ("importlib._bootstrap", "_frozen_importlib")
-#: The built-in module whose functions ``os`` exports. Programs can also call them there.
-_SYSTEM_MODULE: Final = sys.modules[os.name]
 #: The sets in ``os`` in which programs look up whether a function supports an argument.
 _CAPABILITIES: Final = (
     "supports_dir_fd",
@@ -82,195 +68,9 @@ _CAPABILITIES: Final = (
 )
 #: The keywords under which a call can pass its first argument.
 _FIRST_ARGUMENT_NAMES: Final = ("fd", "file", "path")
-_C_INT_LIMIT: Final = 1 << 31  # a larger integer is no descriptor
-#: The first host's MAC address, which has the bit for locally administered addresses.
-_FIRST_MAC_ADDRESS: Final = 0x0200_0000_0000
 #: Stands for the value of an attribute or key that does not exist.
 _ABSENT: Final = object()
-_real_call_handlers = logging.Logger.callHandlers
-_real_asctime = time.asctime
 _real_load_module = vars(importlib._bootstrap)["_load_unlocked"]
-
-
-class _ClassStandIn(NamedTuple):
-    """A class that replaces another one. Its ``__new__`` serves the callers outside the simulation."""
-
-    value: type
-
-
-class _FreshValue(NamedTuple):
-    """Module state that each run creates anew."""
-
-    create: Callable[[], object]
-
-
-class _ConditionalStandIn(NamedTuple):
-    """A stand-in for the calls whose arguments satisfy ``applies``. The others are real."""
-
-    applies: Callable[[tuple[Any, ...]], bool]
-    stand_in: Callable[..., Any]
-
-
-def _has_simulated_descriptor(args: tuple[Any, ...]) -> bool:
-    """Return whether a call's first argument is a simulated descriptor, or an object that has one."""
-    if not args:
-        return False
-    number = args[0].fileno() if hasattr(args[0], "fileno") else args[0]
-    return isinstance(number, int) and FIRST_DESCRIPTOR <= number < _C_INT_LIMIT
-
-
-def _has_simulated_path(args: tuple[Any, ...]) -> bool:
-    """Return whether a call whose first argument is a path or a descriptor acts on the simulated disk."""
-    if args and isinstance(args[0], int):
-        return _has_simulated_descriptor(args)
-    return _is_called_by_a_program()
-
-
-def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
-    """Return whether ``os.getcwd`` reports the simulated working directory, and not the real one.
-
-    A simulated program gets the simulated directory, while pytest and the import system get the real one. In
-    a process that was started with a command line, every caller gets the simulated one, because imports must
-    find modules relative to it.
-
-    ``args`` is unused. Every such predicate receives the arguments of the call.
-    """
-    return current_commands().is_in_command or _is_called_by_a_program()
-
-
-def _has_simulated_descriptor_or_caller(args: tuple[Any, ...]) -> bool:
-    """Return whether a call has a simulated descriptor, or comes from a simulated program."""
-    return _has_simulated_descriptor(args) or _is_called_by_a_program()
-
-
-def _opens_code_for_a_program(args: tuple[Any, ...]) -> bool:
-    """Return whether a simulated program calls ``io.open_code``, and not the import system."""
-    caller = sys._getframe(2)  # above this function and ``replacement``
-    return not file_objects.is_importer(caller) and _is_called_by_a_program()
-
-
-def _is_called_by_a_program() -> bool:
-    """Return whether a simulated program has called the replaced function, perhaps through a library.
-
-    The result is False for the test runner and the import system, which need the real disk.
-    """
-    # Start at the caller of the replaced function. That skips three frames: this function, the predicate that
-    # has called it, and the wrapper that ``_replacement`` has created.
-    frame: Any = sys._getframe(3)
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if module.startswith(_REAL_DISK_USERS):  # such as pytest or coverage
-            return False
-        if module.startswith(_IMPORT_SYSTEM) and file_objects.is_importer(frame):
-            return False
-        # The standard library and this package only pass calls on, so look further out for their caller.
-        is_standard_library = module.partition(".")[0] in sys.stdlib_module_names
-        if not is_standard_library and not module.startswith(__package__):
-            return True
-        frame = frame.f_back
-    # The stack has only such frames, as in a thread whose target is a function of the standard library.
-    return True
-
-
-def _is_in_command(args: tuple[Any, ...]) -> bool:
-    """Return whether the caller is a program that was started as a command, and has its own modules."""
-    return current_commands().is_in_command
-
-
-def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
-    """Return whether the function that is passed to ``atexit`` belongs to the simulated process.
-
-    All do, except the exit handler of ``weakref``, which also finalizes the objects of the real process.
-    """
-    exit_handler = args[0]
-    return getattr(exit_handler, "__module__", "") != "weakref"
-
-
-#: If one of these predicates is false, the caller is entitled to the real disk.
-_MAY_USE_REAL_FILES: Final = (
-    _has_simulated_path,
-    _has_simulated_directory,
-    _has_simulated_descriptor_or_caller,
-    _opens_code_for_a_program,
-)
-_if_simulated_descriptor = partial(_ConditionalStandIn, _has_simulated_descriptor)
-#: Unlike the one above, this also applies when a simulated program passes a real descriptor.
-_if_program_calls = partial(_ConditionalStandIn, _has_simulated_descriptor_or_caller)
-_if_simulated_path = partial(_ConditionalStandIn, _has_simulated_path)
-
-
-def _rejecting(name: str, reason: str) -> Callable[..., Any]:
-    """Return a stand-in for the function ``name`` that raises ``Escape`` with ``reason``."""
-    return lambda *_, **__: refuse(name, reason)
-
-
-def _rejecting_each(names: str, reason: str) -> dict[str, Callable[..., Any]]:
-    """Return the entries of ``STAND_INS`` that reject the functions ``names``, separated by spaces."""
-    return {name: _rejecting(name, reason) for name in names.split()}
-
-
-def _returns(value: object) -> Callable[..., object]:
-    """Return a stand-in that ignores its arguments and returns ``value``."""
-    return lambda *_, **__: value
-
-
-def _initialize_mime_types(files: Any = None) -> None:
-    """Stand in for ``mimetypes.init``, which loads the system's tables of types and the additional ``files``.
-
-    The system's tables come from the real disk. Only the first run in a real process loads them, so simulated
-    calls would make that run differ from later ones. ``files`` are the program's, and on the simulated disk.
-    """
-    mimetypes = sys.modules["mimetypes"]
-    needs_system_tables = files is None or not mimetypes.inited
-    if needs_system_tables:
-        with harness():  # in this block, each replaced function acts as the original, so this is no recursion
-            mimetypes.init()
-    if files is not None:
-        # Call the original outside ``harness``, so that it opens ``files`` on the simulated disk.
-        real_init = mimetypes.init.__wrapped__
-        real_init(files)
-
-
-def _in_seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
-    """Convert a function that reads a clock in nanoseconds into one that reads it in seconds."""
-    return lambda *args: read_ns(*args) / 1e9
-
-
-def _asctime(*fields: Any) -> str:
-    """Stand in for ``time.asctime``, whose default is the current time of the caller's host."""
-    if not fields:
-        return _real_asctime(time.localtime())
-    return _real_asctime(*fields)
-
-
-def _process_times() -> os.times_result:
-    """Stand in for ``os.times``. Both the user time and the elapsed time are the host's monotonic time."""
-    now = time.monotonic()
-    return os.times_result((now, 0.0, 0.0, 0.0, now))
-
-
-def _call_log_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Stand in for ``Logger.callHandlers``, and also add the record to the run's timeline.
-
-    A killed process still runs its ``finally`` blocks, which a real one would not, so drop its records.
-    """
-    state = None
-    with suppress(ProcessDied):  # raised if the caller belongs to no process
-        process = current_process()
-        if not process.alive:
-            return
-        current_kernel().on_log(process.host.name, record)
-        state = current_kernel().state()
-    if state is None:
-        _real_call_handlers(logger, record)
-        return
-
-    # A handler may print the record. The flag keeps that output from entering the timeline a second time.
-    state.is_logging = True
-    try:
-        _real_call_handlers(logger, record)
-    finally:
-        state.is_logging = False
 
 
 def _load_module(spec: Any) -> object:
@@ -296,7 +96,7 @@ def _adapt_private_copy(name: str, module: Any) -> None:
 
     A *command* is a Python program that a simulated host runs. It imports its own copies of modules.
     """
-    adapt = _ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
+    adapt = ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
     if adapt is not None:
         adapt(module)
     else:
@@ -312,7 +112,7 @@ def _patch_private_copy(package: str) -> None:
         owner_name, _, attribute = qualified_name.rpartition(".")
         with suppress(ImportError, AttributeError):  # this version of the package lacks the name
             owner = pkgutil.resolve_name(owner_name)  # a module or a class
-            if isinstance(stand_in, _FreshValue):  # a variable, for which each run gets a new value
+            if isinstance(stand_in, FreshValue):  # a variable, for which each run gets a new value
                 value = stand_in.create()
             else:
                 value = _replacement_of(getattr(owner, attribute), stand_in)
@@ -330,295 +130,6 @@ def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
     return packages
 
 
-#: By the name of a module, the function that changes a command's copy of it, in place of ``STAND_INS``.
-_ADAPTERS: Final = multiprocess.ADAPTERS | gunicorn_workers.ADAPTERS
-_REASON_NEEDS_COMMAND: Final = (
-    "a function shares its modules with the test; run this program as a command, such as 'python -m app'"
-)
-_REASON_REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
-_REASON_OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
-
-#: The stand-ins, by qualified name. Several names in one key share the stand-in. A name is skipped if the
-#: platform lacks it, or if it belongs to a third-party package that has not been imported.
-STAND_INS: Final[Mapping[str, Any]] = {
-    # Clocks. ``environment.host_dates`` covers ``datetime`` and the other functions of ``time``.
-    "time.time_ns": environment.wall_ns,
-    "time.time": _in_seconds(environment.wall_ns),
-    "time.monotonic_ns time.perf_counter_ns time.process_time_ns": environment.monotonic_ns,
-    "time.thread_time_ns": environment.monotonic_ns,
-    "time.monotonic time.perf_counter time.process_time time.thread_time": _in_seconds(
-        environment.monotonic_ns
-    ),
-    "time.clock_gettime_ns": environment.clock_ns,
-    "time.clock_gettime": _in_seconds(environment.clock_ns),
-    "time.ctime": lambda seconds=None: _real_asctime(time.localtime(seconds)),
-    "time.asctime": _asctime,
-    "os.times": _process_times,
-    "time.sleep": threads.sleep,
-    # Entropy and identity
-    "os.urandom os.getrandom random._urandom ssl.RAND_bytes": environment.urandom,
-    "random.Random.seed": environment.seed_generator,
-    "random.seed": partial(environment.seed_generator, random._inst),
-    "uuid.uuid1": environment.time_based_uuid,
-    "uuid.getnode": lambda: _FIRST_MAC_ADDRESS + current_process().host.index,
-    "os.getpid": environment.process_id,
-    "os.getppid": family.parent_id,
-    "os.uname": environment.uname,
-    "platform.node": lambda: current_process().host.name,
-    "os.sched_yield": lambda: threads.sleep(0),
-    "socket.gethostname": lambda: current_process().host.name,
-    # Queries about the machine
-    "platform._uname_cache platform._os_release_cache": _FreshValue(lambda: None),
-    "platform._platform_cache": _FreshValue(dict),
-    "platform._Processor.get": _returns(""),  # unknown, as on Debian
-    "platform._syscmd_file": queries.describe_executable,
-    "ctypes.util._findSoname_ldconfig": queries.find_shared_library,
-    "ctypes.util._findLib_gcc ctypes.util._findLib_ld": _returns(None),  # as without a compiler
-    "mimetypes.init": _initialize_mime_types,
-    "os.cpu_count os.process_cpu_count": _returns(queries.CPU_COUNT),
-    "os.sched_getaffinity": queries.of_process(lambda: set(range(queries.CPU_COUNT))),
-    "psutil._pslinux.Process.cpu_affinity_get": lambda process: list(range(queries.CPU_COUNT)),
-    "os.sched_getscheduler": queries.of_process(lambda: 0),  # SCHED_OTHER
-    "os.sched_getparam": queries.of_process(lambda: _SYSTEM_MODULE.sched_param(0)),
-    "os.getpriority": queries.priority,
-    "os.getloadavg": _returns((0.0, 0.0, 0.0)),
-    "os.sysconf": queries.configuration,
-    "resource.getrusage": queries.resource_usage,
-    "socket.if_nameindex": lambda: list(queries.INTERFACES),
-    "socket.if_nametoindex": queries.interface_index,
-    "socket.if_indextoname": queries.interface_name,
-    # The tools with which a test replaces functions
-    **{
-        f"_pytest.monkeypatch.MonkeyPatch.{method}": mocking.undone_after_run(method)
-        for method in ("setattr", "delattr", "setitem", "delitem", "syspath_prepend")
-    },
-    "_pytest.monkeypatch.MonkeyPatch.chdir": mocking.change_directory,
-    "_pytest.monkeypatch.MonkeyPatch.undo": mocking.undo,
-    "unittest.mock._patch.start unittest.mock._patch_dict.start": mocking.start_patch,
-    # Signals and exit handlers
-    "signal.alarm": alarms.alarm,
-    "signal.setitimer": alarms.set_timer,
-    "signal.getitimer": alarms.get_timer,
-    "signal.signal": signals.set_handler,
-    "signal.getsignal": signals.get_handler,
-    "signal.set_wakeup_fd": signals.set_wakeup_descriptor,
-    "signal.siginterrupt": _returns(None),  # Python retries interrupted calls in any case
-    "signal.pause": signals.pause,
-    "signal.pthread_sigmask": signals.set_mask,
-    "signal.sigpending": signals.pending,
-    "signal.sigwait": signals.wait,
-    "signal.raise_signal": signals.raise_signal,
-    "os.kill": signals.kill,
-    "os.killpg": lambda group, number: signals.kill(-group, number),
-    "trio.open_signal_receiver": signals.open_receiver,
-    "atexit.unregister": _ConditionalStandIn(_is_exit_handler_of_a_program, shutdown.unregister),
-    "weakref.finalize.__init__": finalizers.create_finalizer,
-    "importlib._bootstrap._load_unlocked": _load_module,
-    "warnings._showwarnmsg": finalizers.show_warning,
-    "atexit.register": _ConditionalStandIn(_is_exit_handler_of_a_program, shutdown.register),
-    "threading._register_atexit": _ConditionalStandIn(_is_in_command, shutdown.register_before_join),
-    "threading._shutdown": shutdown.end_threads,
-    # Child processes
-    "subprocess.Popen._execute_child": subprocesses.execute_child,
-    "subprocess._active": _FreshValue(list),
-    "asyncio.unix_events.can_use_pidfd": _returns(False),
-    "os.execv os.execve": subprocesses.execute,
-    "os.system": subprocesses.system,
-    "os._exit": children.exit_now,
-    "os.waitpid": family.wait_for_pid,
-    "os.wait": lambda: family.wait_for_pid(-1, 0),
-    "os.wait3": lambda options: os.wait4(-1, options),
-    "os.wait4": lambda pid, options: (*family.wait_for_pid(pid, options), queries.resource_usage(-1)),
-    "os.waitid": family.wait_for_id,
-    "os.getpgid os.getpgrp": signals.group_of,
-    "os.getsid": signals.session_of,
-    "os.setpgid": family.set_group,
-    "os.setpgrp": lambda: family.set_group(0, 0),
-    "os.setsid": family.start_session,
-    **{name: partial(fork_hints.reject_fork, name) for name in fork_hints.FORKING_CALLS},
-    # Threads
-    "threading.Thread.start": threads.start,
-    "threading.Thread.join": threads.join,
-    "threading.Thread.is_alive": threads.is_alive,
-    "concurrent.futures.ThreadPoolExecutor.submit": threads.submit,
-    "_thread.start_new_thread": threads.start_new_thread,
-    "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
-    "ctypes.pythonapi.PyThreadState_SetAsyncExc": threads.set_pending_error,
-    "threading.main_thread": threads.main_thread,
-    "threading.enumerate": threads.list_threads,
-    "threading.active_count": lambda: len(threads.list_threads()),
-    # In addition, ``simulated_locks`` replaces the methods of all locks.
-    "threading.Lock": _ClassStandIn(thread_locks.Lock),
-    "threading._CRLock": _FreshValue(lambda: thread_locks.new_reentrant_lock),
-    "threading._counter concurrent.futures.ThreadPoolExecutor._counter": _FreshValue(
-        lambda: count(1).__next__
-    ),
-    "concurrent.futures.thread._threads_queues": _FreshValue(WeakKeyDictionary),  # Python joins these at exit
-    "logging.Logger.callHandlers": _call_log_handlers,
-    "logging.Logger.addHandler": environment.add_log_handler,
-    # asyncio, only for the order of sets
-    "asyncio.tasks.Task": _FreshValue(lambda: hashes.Task),
-    "asyncio.BaseEventLoop.create_future": lambda loop: hashes.Future(loop=loop),
-    "asyncio.as_completed": hashes.as_completed,
-    # Sockets
-    "socket.socket.__new__": sockets.new_socket,
-    "socket.socketpair": sockets.socketpair,
-    "socket.getaddrinfo": sockets.getaddrinfo,
-    "asyncio.BaseEventLoop.getaddrinfo": sockets.getaddrinfo_on_loop,
-    "socket.getnameinfo": sockets.getnameinfo,
-    "socket.gethostbyname": sockets.gethostbyname,
-    "socket.gethostbyaddr socket.gethostbyname_ex": sockets.gethostbyaddr,
-    "urllib.request.getproxies": dict,  # the machine's proxies are not on the simulated network
-    # TLS
-    "ssl.SSLContext._wrap_socket": tls.BlockingSession,
-    "ssl.SSLContext._wrap_bio": tls.Session,
-    "ssl.SSLContext.load_cert_chain": _if_program_calls(tls.load_cert_chain),
-    "ssl.SSLContext.load_verify_locations": tls.load_verify_locations,
-    "ssl.SSLContext.load_dh_params": tls.load_dh_params,
-    "ssl.SSLContext.set_default_verify_paths": tls.set_default_verify_paths,
-    # Descriptors
-    "select.select": polling.select,
-    "select.poll": polling.new_poll,
-    "select.epoll": _ClassStandIn(polling.Epoll),
-    "selectors.DefaultSelector": _ClassStandIn(polling.EpollSelector),
-    "os.pipe os.pipe2": descriptors.pipe,
-    "os.read": _if_simulated_descriptor(descriptors.read),
-    "os.readv": _if_simulated_descriptor(descriptors.read_into),
-    "os.readinto": _if_simulated_descriptor(lambda fd, buffer: descriptors.read_into(fd, [buffer])),
-    "os.preadv": _if_simulated_descriptor(file_objects.read_into_at),
-    "os.write": _if_program_calls(descriptors.write),
-    "os.writev": _if_program_calls(descriptors.write_parts),
-    "os.sendfile": descriptors.sendfile,
-    "os.copy_file_range": descriptors.copy_file_range,
-    "os.close socket.close": _if_program_calls(descriptors.close),
-    "os.closerange": descriptors.close_range,
-    "os.dup socket.dup": _if_simulated_descriptor(descriptors.dup),
-    "os.dup2": _if_program_calls(descriptors.dup2),
-    "os.set_blocking": _if_simulated_descriptor(descriptors.set_blocking),
-    "os.get_blocking": _if_simulated_descriptor(lambda fd: descriptors.find(fd).blocking),
-    "os.set_inheritable": _if_simulated_descriptor(descriptors.set_inheritable),
-    "os.get_inheritable": _if_simulated_descriptor(descriptors.get_inheritable),
-    "os.isatty": _if_simulated_descriptor(descriptors.isatty),
-    "os.ttyname os.tcgetpgrp os.tcsetpgrp os.get_terminal_size": _if_simulated_descriptor(
-        descriptors.raise_no_terminal
-    ),
-    "fcntl.fcntl": _if_simulated_descriptor(locks.control),
-    "fcntl.ioctl": _if_simulated_descriptor(descriptors.ioctl),
-    **_rejecting_each(
-        "os.splice os.eventfd os.memfd_create os.timerfd_create os.pidfd_open os.openpty os.posix_openpt",
-        "this kind of descriptor is not simulated",
-    ),
-    # Files
-    "builtins.open io.open _io.open": _if_program_calls(file_objects.open_file),
-    "io.open_code _io.open_code": _ConditionalStandIn(_opens_code_for_a_program, file_objects.open_code),
-    "io.FileIO _io.FileIO": _ClassStandIn(file_objects.FileIO),
-    **{f"io.{name} _io.{name}": _ClassStandIn(kind) for name, kind in buffering.BUFFER_CLASSES.items()},
-    "os.open": _if_simulated_path(files.open_descriptor),
-    "os.fsync os.fdatasync": _if_simulated_descriptor(files.fsync),
-    "os.lseek": _if_simulated_descriptor(lambda fd, *where: files.begin_file_call(fd).seek(*where)),
-    "os.pread": _if_simulated_descriptor(lambda fd, *where: files.begin_file_call(fd).read_at(*where)),
-    "os.pwrite": _if_program_calls(file_objects.write_at),
-    "os.pwritev": _if_program_calls(file_objects.write_parts_at),
-    "os.posix_fadvise": _if_simulated_descriptor(file_objects.advise),
-    "os.posix_fallocate": _if_program_calls(file_objects.allocate),
-    "os.truncate os.ftruncate": _if_program_calls(files.truncate),
-    "fcntl.flock": _if_simulated_descriptor(locks.flock),
-    "fcntl.lockf": _if_simulated_descriptor(locks.lockf),
-    "os.sync": files.sync_all,
-    "os.stat": _if_simulated_path(metadata.status),
-    "os.lstat": _if_simulated_path(
-        lambda path, **at: metadata.status(os.fspath(path), **at, follow_symlinks=False)
-    ),
-    "os.fstat": _if_simulated_descriptor(lambda fd: metadata.status(fd)),
-    "os.statvfs os.fstatvfs": _if_simulated_path(metadata.statvfs),
-    "os.pathconf os.fpathconf": _if_simulated_path(metadata.pathconf),
-    "os.access": _if_simulated_path(metadata.access),
-    "os.chmod": _if_simulated_path(metadata.chmod),
-    "os.fchmod": _if_simulated_descriptor(lambda fd, mode: metadata.chmod(fd, mode)),
-    "os.chown": _if_simulated_path(metadata.chown),
-    "os.fchown": _if_simulated_descriptor(lambda fd, uid, gid: metadata.chown(fd, uid, gid)),
-    "os.lchown": _if_simulated_path(partial(metadata.chown, follow_symlinks=False)),
-    "os.utime": _if_simulated_path(metadata.utime),
-    "os.getxattr": _if_simulated_path(metadata.getxattr),
-    "os.setxattr": _if_simulated_path(metadata.setxattr),
-    "os.listxattr": _if_simulated_path(metadata.listxattr),
-    "os.removexattr": _if_simulated_path(metadata.removexattr),
-    "os.umask": metadata.set_umask,
-    "os.listdir": _if_simulated_path(directories.listdir),
-    "os.scandir": _if_simulated_path(directories.scandir),
-    "os.mkdir": _if_simulated_path(directories.mkdir),
-    "os.mknod": _if_simulated_path(directories.mknod),
-    "os.mkfifo": _if_simulated_path(directories.mkfifo),
-    "os.rmdir": _if_simulated_path(directories.rmdir),
-    "os.remove os.unlink": _if_simulated_path(directories.remove),
-    "os.rename os.replace": _if_simulated_path(directories.rename),
-    "os.link": _if_simulated_path(directories.link),
-    "os.symlink": _if_simulated_path(directories.symlink),
-    "os.readlink": _if_simulated_path(directories.readlink),
-    "os.getcwd": _ConditionalStandIn(_has_simulated_directory, directories.getcwd),
-    "os.getcwdb": lambda: os.fsencode(os.getcwd()),
-    "os.chdir": directories.chdir,
-    "os.fchdir": lambda fd: directories.chdir(descriptors.number_of(fd)),
-    "tempfile._name_sequence": _FreshValue(lambda: None),  # has a random generator
-    "tempfile.tempdir": _FreshValue(lambda: "/tmp"),
-    "dbm._defaultmod": _FreshValue(lambda: dbm.dumb),  # for ``shelve``; the other kinds are written in C
-    "dbm._modules": _FreshValue(lambda: {"dbm.dumb": dbm.dumb}),
-    "mmap.mmap": _ClassStandIn(memory_map.MemoryMap),
-    "sqlite3.Connection": _ClassStandIn(sqlite.Connection),
-    "sqlite3.Cursor": _ClassStandIn(sqlite.Cursor),
-    "sqlite3.connect": sqlite.connect,
-    # The drivers that use libpq
-    **{
-        name: libpq.redirecting(name)
-        for name in (
-            "psycopg.connection.conninfo_attempts",
-            "psycopg.connection_async.conninfo_attempts_async",
-            "psycopg2._connect",
-        )
-    },
-    "psycopg.waiting.wait": libpq.in_python("wait_poll"),
-    "psycopg.waiting.wait_connect": libpq.in_python("wait_connect_gen"),
-    "psycopg.waiting._ready": libpq.in_python("_ready_poll"),
-    # Trio
-    "trio.run": trio_api.run,
-    "trio.to_thread.run_sync": trio_api.to_thread,
-    "trio.from_thread.run": trio_api.run,
-    "trio.from_thread.run_sync": trio_api.from_thread_run_sync,
-    "trio.socket.from_stdlib_socket": trio_api.TrioSocket,
-    "trio.lowlevel.in_trio_run": trio_api.in_trio_run,
-    "trio.lowlevel.wait_readable": trio_api.wait_readable,
-    "trio.lowlevel.wait_writable": trio_api.wait_writable,
-    # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
-    **_rejecting_each("os.abort", "it would end the test; use sys.exit"),
-    **_rejecting_each("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
-    **_rejecting_each("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
-    **_rejecting_each(
-        "os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"
-    ),
-    **_rejecting_each("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
-    **_rejecting_each("multiprocessing.process.BaseProcess.start", _REASON_NEEDS_COMMAND),
-    **_rejecting_each("concurrent.futures.process.ProcessPoolExecutor.__init__", _REASON_NEEDS_COMMAND),
-    **_rejecting_each("dbm.ndbm.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
-    **_rejecting_each("dbm.gnu.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
-    **_rejecting_each("uvloop.Loop.__init__", f"{_REASON_OWN_IO}; use asyncio's own event loop"),
-    **_rejecting_each("grpc._channel.Channel.__init__", _REASON_OWN_IO),
-    **_rejecting_each("grpc._server._Server.__init__", _REASON_OWN_IO),
-    **_rejecting_each(
-        "gevent.monkey.patch_all gevent.socket.socket.__init__ eventlet.monkey_patch",
-        "gevent and eventlet are not simulated; run the program with threads or asyncio",
-    ),
-    **_rejecting_each("zmq.Context.__init__", _REASON_OWN_IO),
-    **_rejecting_each("lmdb.open", _REASON_OWN_IO),
-}
-#: Classes of the standard library whose instances programs keep in sets; see ``hashes``.
-_STABLY_HASHED_CLASSES: Final = (
-    "threading.Thread threading.Event queue.Queue concurrent.futures.Future asyncio.tasks._GatheringFuture"
-    " asyncio.StreamReader asyncio.StreamWriter asyncio.Queue asyncio.Event asyncio.BaseTransport"
-    " asyncio.selector_events._SelectorTransport socketserver.BaseRequestHandler"
-    " tercet.sim.host_os.network.sockets.Socket tercet.sim.host_os.trio_api.TrioSocket trio.SocketStream"
-)
-
-
 class _BuiltinLikeFunction(staticmethod):  # type: ignore[type-arg]
     """Wraps a Python function so that it behaves like the built-in function that it replaces.
 
@@ -633,11 +144,11 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere.
 
     Args:
-        stand_in: The simulated version of ``original``. A ``_ConditionalStandIn`` gets only the calls that
+        stand_in: The simulated version of ``original``. A ``ConditionalStandIn`` gets only the calls that
             its predicate accepts, such as those on a simulated descriptor.
         is_method: The result must bind ``self`` when it is stored in a class, as ``original`` does.
     """
-    if isinstance(stand_in, _ConditionalStandIn):
+    if isinstance(stand_in, ConditionalStandIn):
         replacement = _replacement_for_some_calls(original, stand_in.stand_in, stand_in.applies)
     else:
         replacement = _replacement_for_all_calls(original, stand_in)
@@ -670,10 +181,10 @@ def _replacement_for_some_calls(
     All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
     still work on real descriptors, and for the test runner.
     """
-    # During a run, a guard forbids access to the real disk. For the predicates in ``_MAY_USE_REAL_FILES``, a
+    # During a run, a guard forbids access to the real disk. For the predicates in ``MAY_USE_REAL_FILES``, a
     # false result means that the caller needs the real disk, as the import system does. ``original`` then
     # runs under ``harness``, which suspends the guard.
-    real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
+    real_call_context = harness if applies in MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
         if Kernel.current is None or not is_guarded_thread():  # the caller is outside the simulation
@@ -709,7 +220,7 @@ def _replacement_of(original: Any, stand_in: Any) -> Any:
     Callers outside the simulation must still get the original behavior. A class ensures that itself, in its
     ``__new__``. A function gets a wrapper that chooses between ``stand_in`` and ``original``.
     """
-    if isinstance(stand_in, _ClassStandIn):
+    if isinstance(stand_in, ClassStandIn):
         return stand_in.value
     is_method = isinstance(original, FunctionType | MethodDescriptorType)
     return _replacement(original, stand_in, is_method)
@@ -737,19 +248,6 @@ def _restore_attributes(saved: list[_Attribute]) -> None:
             setattr(owner, name, previous_value)
 
 
-def _stand_ins_by_name() -> dict[str, Any]:
-    """Return the stand-in of each qualified name in ``STAND_INS``, and of each unlisted system call.
-
-    An unlisted call is neither simulated nor known to be harmless, so its stand-in fails the test.
-    """
-    stand_ins: dict[str, Any] = {}
-    for names, stand_in in STAND_INS.items():
-        for name in names.split():
-            stand_ins[name] = stand_in
-    rejecting = {name: _rejecting(name, _REASON_REAL_SYSTEM) for name in unlisted_calls(simulated=stand_ins)}
-    return stand_ins | rejecting
-
-
 class _Patches:
     """``STAND_INS`` with its names resolved to attributes, ready to be installed for a run.
 
@@ -758,7 +256,7 @@ class _Patches:
 
     def __init__(self) -> None:
         #: The attributes to replace. Each value is the replacement or, for a variable that gets a new value
-        #: in every run, a ``_FreshValue`` that creates that value.
+        #: in every run, a ``FreshValue`` that creates that value.
         self.targets: list[_Attribute] = []
         #: The previous value of each attribute that the latest run has replaced.
         self._saved: list[_Attribute] = []
@@ -774,9 +272,11 @@ class _Patches:
         self.module_count = 0
 
         #: The stand-ins that are not in ``targets`` yet, by qualified name.
-        self._unresolved = _stand_ins_by_name()
+        self._unresolved = stand_ins_by_name()
+        # The installer hooks into the import system, to reach the packages that are imported during a run.
+        self._unresolved["importlib._bootstrap._load_unlocked"] = _load_module
 
-        classes = [pkgutil.resolve_name(name) for name in _STABLY_HASHED_CLASSES.split()]
+        classes = [pkgutil.resolve_name(name) for name in STABLY_HASHED_CLASSES.split()]
         #: The library classes whose instances get deterministic hashes.
         self._stably_hashed_classes = [kind for kind in classes if hashes.can_number(kind)]
 
@@ -835,7 +335,7 @@ class _Patches:
         except (ImportError, AttributeError):  # this platform, or this version of the package, lacks the name
             return
 
-        if isinstance(stand_in, _FreshValue):
+        if isinstance(stand_in, FreshValue):
             # The target is a variable. It has no fixed replacement, because each run creates a new value.
             replacement = stand_in
         elif mocking.is_test_double(original, package):
@@ -850,8 +350,8 @@ class _Patches:
 
         self.targets.append(_Attribute(owner, name, replacement))
         # ``os.stat`` is also available as ``posix.stat``, so replace it there too.
-        if owner is os and getattr(_SYSTEM_MODULE, name, None) is original:
-            self.targets.append(_Attribute(_SYSTEM_MODULE, name, replacement))
+        if owner is os and getattr(SYSTEM_MODULE, name, None) is original:
+            self.targets.append(_Attribute(SYSTEM_MODULE, name, replacement))
 
     def _shared_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
         """Return the function to install in place of ``original``, which the module or class ``owner`` has.
@@ -944,8 +444,8 @@ _patches = cache(_Patches)
 
 
 def _value_to_install(replacement: Any) -> Any:
-    """Return a newly created value for a ``_FreshValue``, and otherwise ``replacement`` itself."""
-    return replacement.create() if isinstance(replacement, _FreshValue) else replacement
+    """Return a newly created value for a ``FreshValue``, and otherwise ``replacement`` itself."""
+    return replacement.create() if isinstance(replacement, FreshValue) else replacement
 
 
 def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None:

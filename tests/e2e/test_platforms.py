@@ -64,7 +64,7 @@ ALLOWED = {
 }
 #: These simulate calls that no program can make on Windows, such as ``sendfile`` and ``waitid``.
 ALLOWED |= {
-    "sim/host_os/patches.py: os.wait4",
+    "sim/host_os/stand_ins.py: os.wait4",
     "sim/host_os/process/family.py: os.getuid",
     "sim/host_os/process/family.py: os.waitid_result",
     "sim/host_os/io/descriptors.py: os.pread",
