@@ -9,12 +9,15 @@ when a process ends, this module leaves none of its objects with a finalizer tha
 | ``__del__``, and ``close`` of a file class | is called | is disabled |
 | ``weakref.finalize`` | is called | runs without access to any system |
 | the callback of a weak reference | | runs without access to any system |
-| ``finally`` in a generator or coroutine | | runs now, and its system calls fail |
+| ``finally`` in a generator or coroutine | | is not run when the object is freed |
 | a log handler | is flushed and closed | is hidden from ``logging.shutdown`` |
 
 The owner of an object follows from its position in the collector's youngest generation, which is in order of
 creation. A run disables automatic collection, and this module creates a marker whenever another process gets
 the turn. It reads the generation before each collection.
+
+A real thread outside the simulation can create objects at any time, and they count as those of the process
+that has the turn. So a process's end only disables finalizers, and leaves each object usable.
 
 Terms: an *owner* is a process, or None for the objects that a module creates while it is imported. To *hold*
 an object is to keep a strong reference to it, which postpones its finalizer. Code *without any system* gets
@@ -38,7 +41,6 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from itertools import compress
-from opcode import opmap
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, Literal, TypeAlias
 
@@ -77,9 +79,6 @@ _FRAME_ATTRIBUTES: Final = {
     CoroutineType: "cr_frame",
     AsyncGeneratorType: "ag_frame",
 }
-#: The opcode with which each ``except`` and ``finally`` block begins.
-_EXCEPTION_HANDLER_OPCODE: Final = opmap["PUSH_EXC_INFO"]
-_CLOSE_ATTEMPTS: Final = 10  # each ``await`` in a ``finally`` block takes one
 _CACHED_CLASSES_MAX: Final = 10_000
 #: Set while code runs on behalf of a process that has ended.
 _IS_FINALIZING_DEAD_PROCESS: ContextVar[bool] = ContextVar("after_death", default=False)
@@ -95,6 +94,10 @@ _add_reference = _OBJECT_FUNCTION(("Py_IncRef", ctypes.pythonapi))
 _drop_reference = _OBJECT_FUNCTION(("Py_DecRef", ctypes.pythonapi))
 #: In the C structure of a weak reference, the callback follows the object's header and the referent.
 _CALLBACK_OFFSET: Final = object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
+#: The garbage collector keeps flags in the word before an object. This one means "has been finalized".
+_FINALIZED_FLAG: Final = 1
+#: False on free-threaded Python, which has no such word.
+_HAS_COLLECTOR_FLAGS: Final = sys.getsizeof([]) > [].__sizeof__()
 
 
 class _OwnerMarker:
@@ -318,41 +321,29 @@ def _is_unstarted_coroutine(item: Any) -> bool:
 
 
 def _may_run_cleanup_code(item: Any) -> bool:
-    """Return whether closing a generator or coroutine could run a program's ``except`` or ``finally``."""
+    """Return whether freeing a generator or coroutine could run a program's ``except`` or ``finally``.
+
+    That includes one without such blocks, because Python also closes the one to which it delegates.
+    """
     frame = _frame_of(item)
     if frame is None:  # it has finished
         return False
     module = str(frame.f_globals.get("__name__"))
-    if module.startswith((*_INFRASTRUCTURE, "contextlib")):  # the code is not the program's
-        return False
-    # Look for a handler anywhere in the function, wherever it is suspended. This errs on the side of True.
-    opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
-    return _EXCEPTION_HANDLER_OPCODE in opcodes
+    return not module.startswith(_INFRASTRUCTURE)
 
 
-def _force_close(item: Any) -> None:
-    """Close a generator or coroutine of a dead process, and ignore its errors.
+def _disable_implicit_close(item: Any) -> None:
+    """Make sure that Python does not close a generator or coroutine when it frees it.
 
-    An attempt fails if a ``finally`` block yields or awaits, so this repeats until the item has finished.
+    Closing the item now would have the same effect, but it may still be in use: by a task that was started in
+    another process's nursery, or by the event loop of a real thread, which would then fail.
+
+    Python finalizes an object only once. No function sets that flag without also calling the finalizer.
     """
-    for _ in range(_CLOSE_ATTEMPTS):
-        has_finished = _frame_of(item) is None
-        if has_finished:
-            return
-        with suppress(BaseException):  # including ``ProcessDied``, which each of its system calls raises
-            if type(item) is AsyncGeneratorType:
-                # There is no event loop to await this, so run it by hand until it first suspends.
-                item.aclose().send(None)
-            else:
-                item.close()
-
-
-def _frames_of_tasks(task: trio.lowlevel.Task) -> Iterator[object]:
-    """Yield the coroutine frames of a Trio task and of all its descendants."""
-    yield from (frame for frame, _ in task.iter_await_frames())
-    for nursery in task.child_nurseries:
-        for child in nursery.child_tasks:
-            yield from _frames_of_tasks(child)
+    if not _HAS_COLLECTOR_FLAGS:
+        return
+    flags = ctypes.c_size_t.from_address(id(item) - ctypes.sizeof(ctypes.c_size_t))
+    flags.value |= _FINALIZED_FLAG
 
 
 class _OwnedObjects:
@@ -473,8 +464,7 @@ class Owners(trio.abc.Instrument):
         if kind == "weak reference":
             _wrap_callback(item, owner)  # the wrapper remembers the owner, so no record is needed
         elif kind == "generator":  # or coroutine
-            # Most have no effect when they are freed. The exceptions are those with cleanup code, such as a
-            # ``finally`` block, and an unstarted coroutine, for which Python warns that it was never awaited.
+            # Freeing an unstarted coroutine has an effect too: Python warns that it was never awaited.
             if _may_run_cleanup_code(item) or _is_unstarted_coroutine(item):
                 self._objects_of(owner).add(item)
         else:
@@ -608,12 +598,11 @@ class Owners(trio.abc.Instrument):
         _disable_destructors(owned.find("destructor"))
         _hide_from_logging_shutdown(owned.find("log handler"))
 
-        to_close = owned.find("generator")  # including coroutines
-        if not was_killed:
-            # Python warns that an unstarted coroutine was "never awaited", unless it has been closed. After a
-            # kill, the warning would be noise. Without a kill, it points to a bug, so keep it.
-            to_close = [item for item in to_close if not _is_unstarted_coroutine(item)]
-        _close_abandoned(to_close)
+        for item in owned.find("generator"):  # including coroutines
+            # The finalizer of an unstarted coroutine only warns that it was "never awaited". After a kill,
+            # the warning would be noise. Without a kill, it points to a bug, so keep it.
+            if was_killed or not _is_unstarted_coroutine(item):
+                _disable_implicit_close(item)
 
 
 def _call_exit_finalizer(finalizer: Any) -> None:
@@ -650,22 +639,6 @@ def _hide_from_logging_shutdown(handlers: list[logging.Handler]) -> None:
     hidden_ids = set(map(id, handlers))
     references = logging._handlerList  # type: ignore[attr-defined]
     references[:] = [reference for reference in references if id(reference()) not in hidden_ids]
-
-
-def _close_abandoned(items: list[Any]) -> None:
-    """Close the generators and coroutines of a dead process, except those that a Trio task still runs.
-
-    A task can outlive its process if it was started in another process's nursery. Trio must finish such a
-    task itself, and would fail if its coroutine were closed.
-    """
-    if not items:
-        return
-    root_task = trio.lowlevel.current_root_task()
-    frames_in_use = set() if root_task is None else set(_frames_of_tasks(root_task))
-    for item in items:
-        if _frame_of(item) not in frames_in_use:
-            # Without a process, the system calls in the item's ``finally`` blocks fail and have no effect.
-            _call_as(process=None, function=partial(_force_close, item))
 
 
 def current_owners() -> Owners:

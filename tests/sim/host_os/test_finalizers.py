@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import dbm.dumb
 import gc
@@ -12,6 +13,7 @@ import shelve
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import weakref
 import zipfile
@@ -21,6 +23,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 import tercet
 from tercet.sim.search.runs import NotAwaited
@@ -193,6 +196,80 @@ def test_objects_of_the_real_process_keep_their_finalizers() -> None:
     leave_objects("kill")
     with pytest.warns(ResourceWarning):
         real.clear()
+    assert contents() == {}
+
+
+@pytest.mark.parametrize("ending", ["exit", "kill", "end of the run"])
+def test_generators_of_a_real_thread_outlive_the_process_that_had_the_turn(ending: str) -> None:
+    """A real thread, such as that of a ``LocalCluster``, creates objects while a simulated process runs."""
+    may_start = _thread.allocate_lock()
+    has_started = _thread.allocate_lock()
+    may_finish = _thread.allocate_lock()
+    for lock in (may_start, has_started, may_finish):
+        lock.acquire()
+    steps = []
+
+    def numbers() -> Iterator[int]:
+        try:
+            yield from (1, 2)
+        finally:
+            steps.append("generator ended")
+
+    async def suspended_task() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            steps.append("task ended")
+
+    async def real_main() -> None:
+        may_start.acquire()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(suspended_task)
+            await trio.testing.wait_all_tasks_blocked()
+            for number in numbers():
+                if number == 1:
+                    has_started.release()
+                    may_finish.acquire()
+                steps.append(f"number {number}")
+            nursery.cancel_scope.cancel()
+
+    def program() -> None:
+        may_start.release()
+        has_started.acquire()  # a real lock, so the process keeps the turn meanwhile
+        time.sleep(0 if ending == "exit" else 100)
+
+    async def test(world: SimulatedWorld) -> None:
+        running = world.host("a").start(program)
+        await trio.sleep(1)
+        if ending == "kill":
+            running.kill()
+            await trio.sleep(1)
+
+    real_thread = threading.Thread(target=trio.run, args=(real_main,), daemon=True)
+    real_thread.start()
+    try:
+        SimulatedWorld(1).run(test)
+    finally:
+        may_finish.release()
+        real_thread.join()
+    assert steps == ["number 1", "number 2", "generator ended", "task ended"]
+
+
+def test_delegating_generator_of_a_dead_process_does_not_close_the_inner_one() -> None:
+    def delegating() -> Iterator[None]:
+        yield from generator()
+
+    kept = []
+
+    def program() -> None:
+        kept.append(delegating())
+        next(kept[0])
+
+    async def test(world: SimulatedWorld) -> None:
+        await world.host("a").run(program)
+
+    SimulatedWorld(1).run(test)
+    kept.clear()
     assert contents() == {}
 
 
