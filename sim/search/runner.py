@@ -35,7 +35,7 @@ from ..host_os.commands.import_cache import ImportCache, WarmUp
 from ..host_os.commands.main import Commands
 from ..host_os.kernel import Kernel
 from ..host_os.preemption import Preemptor
-from ..testbed.world import SavedWorld, SimulatedWorld
+from ..testbed.world import SavedWorld, SimulatedWorld, WorldControl
 from .error_transfer import (
     ClassDescription,
     ErrorDescription,
@@ -312,7 +312,7 @@ class Runner:
         world = self._create_world(plan, trace, on_command, runs_set_up=runs_set_up)
         result = run_in_world(once, world, self._world_config, plan, records_calls=records_calls)
         if runs_set_up and result.error is None:
-            self._saved_world = world._save()
+            self._saved_world = WorldControl(world).save()
         return result
 
     def _create_world(
@@ -333,12 +333,12 @@ class Runner:
             runs_set_up: This world is the one for the set-up function.
         """
         world = create_world(self._world_config, plan, trace)
-        world._kernel.on_command = on_command
-        world._server_directory = self._server_directory
+        control = WorldControl(world)
+        control.call_before_commands(on_command)
         # The data that the set-up leaves in the real servers becomes their initial data in later runs.
-        world._saves_servers = runs_set_up
+        control.use_server_directory(self._server_directory, saves_data=runs_set_up)
         if self._saved_world is not None:
-            world._continue_from(self._saved_world)
+            control.continue_from(self._saved_world)
         return world
 
     # -- forked runs, in the user's process -------------------------------------------------------

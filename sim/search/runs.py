@@ -22,7 +22,7 @@ from tercet.net.statemachine.base import StateMachine
 from ..host_os.isolation.watchdog import ProgramHung
 from ..host_os.preemption import Preemption, Preemptor
 from ..testbed.nemesis import HostIo
-from ..testbed.world import SimulatedWorld
+from ..testbed.world import SimulatedWorld, WorldControl
 from ..timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 from .hypothesis_calls import is_rejection, observe_hypothesis_calls
 from .plan import TestPlan
@@ -216,8 +216,8 @@ def create_world(
         trace=trace,
     )
     # The search has derived the schedule from another run, so it may name a host that this run does not
-    # create. This flag keeps the world from rejecting that.
-    world._is_generated = True
+    # create.
+    WorldControl(world).accept_generated_schedule()
     return world
 
 
@@ -230,7 +230,7 @@ def run_in_world(
         world: A new world that ``create_world`` has made from ``config`` and ``plan``.
         records_calls: Also record the programs' file, lock and SQL calls, which is slow.
     """
-    call_log = world._record_calls() if records_calls else None
+    call_log = WorldControl(world).record_calls() if records_calls else None
     with observe_hypothesis_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:
         error = _run_and_catch(test, world, plan)
     # ``hypothesis.assume`` raises an exception to discard a run, which is not a failure of the test.
@@ -279,9 +279,10 @@ def _recording_warnings() -> Iterator[list[warnings.WarningMessage]]:
 
 def _result_from_world(world: SimulatedWorld, config: WorldConfig, plan: TestPlan) -> SimulationResult:
     """Return what a world has recorded during its run, as a result without an error."""
+    control = WorldControl(world)
     # ``active_seconds`` is the time during which faults could start: until the test called
     # ``wait_until_healed``, or else until its end. ``activity`` lists the programs' I/O operations.
-    active_seconds, activity = world._activity()
+    active_seconds, activity = control.activity()
     return SimulationResult(
         plan=plan,
         error=None,
@@ -289,17 +290,17 @@ def _result_from_world(world: SimulatedWorld, config: WorldConfig, plan: TestPla
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
-        names=world._names(),
+        names=control.fault_targets(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
         servers=tuple(config.servers),
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,
-        preemptions=tuple(world._kernel.preemptor.fired),
-        has_threads=world._kernel.preemptor.has_threads,
-        has_commands=world._kernel.has_commands,
-        fired=world._fired(),
-        trusted=world._trusted(),
+        preemptions=tuple(control.kernel.preemptor.fired),
+        has_threads=control.kernel.preemptor.has_threads,
+        has_commands=control.kernel.has_commands,
+        fired=control.fired_faults(),
+        trusted=control.untested_assumptions(),
         # ``activity`` has both network and file operations. Only the latter have a ``site``.
         uses_files=any(io.site is not None for io in activity),
     )

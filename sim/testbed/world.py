@@ -32,7 +32,7 @@ from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
 from ..host_os.fs.file_system import FileSystem, SavedFiles
 from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
-from ..host_os.kernel import current_process
+from ..host_os.kernel import Kernel, current_process
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
@@ -55,7 +55,7 @@ from .own_code import own_frame, responsible_line
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["SavedWorld", "SimTimeout", "SimulatedWorld"]
+__all__ = ["SavedWorld", "SimTimeout", "SimulatedWorld", "WorldControl"]
 
 T = TypeVar("T")
 
@@ -364,59 +364,10 @@ class SimulatedWorld:
         points = (host.points for host in self._sim.hosts.values())
         return frozenset().union(self._nemesis.fired, *points)
 
-    def _activity(self) -> tuple[float, Sequence[HostIo]]:
-        """Return for how many seconds faults could start, and the programs' operations."""
-        waited_at = self._nemesis.waited_at
-        return self.now if waited_at is None else waited_at, self._nemesis.activity
-
     def _names(self) -> tuple[str, ...]:
         """Return the names that a fault can have as its targets."""
         members = (*self._cluster.nodes, LEADER) if self._cluster.names else ()
         return (*members, *self.hosts, _TEST)
-
-    def _fired(self) -> frozenset[str]:
-        """Return the kinds of fault that have taken effect."""
-        return frozenset(self._nemesis.fired)
-
-    def _trusted(self) -> frozenset[str]:
-        """Return what the run has used but could not simulate."""
-        return frozenset(self._kernel.untested_assumptions)
-
-    def _save(self) -> SavedWorld:
-        """Return the hosts' files and the time, after ``run``."""
-        machines = self._sim.hosts
-        files = {
-            name: machine.disk.mounted.save()
-            for name, machine in machines.items()
-            if isinstance(machine.disk.mounted, FileSystem)
-        }
-        latest = max(machine.clock.wall_ns() for machine in machines.values())
-        latest += self._kernel.durations.elapsed_ns
-        return SavedWorld(files, (latest // SECOND + 1) * SECOND)
-
-    def _continue_from(self, saved: SavedWorld) -> None:
-        """Start with the files and the time of an earlier run. Call this before ``run``."""
-        self._kernel.saved_files = saved.files
-        self._sim.epoch_ns = saved.wall_ns
-
-    def _record_calls(self) -> CallLog:
-        """Record the programs' file, lock and SQL calls, and their requests. Call this before ``run``."""
-        log = CallLog(self._kernel, self._timeline)
-        self._kernel.call_log = log
-
-        def on_connect(client: Endpoint, server: Endpoint) -> None:
-            if server.process.host.name not in self._cluster.nodes:  # those calls are on the timeline already
-                log.traffic.watch(client, server)
-
-        def on_unbound_address(attempt: ConnectionAttempt) -> None:
-            if attempt.target.name not in self._cluster.nodes:  # a member opens its ports one by one
-                log.add_refusal(attempt)
-
-        self._sim.network.on_connect = on_connect
-        self._sim.network.on_unbound_address = on_unbound_address
-        self._sim.network.names.on_unknown_name = log.add_unknown_name
-        self._on_test_end = log.stop_traffic
-        return log
 
     def run(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         """Run ``await test(world)`` and return its result. The simulation stops when the test returns.
@@ -598,6 +549,94 @@ class SimulatedWorld:
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)
+
+
+class WorldControl:
+    """What a search needs from a world, beyond the API that ``SimulatedWorld`` offers to the test."""
+
+    def __init__(self, world: SimulatedWorld) -> None:
+        self._world = world
+
+    def accept_generated_schedule(self) -> None:
+        """Let the schedule name a host that this run does not create. Call this before ``run``."""
+        self._world._is_generated = True
+
+    def call_before_commands(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` just before the run starts a command. It may raise to abandon the run."""
+        self._world._kernel.on_command = callback
+
+    def use_server_directory(self, directory: Path | None, *, saves_data: bool = False) -> None:
+        """Choose where the real servers keep their initial data from run to run. Call this before ``run``.
+
+        Args:
+            directory: A real directory. None uses a temporary one.
+            saves_data: If the test passes, the data that it leaves becomes the servers' initial data.
+        """
+        self._world._server_directory = directory
+        self._world._saves_servers = saves_data
+
+    @property
+    def kernel(self) -> Kernel:
+        """The operating system of the world's hosts."""
+        return self._world._kernel
+
+    def fault_targets(self) -> tuple[str, ...]:
+        """Return the names that a fault can have as its targets."""
+        return self._world._names()
+
+    def activity(self) -> tuple[float, Sequence[HostIo]]:
+        """Return for how many seconds faults could start, and the programs' operations."""
+        world = self._world
+        waited_at = world._nemesis.waited_at
+        return world.now if waited_at is None else waited_at, world._nemesis.activity
+
+    def fired_faults(self) -> frozenset[str]:
+        """Return the kinds of fault that have taken effect."""
+        return frozenset(self._world._nemesis.fired)
+
+    def untested_assumptions(self) -> frozenset[str]:
+        """Return what the run has used but could not simulate."""
+        return frozenset(self._world._kernel.untested_assumptions)
+
+    def save(self) -> SavedWorld:
+        """Return the hosts' files and the time, after ``run``."""
+        world = self._world
+        machines = world._sim.hosts
+        files = {
+            name: machine.disk.mounted.save()
+            for name, machine in machines.items()
+            if isinstance(machine.disk.mounted, FileSystem)
+        }
+        latest = max(machine.clock.wall_ns() for machine in machines.values())
+        latest += world._kernel.durations.elapsed_ns
+        return SavedWorld(files, (latest // SECOND + 1) * SECOND)
+
+    def continue_from(self, saved: SavedWorld) -> None:
+        """Start with the files and the time of an earlier run. Call this before ``run``."""
+        world = self._world
+        world._kernel.saved_files = saved.files
+        world._sim.epoch_ns = saved.wall_ns
+
+    def record_calls(self) -> CallLog:
+        """Record the programs' file, lock and SQL calls, and their requests. Call this before ``run``."""
+        world = self._world
+        log = CallLog(world._kernel, world._timeline)
+        world._kernel.call_log = log
+
+        def on_connect(client: Endpoint, server: Endpoint) -> None:
+            # The calls to members are on the timeline already.
+            if server.process.host.name not in world._cluster.nodes:
+                log.traffic.watch(client, server)
+
+        def on_unbound_address(attempt: ConnectionAttempt) -> None:
+            if attempt.target.name not in world._cluster.nodes:  # a member opens its ports one by one
+                log.add_refusal(attempt)
+
+        world._sim.network.on_connect = on_connect
+        world._sim.network.on_unbound_address = on_unbound_address
+        world._sim.network.names.on_unknown_name = log.add_unknown_name
+        world._on_test_end = log.stop_traffic
+        return log
 
 
 def _real_directory(path: str | os.PathLike[str]) -> str:

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import tercet
-from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.testbed.world import SimulatedWorld, WorldControl
 
 three_runs = tercet.simulate(seeds=3, faults="none")
 
@@ -111,7 +111,7 @@ def test_mock_of_the_pid_does_not_remove_the_barrier() -> None:
     def trusted() -> frozenset[str]:
         world = SimulatedWorld(1)
         world.run(lambda world: world.host("a").run(os.getpid))
-        return world._trusted()
+        return WorldControl(world).untested_assumptions()
 
     expected = trusted()
     with mock.patch("os.getpid", return_value=3):

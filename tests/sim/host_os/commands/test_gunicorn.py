@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.testbed.world import SimulatedWorld, WorldControl
 
 from .test_commands import run_side_by_side, write
 
@@ -72,7 +72,7 @@ def test_master_replaces_and_stops_its_workers(tmp_path: Path) -> None:
 
     world = SimulatedWorld(1)
     world.run(test)
-    assert any("gunicorn" in text for text in world._trusted())
+    assert any("gunicorn" in text for text in WorldControl(world).untested_assumptions())
 
 
 @pytest.mark.parametrize(
