@@ -175,10 +175,9 @@ def test_only_known_modules_use_trio_internals() -> None:
     assert users == [
         "net/real/client_world.py",
         "sim/engine/fast_scheduler.py",
+        "sim/engine/origins.py",
         "sim/engine/seeds.py",
         "sim/host_os/isolation/rebinding.py",
-        "sim/host_os/preemption.py",
-        "sim/testbed/own_code.py",
     ]
 
 

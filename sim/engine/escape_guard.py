@@ -32,6 +32,8 @@ from typing import Any, NoReturn
 
 import trio
 
+from .origins import REAL_FILE_READERS
+
 __all__ = [
     "Escape", "describe_callers", "escapes_first", "exempt_thread", "guard", "hand_over", "harness",
     "is_active", "is_guarded_thread", "is_importing", "refuse", "set_modules_private",
@@ -44,12 +46,6 @@ _FORBIDDEN = (
 _HARMLESS = frozenset({
     "os.putenv", "os.unsetenv", "os.add_dll_directory", "os.walk", "os.fwalk", "socket.getservbyname",
     "socket.getservbyport",
-})  # fmt: skip
-_READERS = frozenset({
-    "importlib._bootstrap", "importlib._bootstrap_external", "linecache", "zipimport",
-    "traceback",  # from Python 3.13, it parses source lines, and a syntax error opens the file "<unknown>"
-    "coverage.sysmon",  # from Python 3.14, it reads a source file when it meets the first branch in it
-    "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
 #: The events that a module may cause while it is imported, besides opening a file for reading.
 _READING = frozenset({
@@ -161,7 +157,7 @@ def set_modules_private(are_private: bool) -> None:
 def is_importing() -> bool:
     """Return whether the caller runs as part of an import that happens only once per real process."""
     for frame, _ in walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__") in _READERS:
+        if frame.f_globals.get("__name__") in REAL_FILE_READERS:
             return True
         if _modules_are_private and frame.f_code.co_name == "<module>":
             return False
@@ -204,7 +200,7 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
         return
     while walk is not None:
         module = walk.f_globals.get("__name__")
-        if module in _READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):
+        if module in REAL_FILE_READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):
             return
         if walk.f_code.co_name == "<module>" and not _only_reads(event, args):
             break  # the import system is further out, but the module's own code has made the call

@@ -9,15 +9,15 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from tercet.net.real.user_code import raise_in_thread
+
+from .origins import PROGRAM_CALLERS
 
 __all__ = ["interrupt_stalls"]
 
 T = TypeVar("T")
-
-_CALLERS: Final = ("tercet.sim.engine.fast_scheduler", "tercet.sim.world.user_code")
 
 
 @contextmanager
@@ -65,6 +65,6 @@ def interrupt_stalls(
 def _stack_of(thread: int) -> str:
     """Format the innermost frames of a thread, up to the simulator's call of the program."""
     frames = traceback.walk_stack(sys._current_frames()[thread])
-    own = takewhile(lambda one: one[0].f_globals.get("__name__") not in _CALLERS, frames)
+    own = takewhile(lambda one: one[0].f_globals.get("__name__") not in PROGRAM_CALLERS, frames)
     lines = ((frame, line or frame.f_code.co_firstlineno) for frame, line in own)
     return "".join(reversed(traceback.StackSummary.extract(lines, limit=20).format()))

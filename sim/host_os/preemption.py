@@ -38,26 +38,22 @@ import trio
 
 from ..engine.engine import Engine
 from ..engine.escape_guard import is_guarded_thread, is_importing
+from ..engine.origins import (
+    ENTRY_POINT_MODULES,
+    HARNESS,
+    LIBRARY,
+    ORIGINS,
+    SIMULATOR,
+    TESTED,
+    is_file_stand_in,
+)
 from ..faults.kind import Fault
 from ..world.host import Process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = [
-    "HARNESS", "LIBRARY", "ORIGINS", "SIMULATOR", "STALL_PROCESS", "STALL_THREAD", "TESTED", "Preempt",
-    "Preemption", "Preemptor", "locate", "tested_frame",
-]  # fmt: skip
+__all__ = ["STALL_PROCESS", "STALL_THREAD", "Preempt", "Preemption", "Preemptor", "locate"]
 
-# The *origin* of a module says whose code it is. These are plain integers, because an enum would be slower.
-TESTED: Final = 0  # the code under test, including third-party packages
-LIBRARY: Final = 1  # the standard library, Trio, and Tercet outside the simulator
-SIMULATOR: Final = 2
-HARNESS: Final = 3  # runs the test; what it does must not affect the run
-_HARNESS_MODULES: Final = (
-    "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
-    "coverage.", "execnet.", "tercet.sim.host_os.commands.seeded_hash.",
-)  # fmt: skip
-_LIBRARY_PACKAGES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
 #: The seed chooses one rate for a run, and preempts the n-th visit of a site with probability rate / n.
 _RATES: Final = (1.0, 0.3, 0.1, 0.03)
 #: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
@@ -71,27 +67,12 @@ _STALLS_MAX: Final = 3  # that the seed chooses in a run
 _STALL_MS_RANGE: Final = (256, 16_384)
 STALL_THREAD: Final = "stall-thread"
 STALL_PROCESS: Final = "stall-process"
-#: The stand-ins for file and SQLite calls.
-_FILE_CALL_MODULES: Final = (
-    "tercet.sim.host_os.fs.",
-    "tercet.sim.host_os.databases.",
-    "tercet.sim.host_os.io.descriptors",
-)
 _EXTRA_ROUNDS_LIMIT: Final = 3  # the seed chooses fewer extra rounds than this
 _PREEMPTIONS_MAX: Final = 1000  # that the seed chooses in a run
 _EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
 #: The prefixes of the actions at sites inside Python code. All other actions are names of calls.
 _IN_CODE_ACTION_PREFIXES: Final = ("enter-", "after-")
 _LOOP_ITERATION_ACTION: Final = "after-iteration"
-#: Modules that call the code under test on its own behalf: its main function, and its constructors.
-_ENTRY_POINT_MODULES: Final = (
-    "tercet.sim.testbed.host",
-    "tercet.sim.host_os.commands.main",
-    "tercet.sim.host_os.commands.children",
-    "tercet.sim.host_os.commands.gunicorn_workers",
-    "tercet.sim.host_os.commands.multiprocess",
-    "tercet.sim.host_os.process.hashes",
-)
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
 
 #: The file, the line, and the action there, such as "acquire" or "enter-work".
@@ -140,39 +121,6 @@ class Preemptible(Protocol):
     def is_safe_to_suspend(self) -> bool: ...
 
     def wait_unless_hurried(self, function: Callable[..., Awaitable[object]], *args: Any) -> None: ...
-
-
-class _Origins(dict[Any, int]):
-    """Maps a module's name to ``TESTED``, ``LIBRARY``, ``SIMULATOR`` or ``HARNESS``."""
-
-    def __missing__(self, module: Any) -> int:
-        """Classify a module on its first lookup, and cache the result."""
-        name = f"{module}."
-        if name.startswith(_HARNESS_MODULES):
-            origin = HARNESS
-        elif name.startswith("tercet.sim."):
-            origin = SIMULATOR
-        # The generated ``__new__`` of a named tuple has a module name of its own.
-        elif name.partition(".")[0] in _LIBRARY_PACKAGES or name.startswith("namedtuple_"):
-            origin = LIBRARY
-        else:
-            origin = TESTED
-        self[module] = origin
-        return origin
-
-
-#: The origin of each module, by its name.
-ORIGINS: Final = _Origins()
-
-
-def tested_frame(frame: FrameType) -> FrameType:
-    """Return the innermost frame of the code under test, from ``frame`` outward, or else ``frame``."""
-    candidate: FrameType | None = frame
-    while candidate is not None:
-        if ORIGINS[candidate.f_globals.get("__name__")] == TESTED:
-            return candidate
-        candidate = candidate.f_back
-    return frame
 
 
 def locate(frame: FrameType) -> str:
@@ -724,8 +672,7 @@ def _loop_starts(code: CodeType) -> frozenset[int]:
 
 def _is_in_file_call() -> bool:
     """Return whether the caller is inside a stand-in for a file or SQLite call."""
-    modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
-    return any(module.startswith(_FILE_CALL_MODULES) for module in modules)
+    return any(is_file_stand_in(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
 
 
 def _is_safe_to_switch_threads(frame: FrameType, action: str) -> bool:
@@ -762,8 +709,8 @@ def _is_called_back_by_simulator(frame: FrameType) -> bool:
             continue
         # This frame belongs to the simulator or the test runner. Two kinds of such frames only start the code
         # under test, and have no work in progress: ``HostThread._main``, at the bottom of a thread's stack,
-        # and those of ``_ENTRY_POINT_MODULES``, which call a program's main function and constructors.
-        is_entry_point = caller.f_code.co_name == "_main" or module in _ENTRY_POINT_MODULES
+        # and those of ``ENTRY_POINT_MODULES``, which call a program's main function and constructors.
+        is_entry_point = caller.f_code.co_name == "_main" or module in ENTRY_POINT_MODULES
         if not is_entry_point:
             return True
     return False

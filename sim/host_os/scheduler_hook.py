@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary
 import trio
 
 from ..engine.engine import Engine, seconds_to_ns
+from ..engine.origins import ORIGINS, TESTED
 from ..engine.seeds import Shuffle, throw_into
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 from .host_thread import polling_sleep_seconds
-from .preemption import ORIGINS, TESTED
 
 __all__ = ["HostScheduler", "Priorities"]
 

@@ -13,7 +13,7 @@ import msgspec
 
 from tercet.net.common.exception_groups import only_leaf
 
-from ..host_os.preemption import ORIGINS, TESTED
+from ..engine.origins import ORIGINS, TESTED
 from ..testbed.own_code import is_own
 from ..timeline import SourceLine
 from .runs import SimulationResult

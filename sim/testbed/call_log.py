@@ -23,10 +23,10 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from ..engine.escape_guard import is_importing
+from ..engine.origins import ORIGINS, TESTED, tested_frame
 from ..host_os.fs.paths import NodeDescription
 from ..host_os.host_thread import HostThread
 from ..host_os.kernel import Kernel
-from ..host_os.preemption import ORIGINS, TESTED, tested_frame
 from ..host_os.process.thread_locks import current_locks
 from ..timeline import NoteEvent, ProgramCallEvent, RequestEvent, Timeline, TimelineEvent
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied

@@ -7,13 +7,12 @@ from functools import cache
 from types import FrameType
 from typing import Final
 
+from ..engine.origins import LAUNCHER_FUNCTIONS
 from .own_code import is_own, own_frame, source_line
 
 __all__ = ["call_site", "describe_call_site"]
 
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome"})
-#: The frames below these belong to the simulator and the test runner.
-_ENTRY_POINTS: Final = ("unrolled_run", "_bootstrap_inner")
 _CALLERS_MAX: Final = 4
 
 
@@ -29,7 +28,7 @@ def _callers() -> list[FrameType]:
     while frame is not None and len(found) < _CALLERS_MAX:
         if not _is_library(str(frame.f_globals.get("__name__"))):
             found.append(frame)
-        elif frame.f_code.co_name in _ENTRY_POINTS:
+        elif frame.f_code.co_name in LAUNCHER_FUNCTIONS:
             break
         frame = frame.f_back
     return found

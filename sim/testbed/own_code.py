@@ -19,16 +19,14 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from ..engine.escape_guard import harness
+from ..engine.origins import ORIGINS, TESTED, TRIO_LOOP_MODULE
 from ..host_os.host_thread import HostThread
 from ..host_os.kernel import Kernel
-from ..host_os.preemption import ORIGINS, TESTED
 from ..timeline import SourceLine
 
 __all__ = ["is_own", "own_frame", "responsible_line", "source_line"]
 
 _INSTALL_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
-#: The frames below this module belong to the simulator and the test runner.
-_ENTRY_MODULE: Final = "trio._core._run"
 #: How many of a thread's newest asyncio tasks are searched for a line.
 _TASKS_MAX: Final = 20
 
@@ -80,7 +78,7 @@ def _installed_from_source(directory: Path) -> frozenset[str]:
 def own_frame(frame: FrameType | None) -> FrameType | None:
     """Return the innermost frame of the user's own code from ``frame`` outward, or None."""
     while frame is not None and not is_own(frame):
-        if frame.f_globals.get("__name__") == _ENTRY_MODULE:
+        if frame.f_globals.get("__name__") == TRIO_LOOP_MODULE:
             return None
         frame = frame.f_back
     return frame

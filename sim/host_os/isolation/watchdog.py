@@ -22,6 +22,7 @@ from typing import Any, Final
 from tercet.net.real.user_code import raise_in_thread
 
 from ...engine import escape_guard
+from ...engine.origins import LAUNCHER_FUNCTIONS
 from ..host_thread import HostThread
 from ..kernel import Kernel
 from ..preemption import locate
@@ -41,8 +42,6 @@ _SPEEDUP_AFTER_HANG: Final = 10
 #: A process that uses less CPU time between two checks is blocked, and not just competing with others.
 _IDLE_CPU_SECONDS_MAX: Final = 0.003
 _SIMULATOR_MODULES: Final = ("tercet.sim.", "trio.", "outcome.")
-#: The functions that start a Trio task and a thread. The frames from there outward are not the program's.
-_TASK_AND_THREAD_LAUNCHERS: Final = ("unrolled_run", "_bootstrap_inner")
 _SHOWN_FRAMES_MAX: Final = 20
 _BLOCKED_MESSAGE: Final = (
     "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
@@ -283,7 +282,7 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
     """
     entries = []
     for frame, line in frames:
-        if frame.f_code.co_name in _TASK_AND_THREAD_LAUNCHERS:  # no frame from here outward is the program's
+        if frame.f_code.co_name in LAUNCHER_FUNCTIONS:  # no frame from here outward is the program's
             break
         entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line
     # Hide the frames of the simulator and of Trio.

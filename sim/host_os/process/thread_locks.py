@@ -34,10 +34,11 @@ import trio
 
 from ...engine.engine import seconds_to_ns
 from ...engine.escape_guard import is_guarded_thread
+from ...engine.origins import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, tested_frame
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..host_thread import HostThread
 from ..kernel import Kernel, block, current_process, machine_of, start_due_faults
-from ..preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
+from ..preemption import locate
 from ..waiting import NEVER_READY, WaitQueue, until, with_slack
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
