@@ -177,8 +177,50 @@ def test_only_known_modules_use_trio_internals() -> None:
         "sim/engine/fast_scheduler.py",
         "sim/engine/origins.py",
         "sim/engine/seeds.py",
-        "sim/host_os/isolation/rebinding.py",
     ]
+
+
+#: A package that runs the simulation or the test, or one of its modules.
+INFRASTRUCTURE_MODULE = re.compile(
+    r"(tercet|trio|outcome|_pytest|hypothesis|coverage|importlib\._bootstrap\w*|_frozen_importlib\w*)(\.[\w.]*)?"
+)
+
+
+def _classifies_modules(source: str) -> bool:
+    """Return whether code has its own list of infrastructure modules, or its own test for installed code."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Constant(value="site-packages" | "dist-packages"):
+                return True
+            case ast.Tuple(elts=items) | ast.Set(elts=items) | ast.List(elts=items):
+                pass
+            case ast.Call(func=ast.Attribute(attr="startswith"), args=items):
+                pass
+            case _:
+                continue
+        if all(isinstance(item, ast.Constant | ast.Starred | ast.Name) for item in items):
+            names = [str(item.value) for item in items if isinstance(item, ast.Constant)]
+            if any(map(INFRASTRUCTURE_MODULE.fullmatch, names)):
+                return True
+    return False
+
+
+def test_one_module_tells_whose_code_a_frame_runs() -> None:
+    """Separate lists drift apart. Call a function of ``sim.engine.origins``, or add one there."""
+    packages = ("sim/engine", "sim/host_os", "sim/search", "sim/testbed", "jepsen_like/testing")
+    paths = [path for package in packages for path in python_files(package)]
+    assert [str(path.relative_to(ROOT)) for path in paths if _classifies_modules(path.read_text())] == [
+        "sim/engine/origins.py",
+        "sim/host_os/commands/sharing.py",  # which packages a command shares with the test; not about frames
+    ]
+
+
+@pytest.mark.parametrize(
+    "source",
+    ['HIDDEN = ("trio.", "contextlib")', 'name.startswith("tercet.sim.")', '"site-packages" in file'],
+)
+def test_a_new_list_of_modules_is_detected(source: str) -> None:
+    assert _classifies_modules(source)
 
 
 def _calls_simulated_cluster(path: Path) -> bool:

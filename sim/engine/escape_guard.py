@@ -32,7 +32,7 @@ from typing import Any, NoReturn
 
 import trio
 
-from .origins import REAL_FILE_READERS
+from .origins import REAL_FILE_READERS, is_installed, is_tercet, passes_calls_on
 
 __all__ = [
     "Escape", "describe_callers", "escapes_first", "exempt_thread", "guard", "hand_over", "harness",
@@ -52,7 +52,6 @@ _READING = frozenset({
     "os.listdir", "os.scandir", "os.getxattr", "os.listxattr", "socket.gethostname", "socket.__new__",
 })  # fmt: skip
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_SIMULATOR = ("tercet.sim.engine.", "tercet.sim.host_os.", "outcome.")
 _SQLITE_STAND_IN = "tercet.sim.host_os.databases.sqlite"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
@@ -226,11 +225,11 @@ def describe_callers(innermost: FrameType) -> str:
     frame: FrameType | None = innermost
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        if not module.startswith(_SIMULATOR) and module.partition(".")[0] not in sys.stdlib_module_names:
-            if package is not None and module.startswith("tercet."):
+        if not passes_calls_on(module):
+            if package is not None and is_tercet(module):
                 break
             line = f"{module}:{frame.f_lineno}"
-            if "site-packages" not in frame.f_code.co_filename:
+            if not is_installed(frame.f_code.co_filename):
                 return line if package is None else f"{line} through {package}"
             package = package or line
         frame = frame.f_back

@@ -14,8 +14,11 @@ from typing import Any, Final
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "ENTRY_POINT_MODULES", "HARNESS", "LAUNCHER_FUNCTIONS", "LIBRARY", "ORIGINS", "PROGRAM_CALLERS",
-    "REAL_FILE_READERS", "SIMULATOR", "TESTED", "TRIO_LOOP_MODULE", "is_file_stand_in", "tested_frame",
+    "ENTRY_POINT_MODULES", "HARNESS", "INSTALL_DIRECTORIES", "LAUNCHER_FUNCTIONS", "LIBRARY", "ORIGINS",
+    "PROGRAM_CALLERS", "REAL_FILE_READERS", "SIMULATOR", "TESTED", "TRIO_LOOP_MODULE", "is_file_stand_in",
+    "is_import_system", "is_infrastructure", "is_installed", "is_internal", "is_library",
+    "is_simulator_or_trio", "is_standard_library", "is_tercet", "is_user_code", "keeps_real_functions",
+    "passes_calls_on", "tested_frame", "uses_real_disk",
 ]  # fmt: skip
 
 # The *origin* of a module says whose code it is. These are plain integers, because an enum would be slower.
@@ -25,17 +28,40 @@ SIMULATOR: Final = 2
 HARNESS: Final = 3  # runs the test; what it does must not affect the run
 
 # Each of these prefixes ends with a dot, and covers a module and its submodules.
-_HARNESS: Final = (
-    "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
-    "coverage.", "execnet.", "tercet.sim.host_os.commands.seeded_hash.",
+_TERCET: Final = ("tercet.",)
+_SIMULATOR: Final = ("tercet.sim.",)
+_TRIO: Final = ("trio.", "outcome.", "sniffio.")
+_TRIO_CORE: Final = ("trio._core.",)
+#: Python renames the frozen modules when ``importlib`` is imported.
+_IMPORT_SYSTEM: Final = (
+    "importlib._bootstrap.", "importlib._bootstrap_external.", "_frozen_importlib.",
+    "_frozen_importlib_external.", "zipimport.",
 )  # fmt: skip
-_LIBRARY_PACKAGES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
+#: pytest's ``pluggy`` is missing on purpose, because programs use it for their own plugins.
+_TEST_RUNNER: Final = ("_pytest.", "hypothesis.", "coverage.", "execnet.")
+
+_HARNESS: Final = (*_TEST_RUNNER, *_IMPORT_SYSTEM, *_TRIO_CORE, "tercet.sim.host_os.commands.seeded_hash.")
+#: The generated ``__new__`` of a named tuple has a module name of its own, such as "namedtuple_Point".
+_LIBRARIES: Final = (*_TERCET, *_TRIO, "namedtuple_")
+_SIMULATOR_AND_TRIO: Final = (*_SIMULATOR, *_TRIO)
+_INFRASTRUCTURE: Final = (*_SIMULATOR, *_TRIO, *_TEST_RUNNER)
+_INTERNAL: Final = (*_TERCET, *_TRIO, "contextlib.")
+_CALL_FORWARDERS: Final = ("tercet.sim.engine.", "tercet.sim.host_os.", "outcome.")
+_REAL_FUNCTION_USERS: Final = (*_SIMULATOR, *_TEST_RUNNER, *_IMPORT_SYSTEM, *_TRIO_CORE, "time_machine.")
+_REAL_DISK_USERS: Final = (
+    *_TEST_RUNNER,
+    "linecache.",
+    "tercet.net.tls.load_pem.",
+    "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
+)
 _FILE_STAND_INS: Final = (
     "tercet.sim.host_os.fs.",
     "tercet.sim.host_os.databases.",
     "tercet.sim.host_os.io.descriptors.",
 )
 
+#: The directories into which pip and Debian install packages.
+INSTALL_DIRECTORIES: Final = ("site-packages", "dist-packages")
 #: The modules that the escape guard lets read real files, because that cannot affect a run.
 REAL_FILE_READERS: Final = frozenset({
     "importlib._bootstrap", "importlib._bootstrap_external", "linecache", "zipimport",
@@ -68,10 +94,9 @@ class _Origins(dict[Any, int]):
         name = f"{module}."
         if name.startswith(_HARNESS):
             origin = HARNESS
-        elif name.startswith("tercet.sim."):
+        elif name.startswith(_SIMULATOR):
             origin = SIMULATOR
-        # The generated ``__new__`` of a named tuple has a module name of its own.
-        elif name.partition(".")[0] in _LIBRARY_PACKAGES or name.startswith("namedtuple_"):
+        elif is_library(module):
             origin = LIBRARY
         else:
             origin = TESTED
@@ -96,3 +121,63 @@ def tested_frame(frame: FrameType) -> FrameType:
 def is_file_stand_in(module: object) -> bool:
     """Return whether a module has the stand-ins for file or SQLite calls."""
     return f"{module}.".startswith(_FILE_STAND_INS)
+
+
+def is_standard_library(module: object) -> bool:
+    """Return whether a module has the name of one in the standard library."""
+    return str(module).partition(".")[0] in sys.stdlib_module_names
+
+
+def is_tercet(module: object) -> bool:
+    """Return whether a module is part of Tercet, including the simulator."""
+    return f"{module}.".startswith(_TERCET)
+
+
+def is_library(module: object) -> bool:
+    """Return whether a module belongs to the standard library, Trio or Tercet."""
+    return is_standard_library(module) or f"{module}.".startswith(_LIBRARIES)
+
+
+def is_import_system(module: object) -> bool:
+    """Return whether a module is one of those with which Python finds and executes modules."""
+    return f"{module}.".startswith(_IMPORT_SYSTEM)
+
+
+def is_simulator_or_trio(module: object) -> bool:
+    """Return whether a module belongs to the simulator or to Trio. Tercet's client and members do not."""
+    return f"{module}.".startswith(_SIMULATOR_AND_TRIO)
+
+
+def is_infrastructure(module: object) -> bool:
+    """Return whether a module belongs to the simulator, to Trio or to the test runner."""
+    return f"{module}.".startswith(_INFRASTRUCTURE)
+
+
+def is_internal(module: object) -> bool:
+    """Return whether a module belongs to Tercet or Trio, or is ``contextlib``, which runs their blocks."""
+    return f"{module}.".startswith(_INTERNAL)
+
+
+def passes_calls_on(module: object) -> bool:
+    """Return whether a module makes system calls only for its caller, as the stand-ins and ``pathlib`` do."""
+    return is_standard_library(module) or f"{module}.".startswith(_CALL_FORWARDERS)
+
+
+def keeps_real_functions(module: object) -> bool:
+    """Return whether a module's copies of functions, as from ``from time import sleep``, must stay real."""
+    return f"{module}.".startswith(_REAL_FUNCTION_USERS)
+
+
+def uses_real_disk(module: object) -> bool:
+    """Return whether the file calls of a module get the real disk, although it runs on a simulated host."""
+    return f"{module}.".startswith(_REAL_DISK_USERS)
+
+
+def is_installed(file: str) -> bool:
+    """Return whether a source file is in one of the ``INSTALL_DIRECTORIES``."""
+    return any(directory in file for directory in INSTALL_DIRECTORIES)
+
+
+def is_user_code(module: object, file: str) -> bool:
+    """Return whether the module in ``file`` is code under test that is not in an installed package."""
+    return not is_library(module) and not is_installed(file)

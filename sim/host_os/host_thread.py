@@ -34,6 +34,7 @@ from tercet.net.real.user_code import raise_in_thread
 from tercet.net.world import CURRENT_WORLD
 
 from ..engine import escape_guard
+from ..engine.origins import is_simulator_or_trio, is_tercet
 from ..engine.seeds import current_run_loop, join_run_loop
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..world.world import SimWorld
@@ -603,8 +604,8 @@ def _raise_died_in_except_blocks(innermost: FrameType) -> None:
         if frame.f_code is HostThread._main.__code__:  # the remaining frames have only started the thread
             break
         # The simulator's own frames must be able to finish their cleanup.
-        module = frame.f_globals.get("__name__", "")
-        if not module.startswith(("tercet.", "outcome.")):
+        module = frame.f_globals.get("__name__")
+        if not is_tercet(module) and not is_simulator_or_trio(module):
             frame.f_trace = _raise_died_at_next_line
     sys.settrace(lambda *_: None)  # Python calls ``f_trace`` only if the thread has a trace function
 

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from ..engine.escape_guard import harness, refuse
+from ..engine.origins import passes_calls_on, uses_real_disk
 from ..world.host import ProcessDied
 from . import trio_api
 from .commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
@@ -53,12 +54,6 @@ __all__ = [
     "ConditionalStandIn", "FreshValue", "stand_ins_by_name",
 ]  # fmt: skip
 
-#: Code that uses the real disk on behalf of the test runner or of Tercet itself.
-_REAL_DISK_USERS: Final = (
-    "_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem",
-    "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
-)  # fmt: skip
-_IMPORT_SYSTEM: Final = ("importlib._bootstrap", "_frozen_importlib")
 #: The built-in module whose functions ``os`` exports. Programs can also call them there.
 SYSTEM_MODULE: Final = sys.modules[os.name]
 _C_INT_LIMIT: Final = 1 << 31  # a larger integer is no descriptor
@@ -134,14 +129,13 @@ def _is_called_by_a_program() -> bool:
     # has called it, and the wrapper that ``patches`` has created.
     frame: Any = sys._getframe(3)
     while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if module.startswith(_REAL_DISK_USERS):  # such as pytest or coverage
+        module = frame.f_globals.get("__name__")
+        if uses_real_disk(module):  # such as pytest or coverage
             return False
-        if module.startswith(_IMPORT_SYSTEM) and file_objects.is_importer(frame):
+        if file_objects.is_importer(frame):
             return False
         # The standard library and this package only pass calls on, so look further out for their caller.
-        is_standard_library = module.partition(".")[0] in sys.stdlib_module_names
-        if not is_standard_library and not module.startswith(__package__):
+        if not passes_calls_on(module):
             return True
         frame = frame.f_back
     # The stack has only such frames, as in a thread whose target is a function of the standard library.

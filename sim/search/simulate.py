@@ -33,6 +33,7 @@ from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 
+from ..engine.origins import is_internal
 from ..faults.catalog import Environment, parse_kinds
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.servers.programs import require_valid_servers
@@ -64,7 +65,6 @@ _ERRORS_CAUSED_BY_FAULTS = (
     trio.BrokenResourceError,
     trio.ClosedResourceError,
 )
-_INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
 
 
 def simulate(
@@ -734,8 +734,7 @@ def _traceback_entries(error: BaseException) -> Iterator[TracebackType]:
 
 
 def _is_internal_frame(trace: TracebackType) -> bool:
-    module = str(trace.tb_frame.f_globals.get("__name__"))
-    return module.startswith(_INTERNAL_MODULES)
+    return is_internal(trace.tb_frame.f_globals.get("__name__"))
 
 
 def _settings_of(test: object) -> hypothesis.settings:

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import sys
-from functools import cache
 from types import FrameType
 from typing import Final
 
-from ..engine.origins import LAUNCHER_FUNCTIONS
+from ..engine.origins import LAUNCHER_FUNCTIONS, is_library
 from .own_code import is_own, own_frame, source_line
 
 __all__ = ["call_site", "describe_call_site"]
 
-_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome"})
 _CALLERS_MAX: Final = 4
-
-
-@cache
-def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in _LIBRARIES
 
 
 def _callers() -> list[FrameType]:
@@ -26,7 +19,7 @@ def _callers() -> list[FrameType]:
     found: list[FrameType] = []
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and len(found) < _CALLERS_MAX:
-        if not _is_library(str(frame.f_globals.get("__name__"))):
+        if not is_library(frame.f_globals.get("__name__")):
             found.append(frame)
         elif frame.f_code.co_name in LAUNCHER_FUNCTIONS:
             break

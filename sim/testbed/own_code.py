@@ -19,14 +19,13 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from ..engine.escape_guard import harness
-from ..engine.origins import ORIGINS, TESTED, TRIO_LOOP_MODULE
+from ..engine.origins import INSTALL_DIRECTORIES, ORIGINS, TESTED, TRIO_LOOP_MODULE
 from ..host_os.host_thread import HostThread
 from ..host_os.kernel import Kernel
 from ..timeline import SourceLine
 
 __all__ = ["is_own", "own_frame", "responsible_line", "source_line"]
 
-_INSTALL_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 #: How many of a thread's newest asyncio tasks are searched for a line.
 _TASKS_MAX: Final = 20
 
@@ -50,7 +49,7 @@ def _is_own_module(module: str, file: str | None) -> bool:
     with harness():
         for directory in Path(file).parents:
             is_parent_of_package = Path(file).relative_to(directory).parts[0].partition(".")[0] == package
-            if directory.name in _INSTALL_DIRECTORIES or (is_parent_of_package and _has_packages(directory)):
+            if directory.name in INSTALL_DIRECTORIES or (is_parent_of_package and _has_packages(directory)):
                 return package in _installed_from_source(directory)
     return True
 

@@ -27,6 +27,7 @@ from tercet.net.statemachine.definition import definition_of
 
 from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness
+from ..engine.origins import is_user_code
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
@@ -682,17 +683,13 @@ def _asyncio_error(error: BaseException) -> BaseException | None:
 
 # Report where tasks are blocked in user code.
 
-_INNER = ("tercet.", "trio.", "outcome", "contextlib")
-_INSTALLED = "site-packages"
-
 
 def task_location(task: trio.lowlevel.Task) -> str | None:
     """Return a task's innermost non-library location, e.g. ``work at jobs.py:31``, or None."""
     found = None
     for frame, line in task.iter_await_frames():
         code = frame.f_code
-        inner = frame.f_globals.get("__name__", "").startswith(_INNER) or _INSTALLED in code.co_filename
-        if not inner:
+        if is_user_code(frame.f_globals.get("__name__"), code.co_filename):
             found = f"{code.co_name} at {PurePath(code.co_filename).name}:{line}"
     return found
 

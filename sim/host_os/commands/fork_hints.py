@@ -7,6 +7,7 @@ from traceback import walk_stack
 from typing import Final, NoReturn
 
 from ...engine.escape_guard import refuse
+from ...engine.origins import is_internal
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -63,7 +64,7 @@ def hint_for_caller() -> str | None:
 def _calling_modules() -> list[str]:
     """Return the module of each calling frame, innermost first. Omit those that only pass a call on."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
-    return [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
+    return [name for name in modules if not is_internal(name) and not name.startswith("multiprocessing.")]
 
 
 def _hint_for_module(name: str) -> str | None:

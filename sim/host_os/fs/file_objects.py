@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any, Final
 
 from ...engine.escape_guard import harness, is_guarded_thread, refuse
+from ...engine.origins import is_import_system
 from ...world.host import Process
 from ..io import descriptors
 from ..io.buffering import BUFFER_CLASSES, StandInType, add_layers
@@ -71,9 +72,7 @@ _LINE_BUFFERED: Final = 1
 _LINE_BUFFERING_WARNING: Final = (
     "line buffering (buffering=1) isn't supported in binary mode, the default buffer size will be used"
 )
-#: The import system reads and writes its own files with ``_io.FileIO``.
-_IMPORT_SYSTEM_MODULES: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
-#: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
+#: The functions with which the import system writes bytecode. ``py_compile`` and programs call them too.
 _BYTECODE_WRITERS: Final = ("_write_atomic", "set_data")
 #: The methods that ``_only_if_simulated`` adds to the call log. ``write`` adds itself, before a kill can
 #: follow it.
@@ -89,7 +88,7 @@ def is_importer(frame: FrameType) -> bool:
     ``py_compile`` and programs call them too. A frame of one of them therefore counts only if the import
     system has called it.
     """
-    if not str(frame.f_globals.get("__name__")).startswith(_IMPORT_SYSTEM_MODULES):
+    if not is_import_system(frame.f_globals.get("__name__")):
         return False
     if frame.f_code.co_name in _BYTECODE_WRITERS:
         return frame.f_back is not None and is_importer(frame.f_back)

@@ -35,6 +35,7 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from ...engine import escape_guard
+from ...engine.origins import is_infrastructure, is_internal
 from ...engine.seeds import current_run_loop
 from ..kernel import FIRST_DESCRIPTOR, Kernel
 from . import supervisor
@@ -476,7 +477,7 @@ class Barrier:
         self.allow(f"socket:[{_real_fstat(wakeup_descriptor).st_ino}]")
         # The program's log records must still reach the real file of pytest's option --log-file.
         for handler in logging.root.handlers:
-            if isinstance(handler, logging.FileHandler) and type(handler).__module__.startswith("_pytest."):
+            if isinstance(handler, logging.FileHandler) and is_infrastructure(type(handler).__module__):
                 self.allow(os.path.realpath(handler.baseFilename))
 
     def allow(self, prefix: str) -> None:
@@ -536,8 +537,8 @@ def _describe_caller(native_id: int, is_waiting: bool) -> str:
     if is_waiting:
         return location
     # The thread has moved on since the call.
-    is_unknown_or_outside_program = location.startswith(("?", "tercet.", "trio."))
-    if is_unknown_or_outside_program:
+    module = location.partition(":")[0]
+    if module == "?" or is_internal(module):
         return "C code"
     return f"C code near {location}"
 

@@ -20,6 +20,7 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+from ...engine.origins import is_installed, is_standard_library, is_tercet
 from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -68,12 +69,10 @@ def is_test_double(value: object, owner: str) -> bool:
     file = value.__code__.co_filename
     package = str(value.__globals__.get("__name__")).partition(".")[0]
     # Tercet, the package itself and installed libraries also wrap functions, but not as test doubles.
-    if package in ("tercet", owner) or "site-packages" in file or "dist-packages" in file:
+    if is_tercet(package) or package == owner or is_installed(file):
         return False
     # Check the path too, because a user's module can have the name of a standard one.
-    has_standard_name = package in sys.stdlib_module_names
-    is_standard_library = has_standard_name and file.startswith(_STANDARD_LIBRARY_PATH_PREFIXES)
-    return not is_standard_library
+    return not (is_standard_library(package) and file.startswith(_STANDARD_LIBRARY_PATH_PREFIXES))
 
 
 def undone_after_run(method: str) -> Callable[..., None]:

@@ -18,15 +18,11 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
+from ...engine.origins import is_user_code, keeps_real_functions
 from ..process.hashes import can_number
 
 __all__ = ["Reference", "ReferenceFinder", "SearchResult"]
 
-#: Modules that need the real functions, because they run the simulation or the test.
-_MODULES_WITH_REAL_FUNCTIONS: Final = (
-    "tercet.sim.", "importlib._bootstrap", "_frozen_importlib", "zipimport", "time_machine", "coverage",
-    "_pytest", "execnet", "hypothesis.", "trio._core",
-)  # fmt: skip
 # Bits of ``type.__flags__``
 _IMMUTABLE_TYPE: Final = 1 << 8
 _HEAP_TYPE: Final = 1 << 9
@@ -70,8 +66,7 @@ def _needs_stable_hash(kind: type, module: str, file: str) -> bool:
         file: The path of that module.
     """
     package = module.partition(".")[0]
-    is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
-    if is_library:
+    if not is_user_code(module, file):
         is_protocol_outside_asyncio = package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
         if not is_protocol_outside_asyncio:
             return False
@@ -146,7 +141,7 @@ class ReferenceFinder:
         findings = _ModuleFindings(module, size=len(namespace), references=[], classes=[])
         file = namespace.get("__file__") or ""
         is_python = file.endswith(".py") or name == "__main__"
-        if name.startswith(_MODULES_WITH_REAL_FUNCTIONS) or not is_python:
+        if keeps_real_functions(name) or not is_python:
             return findings
 
         findings.references.extend(self._search_namespace(module, name))

@@ -22,7 +22,7 @@ from typing import Any, Final
 from tercet.net.real.user_code import raise_in_thread
 
 from ...engine import escape_guard
-from ...engine.origins import LAUNCHER_FUNCTIONS
+from ...engine.origins import LAUNCHER_FUNCTIONS, is_simulator_or_trio, is_user_code
 from ..host_thread import HostThread
 from ..kernel import Kernel
 from ..preemption import locate
@@ -41,7 +41,6 @@ _CHECKS_UNTIL_BLOCKED: Final = 10
 _SPEEDUP_AFTER_HANG: Final = 10
 #: A process that uses less CPU time between two checks is blocked, and not just competing with others.
 _IDLE_CPU_SECONDS_MAX: Final = 0.003
-_SIMULATOR_MODULES: Final = ("tercet.sim.", "trio.", "outcome.")
 _SHOWN_FRAMES_MAX: Final = 20
 _BLOCKED_MESSAGE: Final = (
     "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
@@ -286,9 +285,7 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
             break
         entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line
     # Hide the frames of the simulator and of Trio.
-    shown = [
-        (frame, line) for frame, line in entries if not _module_name(frame).startswith(_SIMULATOR_MODULES)
-    ]
+    shown = [(frame, line) for frame, line in entries if not is_simulator_or_trio(_module_name(frame))]
     if not shown:  # the simulator itself hangs
         shown = entries
     summary = traceback.StackSummary.extract(shown, limit=_SHOWN_FRAMES_MAX)
@@ -338,7 +335,7 @@ def _describe_waits(thread: HostThread, innermost: FrameType) -> list[str]:
 
 def _first_user_frame(stack: list[FrameType]) -> FrameType | None:
     """Return the first frame that runs the user's own code, or None."""
-    return next(filter(_is_user_code, stack), None)
+    return next(filter(_runs_user_code, stack), None)
 
 
 def _describe_library_call(inner: list[FrameType]) -> str:
@@ -352,7 +349,7 @@ def _describe_library_call(inner: list[FrameType]) -> str:
     # The outermost frame is the function that the user has called. The names of the simulator's replacements
     # would mean nothing to the user.
     called = inner[-1]
-    if _module_name(called).startswith(_SIMULATOR_MODULES):
+    if is_simulator_or_trio(_module_name(called)):
         return ""
     return f", in {called.f_code.co_qualname}"
 
@@ -365,8 +362,6 @@ def _awaited_frames(coroutine: Any) -> list[FrameType]:
     return [*_awaited_frames(coroutine.cr_await), frame]
 
 
-def _is_user_code(frame: FrameType) -> bool:
+def _runs_user_code(frame: FrameType) -> bool:
     """Return whether a frame belongs to neither the standard library, Tercet nor an installed package."""
-    package = _module_name(frame).partition(".")[0]
-    is_library = package in sys.stdlib_module_names or package == "tercet"
-    return not is_library and "site-packages" not in frame.f_code.co_filename
+    return is_user_code(_module_name(frame), frame.f_code.co_filename)

@@ -47,6 +47,7 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 from ...engine import escape_guard
+from ...engine.origins import is_infrastructure
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
 
@@ -63,8 +64,6 @@ _FinalizerKind: TypeAlias = Literal[
 ]
 
 _WRITE_BUFFERS: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
-#: The finalizers of these packages belong to the simulation or the test runner, and use no files.
-_INFRASTRUCTURE: Final = ("tercet.sim.", "trio.", "outcome.", "hypothesis.", "_pytest.", "pluggy.")
 #: The weak reference callbacks of these modules only update their own tables.
 _MODULES_WITH_HARMLESS_CALLBACKS: Final = (
     "weakref.",
@@ -109,9 +108,9 @@ class _OwnerMarker:
         self.owner = owner
 
 
-def _is_program_code(function: object, excluded: tuple[str, ...] = _INFRASTRUCTURE) -> bool:
-    """Return whether ``function`` is a Python function that is not defined in the packages ``excluded``."""
-    return type(function) is FunctionType and not f"{function.__module__}.".startswith(excluded)
+def _is_program_code(function: object) -> bool:
+    """Return whether ``function`` is a Python function outside the simulator, Trio and the test runner."""
+    return type(function) is FunctionType and not is_infrastructure(function.__module__)
 
 
 def _class_attribute(cls: type, name: str) -> object:
@@ -279,7 +278,8 @@ def _needs_wrapper(callback: Any) -> bool:
         return False
     if type(function) is FunctionType:
         # The callbacks of the simulator, the test runner and modules such as ``weakref`` use no files.
-        return _is_program_code(function, excluded=_INFRASTRUCTURE + _MODULES_WITH_HARMLESS_CALLBACKS)
+        is_harmless = f"{function.__module__}.".startswith(_MODULES_WITH_HARMLESS_CALLBACKS)
+        return _is_program_code(function) and not is_harmless
     # Any other callable object may run a program's code, unless it is a built-in function.
     return not inspect.isbuiltin(function)
 
@@ -329,7 +329,7 @@ def _may_run_cleanup_code(item: Any) -> bool:
     if frame is None:  # it has finished
         return False
     module = str(frame.f_globals.get("__name__"))
-    return not module.startswith(_INFRASTRUCTURE)
+    return not is_infrastructure(module)
 
 
 def _disable_implicit_close(item: Any) -> None:
