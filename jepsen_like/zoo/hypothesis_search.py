@@ -14,11 +14,11 @@ import click
 from hypothesis import Phase, Verbosity, given, seed, settings
 
 from tercet.sim.faults.catalog import Schedule
+from tercet.sim.search.search import settings_for_simulations
 from tercet.sim.violation import PropertyViolation
 
 from ..mutations import MUTATIONS
 from ..testing.scripted import ClusterConfig, Workload
-from ..testing.search import settings_for_simulations
 from ..testing.strategies import clusters, fault_schedules, workloads
 
 __all__ = ["Attempt", "find_planted_bug"]
