@@ -30,6 +30,7 @@ from ..host_os.commands.main import run_command
 from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
 from ..host_os.process import family, shutdown, signals
+from ..host_os.process.shutdown import exit_status
 from ..host_os.process.threads import run_in_thread
 from ..world.host import Process, ProcessDied
 from ..world.world import SimWorld
@@ -53,6 +54,9 @@ _ERROR_LINES: Final = 20  # of standard error, in the message of ``ProgramExited
 
 class ProgramExited(Exception):
     """A program called ``sys.exit`` with a status other than 0."""
+
+    #: The exit status as a parent process would see it, from 1 to 255.
+    status = 1
 
 
 class Program(Generic[T]):
@@ -184,9 +188,11 @@ class Program(Generic[T]):
                 self._is_stopping = True
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 result = outcome.Value(None)
-            if isinstance(error, SystemExit) and error.code and not self._is_stopping:
-                result = outcome.Error(ProgramExited(self._describe_exit(error.code)))
-                result.error.__cause__ = error
+            if isinstance(error, SystemExit) and exit_status(error) and not self._is_stopping:
+                failure = ProgramExited(self._describe_exit(error.code))
+                failure.status = exit_status(error)
+                failure.__cause__ = error
+                result = outcome.Error(failure)
         if isinstance(result, outcome.Error) or not self._is_stopping:
             self._result = result
         if isinstance(result, outcome.Error) and not self.awaited:
@@ -262,7 +268,7 @@ class CommandProgram(Program[str]):
     def _restarts_after(self, process: Process, error: BaseException) -> bool:
         if super()._restarts_after(process, error):
             return True
-        has_succeeded = isinstance(error, SystemExit) and not error.code
+        has_succeeded = isinstance(error, SystemExit) and not exit_status(error)
         if self.awaited or has_succeeded or not current_kernel().tolerates_error(process, error):
             return False
         self._restart_ns = _BACKOFF_NS << self._failures

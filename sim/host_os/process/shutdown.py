@@ -26,6 +26,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = [
     "disable_finalizers_soon",
     "end_threads",
+    "exit_status",
     "has_work",
     "register",
     "register_before_join",
@@ -50,6 +51,15 @@ def unregister(function: object, /) -> None:
     """Stand in for ``atexit.unregister``."""
     handlers = current_kernel().state().exit_handlers
     handlers[:] = [handler for handler in handlers if handler.function != function]
+
+
+def exit_status(request: SystemExit) -> int:
+    """Return the status, from 0 to 255, with which Python exits for an uncaught ``SystemExit``."""
+    if request.code is None:
+        return 0
+    if isinstance(request.code, int):
+        return request.code & 0xFF  # Linux keeps only the lowest byte
+    return 1  # for a message
 
 
 def has_work() -> bool:
