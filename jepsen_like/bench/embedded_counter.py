@@ -14,7 +14,7 @@ import time
 import trio
 
 import tercet
-from tercet.net.client.client import Client
+from tercet.net.client.client import Client, rpc_client_of
 
 from .counter import Counter
 
@@ -29,7 +29,7 @@ async def _wait_until_leader(db: Client) -> None:
     since = time.monotonic()
     while time.monotonic() - since < STEADY_SECONDS:
         await trio.sleep(0.05)
-        status = await db._client.status()
+        status = await rpc_client_of(db).status()
         if status.leader != status.header.member_id:
             since = time.monotonic()
 

@@ -146,6 +146,7 @@ net/statemachine/attempts.py:
 net/statemachine/base.py:
   _check_name_and_version: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
+  has_used_time: Only tercet.History creates such an instance.
   _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
   _own_annotations: The branch depends on the version of Python.

@@ -27,7 +27,7 @@ def _auto_compaction_ignores_retention() -> AbstractContextManager[None]:
 def _resume_after_compaction(self: Watch, response: rpc.WatchResponse) -> None:
     if not response.compact_revision:
         _raise_cancelled(self, response)
-    self._close_stream()
+    self.close_stream()
     self.next_revision = response.compact_revision
 
 

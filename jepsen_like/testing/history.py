@@ -29,7 +29,7 @@ import msgspec
 
 from tercet.core.errors import Rejected
 from tercet.core.suggest import unknown_name_message
-from tercet.net.statemachine.base import StateMachine
+from tercet.net.statemachine.base import StateMachine, has_used_time
 from tercet.net.statemachine.declare import Method
 from tercet.sim.testbed.client_calls import format_call, format_value, report_call
 from tercet.sim.timeline import CallEvent
@@ -732,9 +732,8 @@ class _ClassModel:
             method = getattr(instance, self._calls[index].name)
             return method(*args, **kwargs)
         finally:
-            # ``_standalone`` returns the context of a state machine that runs outside a cluster. It notes
-            # whether the method has read the clock or used a timer, even if the method raised.
-            if isinstance(instance, StateMachine) and instance._standalone().uses_time:
+            # A method that has raised may have used the time too.
+            if isinstance(instance, StateMachine) and has_used_time(instance):
                 self.limitation = "it uses the replicated time or timers, which a history does not record"
 
     def observes(self, operation: Operation) -> bool:

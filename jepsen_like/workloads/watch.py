@@ -306,7 +306,7 @@ class WatchClient:
     async def _lose_stream(self, watch: LibraryWatch, probability: float) -> None:
         """Sometimes end the stream and let others write, so that the watch resumes from every state."""
         if not self._due and self.rng.random() < probability:
-            watch._close_stream()
+            watch.close_stream()
             await self.context.world.clock.sleep(self.rng.randrange(_LOSS_MS) / 1000)
 
 

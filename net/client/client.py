@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from .bridges.asyncio_bridge import AsyncioScope
 
-__all__ = ["Client"]
+__all__ = ["Client", "rpc_client_of", "set_leadership_source"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -585,3 +585,13 @@ class Client:
                 "use db.election(name)"
             )
         return LeadershipChanges(self._leadership)
+
+
+def rpc_client_of(db: Client) -> RpcClient:
+    """Return the low-level client of ``db``, whether or not ``db`` is open. This is not public API."""
+    return db._rpc
+
+
+def set_leadership_source(db: Client, source: LeadershipSource) -> None:
+    """Make ``db.leadership`` follow a member in this process. This is not public API."""
+    db._leadership = source

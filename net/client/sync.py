@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, AnyStr, ParamSpec, Protocol, Self, TypeVar, TypeVarTuple, overload
 
 from ..real.world import RealClock
-from .bridges.blocking_bridge import BlockingProxy, Connector
+from .bridges.blocking_bridge import BlockingProxy, Connector, blocking_method
 from .bridges.trio_thread import CannotWait
 from .client import Client
 from .connect import connect
@@ -96,7 +96,7 @@ class SyncClient:
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_") or not hasattr(Client, name):
                 raise AttributeError(f"'SyncClient' object has no attribute {name!r}", name=name, obj=self)
-            method = partial(self._proxy._call, name)
+            method = blocking_method(self._proxy, name)
             method.__doc__ = getattr(Client, name).__doc__
             setattr(self, name, method)  # later lookups do not get here
             return method

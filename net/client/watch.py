@@ -11,7 +11,7 @@ from .rpc.client import RpcClient
 from .rpc.watch import Watch
 from .values import Event, event_of
 
-__all__ = ["WatchStream"]
+__all__ = ["WatchStream", "next_revision_of"]
 
 
 class WatchStream(Generic[AnyStr]):
@@ -67,3 +67,8 @@ class WatchStream(Generic[AnyStr]):
             batch = await self._watch.receive()
             self._buffered.extend(event_of(event, self._read) for event in batch.events)
         return self._buffered.popleft()
+
+
+def next_revision_of(stream: WatchStream[AnyStr]) -> int:
+    """Return the first revision that a stream has not received yet. This is not public API."""
+    return stream._watch.next_revision

@@ -21,7 +21,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of
 
 from ..client.bridges.bridge import is_client_error
-from ..client.client import Client
+from ..client.client import Client, set_leadership_source
 from ..client.leadership import LeadershipSource
 from ..common.command_hints import command
 from ..common.tasks import in_background
@@ -164,7 +164,7 @@ async def _run(
         client.ping_application = ping_application
         with embedded.shielded():
             async with Client(client) as db:
-                db._leadership = LeadershipSource(running.node)
+                set_leadership_source(db, LeadershipSource(running.node))
                 try:
                     yield db
                 except Exception as error:

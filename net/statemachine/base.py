@@ -24,7 +24,7 @@ from .shape import VERSION_MAX
 from .standalone import Standalone
 from .transaction import Transaction
 
-__all__ = ["StateMachine"]
+__all__ = ["StateMachine", "has_used_time"]
 
 P = ParamSpec("P")
 E = TypeVar("E")
@@ -224,6 +224,11 @@ class StateMachine(metaclass=_MachineClass):
         if self._alone is None:
             self._alone = Standalone(type(self))
         return self._alone
+
+
+def has_used_time(machine: StateMachine) -> bool:
+    """Return whether an instance outside a cluster has read the replicated time or used a timer."""
+    return machine._standalone().uses_time
 
 
 def _capture_decimal_context() -> Context:

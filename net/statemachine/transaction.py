@@ -43,10 +43,15 @@ from .layout import (
 from .models import create_decoder, has_models
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest_subscription
 
-__all__ = ["Outcome", "Scope", "Transaction", "event_decoders"]
+__all__ = ["Outcome", "Scope", "Transaction", "backlog_per_call", "event_decoders"]
 
 #: A command deletes at most this many more old events than it emits.
 _BACKLOG_PER_CALL = 16
+
+
+def backlog_per_call() -> int:
+    """Return how many more old events a command may delete than it emits. A campaign varies this."""
+    return _BACKLOG_PER_CALL
 
 
 class Scope(msgspec.Struct, frozen=True):

@@ -192,7 +192,7 @@ class QuiescenceChecker:
         """Fail the connections of clients that vanished without a FIN, as keepalive would after hours."""
         for name in self._cluster.names:
             for socket in self._connections_of(name):
-                client = socket._in.sender
+                client = socket.other_end
                 is_member = client.process.host.name in self._cluster.names
                 if client.gone and not is_member and not socket.peer_has_finished:
                     socket.fail(ETIMEDOUT)

@@ -499,6 +499,11 @@ class Endpoint:
         return self._in.buffered
 
     @property
+    def other_end(self) -> Endpoint:
+        """The peer's end of the connection."""
+        return self._in.sender
+
+    @property
     def peer_has_finished(self) -> bool:
         """Whether the peer's FIN has arrived."""
         return self._in.eof

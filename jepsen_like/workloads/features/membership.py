@@ -16,7 +16,7 @@ import msgspec
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.client.client import Client
+from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.values import Member, member_of
 from tercet.sim.faults.operator import LOGIN
@@ -162,12 +162,12 @@ class _MemberList:
 
 async def list_members(db: Client) -> Sequence[Member]:
     """Return the members, with every acknowledged change."""
-    return await db._client.members(linearizable=True)
+    return await rpc_client_of(db).members(linearizable=True)
 
 
 async def update_member(db: Client, member_id: int, peer_url: str) -> Sequence[Member]:
     """Change a member's peer URL, and return the members."""
     request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[peer_url])
     read = rpc.MemberUpdateResponse.FromString
-    response = await db._client.call("/etcdserverpb.Cluster/MemberUpdate", request, read)
+    response = await rpc_client_of(db).call("/etcdserverpb.Cluster/MemberUpdate", request, read)
     return [member_of(member) for member in response.members]

@@ -43,7 +43,7 @@ from .trio_thread import (
     check_interpreter,
 )
 
-__all__ = ["BlockingProxy", "Connector"]
+__all__ = ["BlockingProxy", "Connector", "blocking_method"]
 
 
 def _reject_event_loop() -> None:
@@ -403,6 +403,11 @@ class BlockingProxy:
 
     async def __aexit__(self, *_: object) -> None:
         """Make ``async with`` reach ``__aenter__``."""
+
+
+def blocking_method(proxy: BlockingProxy, name: str) -> Callable[..., Any]:
+    """Return the blocking version of a method of the proxy's target. Unlike ``getattr``, do not connect."""
+    return partial(proxy._call, name)
 
 
 class _BlockingIterator(BlockingProxy):

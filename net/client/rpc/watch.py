@@ -105,12 +105,12 @@ class Watch:
         try:
             await self._open()
         except BaseException:
-            self._close_stream()
+            self.close_stream()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._close_stream()
+        self.close_stream()
 
     def __del__(self) -> None:
         """End a watch that was iterated without ``async with``, at its next message."""
@@ -184,7 +184,7 @@ class Watch:
     async def _reconnect(self) -> None:
         """Close the stream and pause before reconnecting."""
         if self._call is not None:
-            self._close_stream()
+            self.close_stream()
             self._client.rotate_from(self._connection)
         if not self._resume:
             raise ConnectionLost("the stream of a watch ended")
@@ -216,7 +216,7 @@ class Watch:
                 continue
             if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
                 renew, renewals = True, renewals + 1
-                self._close_stream()
+                self.close_stream()
                 continue
             if not response.created and not response.canceled:
                 self._raise_cancelled(response)
@@ -266,7 +266,7 @@ class Watch:
             if self._replay_from < response.compact_revision <= self.next_revision:
                 # Only delivered revisions were compacted: replay what remains of them.
                 self._replay_from, self._last_events = response.compact_revision, ()
-                self._close_stream()
+                self.close_stream()
             else:
                 self._raise_cancelled(response)
             return None
@@ -303,7 +303,7 @@ class Watch:
         try:
             self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
         except NotProcessed:
-            self._close_stream()
+            self.close_stream()
             self._client.rotate_from(self._connection)
 
     def _check_cluster(self, cluster_id: int) -> None:
@@ -335,11 +335,12 @@ class Watch:
             self._unrepeated = None
 
     def _fail_restored(self, evidence: str) -> NoReturn:
-        self._close_stream()
+        self.close_stream()
         self._restored = evidence
         raise ClusterRestored(evidence)
 
-    def _close_stream(self) -> None:
+    def close_stream(self) -> None:
+        """Cancel the watch's calls. If the watch is used again, it resumes on a new stream."""
         for call in (self._call, self._status_call, self._revision_call):
             if call is not None:
                 call.cancel()
@@ -347,7 +348,7 @@ class Watch:
         self._progress_at = inf
 
     def _raise_cancelled(self, response: rpc.WatchResponse) -> None:
-        self._close_stream()
+        self.close_stream()
         if response.compact_revision:
             raise Compacted(response.compact_revision)
         raise WatchCancelled(response.cancel_reason or "the server cancelled the watch")

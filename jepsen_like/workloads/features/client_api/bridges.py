@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 import trio
 
-from tercet.net.client.client import Client
+from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.recipes.mutex import LockHandle, NotAcquired
 from tercet.net.client.rpc import open_client
 from tercet.net.common.tasks import in_background
@@ -176,7 +176,7 @@ class _ApplicationStreams:
     """
 
     def __init__(self, feature: FeatureClient, application: Application, db: Client, like: Client) -> None:
-        self._rpc = like._rpc
+        self._rpc = rpc_client_of(like)
         self._stream = partial(_ApplicationStream, feature, application)
         self._db = db
 

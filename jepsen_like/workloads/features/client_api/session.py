@@ -14,7 +14,7 @@ from typing import Final, NoReturn, TypeVar
 from tercet.core import rpc_errors
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
-from tercet.net.client.client import Client
+from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import ConnectionLost, KeepaliveParams, NotProcessed, Unreachable, open_client
 from tercet.net.client.rpc.values import KeyValue
@@ -81,7 +81,7 @@ class Session:
     def __init__(self, feature: FeatureClient, db: Client, proxy: FaultyProxy, timeout: float) -> None:
         self.feature = feature  # records the calls, and has the witness
         self.db = db  # the client under test
-        self.rpc = db._rpc  # its low-level client
+        self.rpc = rpc_client_of(db)  # its low-level client
         self.proxy = proxy  # between ``db`` and the cluster
         self.timeout = timeout  # of each request of ``db``, in seconds
 

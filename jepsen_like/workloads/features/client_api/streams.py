@@ -17,6 +17,7 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto.rpc_pb2 import ResponseHeader
 from tercet.net.client.rpc import ClusterRestored, Compacted, KeepaliveParams, Unreachable, WatchCancelled
 from tercet.net.client.values import Event
+from tercet.net.client.watch import next_revision_of
 from tercet.net.common.tasks import in_background
 
 from ...accepted_errors import is_inconclusive
@@ -325,7 +326,7 @@ class Streams:
         async with in_background(
             partial(self._report_stall, lambda: f"{watch} has not passed revision {revision}")
         ):
-            while watch.stream._watch.next_revision <= revision and not watch.has_ended:
+            while next_revision_of(watch.stream) <= revision and not watch.has_ended:
                 with self._feature.clock.timeout(0.6):
                     await watch.receive()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from tercet.net.client.client import set_leadership_source
 from tercet.net.client.leadership import Leadership, LeadershipSource
 
 from ..base import OpenClient
@@ -23,7 +24,7 @@ async def following_leadership(group: ClientGroup) -> AsyncIterator[None]:
         yield
         return
     db = OpenClient(feature.client)
-    db._leadership = LeadershipSource(node)
+    set_leadership_source(db, LeadershipSource(node))
 
     def check(view: Leadership) -> None:
         feature.check(view.leader is not None or not view.is_leader, f"a leader knows no leader: {view}")

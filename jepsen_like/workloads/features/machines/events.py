@@ -201,7 +201,7 @@ class _FeedModel:
         # The cluster retains the newest ``EVENTS_MAX`` events.
         first_to_keep = self.last_event - layout.EVENTS_MAX + 1
         # One call deletes only a few more events than it emits, so a backlog shrinks over several calls.
-        dropped_max = emitted_count + transaction._BACKLOG_PER_CALL
+        dropped_max = emitted_count + transaction.backlog_per_call()
         first_to_keep = min(first_to_keep, self.first_event + dropped_max)
         # It never deletes an event that a subscription has not acknowledged.
         if self.positions:
