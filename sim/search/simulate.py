@@ -43,6 +43,7 @@ from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
 from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
+from .python_version import warn_if_python_is_untested
 from .runner import AsyncTest, PytestSession, Runner
 from .runs import SimulationResult, WorldConfig
 from .search import Search, settings_for_simulations
@@ -135,6 +136,7 @@ def simulate(
         ValueError: An argument is out of range, or ``faults`` names an unknown fault.
         TypeError: The test or ``setup`` is not async, or has the wrong parameters.
     """
+    warn_if_python_is_untested()
     _require_valid_world(members, clients, limit, file_system)
     kinds = _parse_fault_kinds(faults, has_members=members > 0)
     require_valid_servers(servers or {})
