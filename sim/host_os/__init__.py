@@ -1,8 +1,17 @@
 """The operating system of simulated hosts: threads, sockets, files and clocks for unmodified programs.
 
-Only the system calls are simulated. Everything above them is the standard library's own code, including
-asyncio's event loop, buffered files, ``pathlib``, ``queue`` and ``concurrent.futures``. ``stand_ins`` has the
-table of what is replaced. Tercet's members do not use this package: they reach their host through ``World``.
+There is no kernel boundary: a run replaces Python functions, classes and variables in the test's own process,
+and restores them afterwards. ``stand_ins`` has the table, and ``patches`` installs it. A run replaces:
+
+- the system calls in ``os``, ``time``, ``socket``, ``select``, ``fcntl``, ``signal``, ``mmap`` and ``io``;
+- the parts of ``threading``, ``subprocess``, ``ssl``, ``sqlite3`` and Trio that reach the system from C;
+- parts of the interpreter: the methods of locks, finalizers, hashes by address, and the loading of modules;
+- single functions of ``asyncio``, ``logging``, ``random``, ``platform`` and others, so that runs repeat;
+- parts of ``multiprocessing``, gunicorn, psycopg and psutil, and of ``monkeypatch`` and ``unittest.mock``.
+
+The code above those runs unchanged, including asyncio's event loop, ``pathlib`` and ``queue``. Each
+subpackage lists its own share. Other calls that would reach the real system raise ``Escape``. Tercet's
+members do not use this package: they reach their host through ``World``.
 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 

@@ -1,4 +1,9 @@
 """``tercet.simulate``: run a test in many simulated worlds, then shrink, report and replay a failure.
 
-``sim.testbed`` makes each single run, on the operating system of ``sim.host_os``.
+``simulate`` is the decorator. ``search`` chooses each ``plan``, with the help of ``placement`` and
+``crash_search``. ``runner`` makes the run, in this process or in a child of the ``fork_server``.
+``shrinking`` reduces a failing plan, and ``failure_report`` and ``summary`` describe the result.
+
+A run happens in a world of ``sim.testbed``, on the operating system of ``sim.host_os``. This package has no
+stand-ins. It uses private parts of pytest in ``fixtures``, and of Hypothesis mainly in ``hypothesis_calls``.
 """

@@ -1,1 +1,5 @@
-"""Keep a run and the real host apart: allowed calls, earlier references to real functions, and hangs."""
+"""Keep a run and the real host apart: allowed calls, earlier references to real functions, and hangs.
+
+Nothing here simulates a system call. This package decides which real calls are allowed, also from C code. It
+redirects the copies of replaced functions in other modules, and wraps ``monkeypatch`` and ``unittest.mock``.
+"""
