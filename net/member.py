@@ -250,13 +250,14 @@ class _Member:
         )
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
+        http_handler = make_http1_handler(node, config, None, health_monitor=self._services.health_monitor)
         self._peer_server = PeerServer(
             world,
             identity,
             admit=self._admit,
             deliver=node.deliver,
             call_handler=self._parts.peer_calls.serve,
-            http_handler=partial(make_http1_handler(node, config, None), world),
+            http_handler=partial(http_handler, world),
             snapshot_handler=self._snapshots.serve,
             outgoing=self._peers,
             hello_seconds=self._hello_seconds,
@@ -280,7 +281,13 @@ class _Member:
         durations = CallDurations(world, config.warning_unary_request_duration, requests)
         services.console.overview.request_durations = partial(durations.merged, requests)
         self._client_http = make_http1_handler(
-            node, config, services, self._v2 if config.enable_v2 else None, gate, durations
+            node,
+            config,
+            services,
+            self._v2 if config.enable_v2 else None,
+            gate,
+            durations,
+            services.health_monitor,
         )
         self._client_server = ClientServer(
             world,
@@ -291,7 +298,7 @@ class _Member:
             durations=durations,
             flusher=flusher,
         )
-        self._metrics_http = make_metrics_handler(node, config, gate)
+        self._metrics_http = make_metrics_handler(node, config, gate, services.health_monitor)
 
     def _subscribe(self, world: World, node: Node, peers: Peers) -> None:
         """Register for metric scrapes, and for the events of the node and the transport."""

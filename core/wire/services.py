@@ -13,7 +13,16 @@ from types import MappingProxyType
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from .proto import election_pb2, health_pb2, lock_pb2, machines_pb2, reflection_pb2, rpc_pb2, traffic_pb2
+from .proto import (
+    cluster_health_pb2,
+    election_pb2,
+    health_pb2,
+    lock_pb2,
+    machines_pb2,
+    reflection_pb2,
+    rpc_pb2,
+    traffic_pb2,
+)
 
 __all__ = ["METHODS", "Method"]
 
@@ -31,7 +40,7 @@ class Method:
 
 _FILES = (
     rpc_pb2.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR, health_pb2.DESCRIPTOR,
-    reflection_pb2.DESCRIPTOR, machines_pb2.DESCRIPTOR, traffic_pb2.DESCRIPTOR,
+    reflection_pb2.DESCRIPTOR, machines_pb2.DESCRIPTOR, traffic_pb2.DESCRIPTOR, cluster_health_pb2.DESCRIPTOR,
 )  # fmt: skip
 #: Services whose paths differ from their file's package (see ``health.proto``).
 _SERVICE_ALIASES = {

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from tercet.core.wire.proto import (
     auth_pb2,
+    cluster_health_pb2,
     election_pb2,
     health_pb2,
     lock_pb2,
@@ -249,6 +250,7 @@ _MAKE: Final[Mapping[str, _Make]] = {
     ),
     "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
     "/tercetpb.Traffic/Top": lambda aim, rng: traffic_pb2.TopRequest(),
+    "/tercetpb.ClusterHealth/Reports": lambda aim, rng: cluster_health_pb2.ReportsRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),
     "/grpc.health.v1.Health/List": lambda aim, rng: health_pb2.HealthListRequest(),
     "/grpc.health.v1.Health/Watch": lambda aim, rng: health_pb2.HealthCheckRequest(),

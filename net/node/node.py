@@ -66,6 +66,7 @@ from .future import wait_applied
 from .interfaces import Outbox, Snapshots
 from .leader_change import LeaderChange
 from .observer import ApplyObserver
+from .pace import PaceMonitor
 from .pending import Done, PendingProposals
 from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
@@ -187,6 +188,7 @@ class Node:
         self._persister = Persister(storage, self._waker, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, limits.peer_timeout)
         self.backlog = Backlog(state, limits.peer_timeout)
+        self.pace = PaceMonitor(state, limits.peer_timeout)
         self._installer = SnapshotInstaller(world.clock, self._persister)
 
         self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock
@@ -742,6 +744,7 @@ class Node:
             if due <= now:  # more than one tick late: drop the missed ticks
                 due = now + self._tick_seconds
             self._tick_due = True
+            self.pace.tick(self._state)
             if self.disk_monitor.tick() and self.role == Role.LEADER:
                 self.post_event(TransferLeader(0))
             if self.backlog.tick(self._state):

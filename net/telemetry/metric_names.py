@@ -189,6 +189,13 @@ DEFINITIONS: Mapping[str, Definition] = {
     "grpc_server_handling_seconds": _histogram("Duration of RPCs; needs --metrics=extensive.", GRPC_SECONDS),
     "tercet_version": _gauge("Always 1; the label version is Tercet's own version."),
     "tercet_alarm_raised": _gauge("1 while the named alarm is active for this member."),
+    "tercet_cluster_state": _gauge(
+        "Always 1; the label state is the cluster's health as this member sees it."
+    ),
+    "tercet_cluster_tolerated_failures": _gauge(
+        "Failures of voters that the cluster tolerates; -1 unless this member sees that it accepts writes."
+    ),
+    "tercet_cluster_voter_counts": _gauge("1 if the named voter counts toward the fault tolerance, else 0."),
     "tercet_disk_free_bytes": _gauge("Free space on the disk of the named directory, which is data or wal."),
     "tercet_certificate_expiry_timestamp_seconds": _gauge(
         "Earliest expiry in the certificate file of the named flag, in Unix seconds; 0 if it is unreadable."

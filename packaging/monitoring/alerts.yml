@@ -5,13 +5,15 @@ groups:
   - name: tercet
     rules:
       - alert: TercetWritesStopped
-        expr: sum by (job) (up{job="tercet"}) < floor(count by (job) (up{job="tercet"}) / 2) + 1
+        # Each member reports the health that `tercet top` shows, as far as it can see. One that is cut off sees
+        # no quorum, so the alert fires only if no member sees one. TercetAlarmRaised covers the state "alarm".
+        expr: absent(tercet_cluster_state{job="tercet", state=~"healthy|degraded|alarm"})
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "The cluster has lost its quorum; writes are unavailable."
+          summary: "No member sees a working quorum; writes are unavailable."
           description: >-
-            Only {{ $value }} members are up. Restart the failed members, and check their logs, hosts and network.
+            `tercet top` shows the cause. Restart the failed members, and check their logs, disks and network.
             Acknowledged writes are safe. Restore a snapshot only if a majority is permanently lost (runbook "Restore
             after a disaster").
 
@@ -34,6 +36,16 @@ groups:
           description: >-
             Fault tolerance is reduced; check it with `tercet top`. If the process is running, check its log.
             Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member".
+
+      - alert: TercetVoterDoesNotCount
+        expr: max by (job, member) (tercet_cluster_voter_counts{job="tercet"}) == 0
+        for: 3m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.member }} does not count toward the fault tolerance."
+          description: >-
+            The voter is down, cut off from other voters, or does not keep up; `tercet top` shows which. Do not
+            restart another member until it counts again.
 
       - alert: TercetAlarmRaised
         expr: tercet_alarm_raised{job="tercet"} == 1

@@ -70,6 +70,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "ClientServer": "_connections _awaiting_bytes _draining",
     "FairQueue": "_queues _length",
     "Flusher": "dirty _requested",
+    "HealthMonitor": "_scrape_lock",
     "PeerServer": "_unadmitted",
     "RequestMemory": "total waiting _holders",
     "ResponseMemory": "total counted is_full holders _exempt _waiters",

@@ -146,15 +146,13 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         children = Path(f"/proc/{launcher.process.pid}/task/{launcher.process.pid}/children")
         os.kill(int(children.read_text().split()[1]), signal.SIGKILL)
         restart = wait_for_output(
-            launcher, r"n2 was killed \(SIGKILL\). Available \(2/3 up\).*\n.*Restart it: (.*)"
+            launcher, r"n2 was killed \(SIGKILL\). Degraded: 2 of 3 voters up.*\n.*Restart it: (.*)"
         )
-        assert "n2 is running again. All 3 members are up." in run(restart)
+        assert "n2 is running again. Healthy: 3 of 3 voters up" in run(restart)
 
         body = json.dumps({"ID": members_of(port)["n2"]}).encode()
         wait_until("n2 is removed", lambda: try_remove(port, body))
-        replace = wait_for_output(
-            launcher, r"n2 was removed from the cluster .*All 2 members are up.\n.*it: (.*)"
-        )
+        replace = wait_for_output(launcher, r"n2 was removed from the cluster .*All voters up.*\n.*it: (.*)")
         assert launcher.stop() == 0
 
         launcher = Launcher(tmp_path, port)
@@ -169,12 +167,17 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
             lambda: sorted(members_of(port, token)) == ["n1", "n2", "n3"],
         )
         paused = run(replace.replace("replace", "pause"))
-        assert "n2 is paused" in paused and "tolerates no more failures" in paused
+        assert "n2 is paused" in paused and "the next failure loses quorum" in paused
         assert "n2 is running again" in run(paused.partition("Resume it: ")[2])
         second = subprocess.run(
             replace.replace("replace n2", "").split(), capture_output=True, text=True, timeout=TIMEOUT
         )
-        assert "All 3 members are up" in run(second.stderr.partition("Show its status: ")[2])
+        status = second.stderr.partition("Show its status: ")[2]
+        assert "Healthy: 3 of 3 voters up" in run(status)
+        assert subprocess.run(status.split(), capture_output=True, timeout=TIMEOUT).returncode == 0
+        run(replace.replace("replace", "pause"))
+        assert "Quorum lost" in run(replace.replace("replace n2", "pause n3"))
+        assert subprocess.run(status.split(), capture_output=True, timeout=TIMEOUT).returncode == 1
     finally:
         assert launcher.stop() == 0
 

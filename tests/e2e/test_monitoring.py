@@ -256,7 +256,7 @@ def test_each_alert_fires_on_its_fault(cluster: Cluster, prometheus: Prometheus,
     expect("TercetDiskTooSmall")
 
     cluster.members[2].stop()
-    expect("TercetMemberDown")
+    expect("TercetMemberDown", "TercetVoterDoesNotCount")
     wait_until("two members still accept writes", lambda: "TercetWritesStopped" not in prometheus.firing())
     cluster.members[1].stop()
     expect("TercetWritesStopped", "TercetNoLeader")

@@ -54,7 +54,7 @@ def test_top_says_why_it_is_not_logged_in(cluster: Cluster, flags: str, reason: 
 def test_poller_that_knows_the_members_reports_a_rejection(cluster: Cluster) -> None:
     root = Settings((cluster.endpoints,), TIMEOUT, None, ("root", "se:cret"))
     poller = top.StatusPoller(root)
-    assert poller.poll().leader
+    assert poller.poll().health().leader
     # The same state as after a change of the password, which also invalidates the token.
     poller._settings = root._replace(login=None, token="expired.1")
     poller._login = ("root", "old")
@@ -71,8 +71,8 @@ def test_poller_replaces_an_invalid_token_and_keeps_the_new_one(cluster: Cluster
 
     settings = Settings((cluster.endpoints,), TIMEOUT, None, ("root", "se:cret"), token="expired.1")
     poller = top.StatusPoller(settings)
-    assert poller.poll().leader
+    assert poller.poll().health().leader
     before = logins()
     assert before
-    assert poller.poll().leader
+    assert poller.poll().health().leader
     assert logins() == before

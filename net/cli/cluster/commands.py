@@ -258,6 +258,6 @@ for _action, _text in {
     "pause": "Pause member NAME with SIGSTOP; its connections stay open.",
     "start": "Restart member NAME, or resume it if it is paused.",
     "replace": "Replace member NAME with a new member; deletes its data.",
-    "status": "Show the members, the leader and the fault tolerance.",
+    "status": "Show the members, the leader and the fault tolerance; exit with 1 if writes are unavailable.",
 }.items():
     _add_command(_action, _text)

@@ -14,12 +14,15 @@ from functools import partial
 from typing import Final
 
 import trio
+from google.protobuf.json_format import ParseDict
 
 from tercet.core.rpc_errors import AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
+from tercet.net.common.cluster_health import Health, State, assess
 
 from .layout import ClusterLayout, command_line
 from .member_process import Json, MemberProcess, request_json
-from .messages import describe_exit, describe_quorum
+from .messages import describe_exit
 
 __all__ = ["Launcher", "LauncherError"]
 
@@ -29,6 +32,8 @@ POLL_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
 LEADER_SECONDS: Final = 2.0  # for a restarted member to find the leader; there may be none
 # Fixed: all members run on this host.
 LIST_SECONDS: Final = 5.0  # a live member may be slow; a dead one fails immediately
+# Fixed: all members run on this host.
+SETTLE_SECONDS: Final = 10.0  # for an election, and for a started member to connect and catch up
 #: A membership change requires 5 s of connectivity between members, and a new member has to catch up.
 CHANGE_SECONDS: Final = 60.0  # Fixed: all members run on this host.
 
@@ -66,7 +71,7 @@ class Launcher:
         self._vacant = {plan.name: plan for plan in vacant}
         self._format_command = format_command
         self._echo = echo
-        self._voters = len(self.members)  # last known count
+        self._listed: list[Json] = []  # the last known member list
         self._changing = trio.Lock()
 
     # ---- the whole cluster
@@ -151,20 +156,49 @@ class Launcher:
             f"{message} {await self._quorum_status()}\n  Restart it: {self._format_command(f'start {name}')}"
         )
 
-    async def _quorum_status(self) -> str:
-        listed = await self._list()
-        if listed is None:
-            return describe_quorum(self._voters, sum(member.is_running() for member in self.members.values()))
-        voters = [row for row in listed if not row.get("isLearner")]
-        self._voters, left = len(voters), 0
-        for row in voters:
+    async def _quorum_status(self, started: str = "") -> str:
+        return (await self._settled_health(started)).summary
+
+    async def _settled_health(self, started: str = "") -> Health:
+        """Return the health once no election is due and the member ``started`` counts, or after a timeout."""
+        deadline = trio.current_time() + SETTLE_SECONDS
+        while True:
+            health = await self._health()
+            started_ids = [row["id"] for row in self._listed if row.get("name", "") in (started, "")]
+            is_joining = started and any(health.problems.get(member_id) for member_id in started_ids)
+            is_electing = health.state in (State.NO_LEADER, State.OUT_OF_REACH)
+            if not (is_electing or (is_joining and health.leader)) or trio.current_time() > deadline:
+                return health
+            await trio.sleep(POLL_SECONDS)
+
+    async def _health(self) -> Health:
+        """Fetch each member's report from its peer port, which needs no login, and assess them."""
+        self._listed = await self._list() or self._listed
+        reports: list[MemberReport] = []
+        stopped: list[int] = []
+
+        async def fetch(row: Json) -> None:
             member = self.members.get(row.get("name", ""))
-            if member is not None and member.has_process():
-                left += member.is_running()
-            else:  # it may have been started elsewhere
-                urls = row.get("clientURLs") or ["http://127.0.0.1:0"]
-                left += bool(await _raft_status(urls[0]))
-        return describe_quorum(self._voters, left)
+            if member is not None and member.paused:
+                stopped.append(row["id"])
+                return
+            response = await request_json(row["peerURLs"][0], "/report", None, LIST_SECONDS, method="GET")
+            report = ParseDict(response, MemberReport(), ignore_unknown_fields=True)
+            if report.member_id == row["id"]:  # neither an error nor another server on its port
+                reports.append(report)
+            elif member is None or not member.has_process():
+                stopped.append(row["id"])
+
+        async with trio.open_nursery() as nursery:
+            for row in self._listed:
+                nursery.start_soon(fetch, row)
+        names = {row["id"]: row.get("name", "") for row in self._listed}
+        voters = [row["id"] for row in self._listed if not row.get("isLearner")]
+        if not voters:  # no member has responded yet, so their IDs are unknown
+            names = dict(enumerate(self.members, start=1))
+            voters = list(names)
+            stopped = [voter for voter in voters if not self.members[names[voter]].is_running()]
+        return assess(names, voters, reports, stopped)
 
     # ---- one member
 
@@ -174,7 +208,11 @@ class Launcher:
         ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
         """
         if action == "status":
-            report(f"{(await self.member_table())[0]}\n\n{await self._quorum_status()}")
+            health = await self._settled_health()
+            report(f"{(await self.member_table())[0]}\n")
+            if not health.accepts_writes:
+                raise LauncherError(health.summary)
+            report(health.summary)
             return
         if action == "replace" and name in self._vacant:
             self.members[name] = MemberProcess(self._vacant.pop(name))
@@ -219,7 +257,7 @@ class Launcher:
         else:
             raise LauncherError(self._missing_data_message(member))
         await self._wait_started(member)
-        await self._broadcast(f"{name} is running again. {await self._quorum_status()}", report)
+        await self._broadcast(f"{name} is running again. {await self._quorum_status(name)}", report)
 
     async def _require_free_port(self, member: MemberProcess) -> None:
         """Fail if another server responds on the member's port: it would be mistaken for the member."""
@@ -269,7 +307,7 @@ class Launcher:
         report(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
         message = f"{name} was replaced by a new member."
-        await self._broadcast(f"{message} {await self._quorum_status()}", report)
+        await self._broadcast(f"{message} {await self._quorum_status(name)}", report)
 
     def _require_process(self, member: MemberProcess) -> None:
         if not member.has_process():

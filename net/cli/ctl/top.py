@@ -1,15 +1,17 @@
 """``tercet top``: a live terminal view of a cluster's members.
 
-It only uses MemberList, Status, Authenticate and an empty Txn, so it also works with etcd clusters.
+It also works with etcd clusters, whose members have no ``ClusterHealth`` service. It then derives their
+reports from Status, which shows less.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, TypeVar
 
 import click
@@ -21,10 +23,11 @@ from rich.text import Text
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsRequest, ReportsResponse
 from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
-from tercet.net.server.console.fault_tolerance import fault_tolerance
+from tercet.net.common.cluster_health import Health, State, assess
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
@@ -37,6 +40,10 @@ DEFAULT_ENDPOINTS = ("127.0.0.1:2379", *LOCAL_FALLBACKS)
 TIMEOUT_SECONDS = 1.0  # Fixed: a longer --interval replaces it.
 # Fixed: a longer --interval replaces it.
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
+_GATHER_SECONDS = 8.0  # Fixed: the longest that a member waits for the reports of its peers.
+_RETRY_SECONDS = 0.2  # Fixed: only the interval of a poll.
+#: An etcd member that is this many entries behind does not keep up. At that lag, it rejects writes itself.
+_ETCD_LAG_MAX = 5000
 
 ResponseT = TypeVar("ResponseT")
 
@@ -51,19 +58,13 @@ class ClusterStatus:
     error_message: str = ""
     errors: dict[int, str] = field(default_factory=dict)  # why a member did not respond
     is_rejected: bool = False  # ``error_message`` is a member's rejection; ``members`` is then empty
+    reports: tuple[MemberReport, ...] = ()  # they replace those that follow from ``states``
 
-    @property
-    def leader(self) -> int:
-        """The leader reported by any member, or 0."""
-        return next((state.leader for state in self.states.values() if state.leader), 0)
-
-    def fault_tolerance(self) -> tuple[int, str]:
-        """Return the number of further failures that the cluster tolerates, and a summary sentence."""
-        voters = [one.ID for one in self.members if not one.isLearner]
-        alarms = [name for state in self.states.values() for _, name in _alarms(state)]
-        return fault_tolerance(
-            len(voters), sum(one in self.states for one in voters), bool(self.leader), alarms
-        )
+    def health(self) -> Health:
+        """Return the cluster's health."""
+        names = {member.ID: member.name for member in self.members}
+        voters = [member.ID for member in self.members if not member.isLearner]
+        return assess(names, voters, [*_reports_from_status(self.states), *self.reports])
 
 
 class StatusPoller:
@@ -105,7 +106,10 @@ class StatusPoller:
                 errors[member.ID] = "it has not started yet" if result is None else _describe(result)
         writes = self._rate(states)
         if states:
-            return ClusterStatus(self._members, states, writes, errors=errors)
+            responding = [member for member in self._members if member.ID in states]
+            with ThreadPoolExecutor(max_workers=len(responding)) as pool:
+                reports = tuple(chain.from_iterable(pool.map(self._fetch_reports, responding)))
+            return ClusterStatus(self._members, states, writes, errors=errors, reports=reports)
         for failure in (list_error, *results):
             # A wrong password, for example, is unrelated to the members' health, unlike a missing leader.
             if isinstance(failure, RpcRejected) and failure.code != Status.UNAVAILABLE:
@@ -123,14 +127,32 @@ class StatusPoller:
         except TercetError as error:
             return error
 
+    def _fetch_reports(self, member: rpc.Member) -> Sequence[MemberReport]:
+        """Return the reports that a member can gather; none if it fails or is an etcd member."""
+        path = "/tercetpb.ClusterHealth/Reports"
+        timeout = self._settings.command_timeout + _GATHER_SECONDS
+        try:
+            return self._call(member.clientURLs, path, ReportsRequest(), ReportsResponse, timeout).reports
+        except TercetError:
+            return ()
+
     def _call(
-        self, endpoints: Sequence[str], path: str, request: Any, response_type: type[ResponseT]
+        self,
+        endpoints: Sequence[str],
+        path: str,
+        request: Any,
+        response_type: type[ResponseT],
+        timeout: float | None = None,
     ) -> ResponseT:
         """Make a call, and log in only if the member requires a new token. Raises ``TercetError``.
 
-        A login needs a quorum and hashes the password, so later polls reuse its token.
+        A login needs a quorum and hashes the password, so later polls reuse its token. ``timeout`` is in
+        seconds; None uses that of the settings.
         """
-        with BlockingClient(self._settings, endpoints, self._identity) as client:
+        timeout = timeout or self._settings.command_timeout
+        with BlockingClient(
+            self._settings._replace(command_timeout=timeout), endpoints, self._identity
+        ) as client:
             try:
                 return client.call(path, request, response_type)
             except RpcError as error:
@@ -141,7 +163,9 @@ class StatusPoller:
         with BlockingClient(self._settings._replace(token=""), endpoints, self._identity) as client:
             response = client.call("/etcdserverpb.Auth/Authenticate", login, rpc.AuthenticateResponse)
         self._settings = self._settings._replace(token=response.token)
-        with BlockingClient(self._settings, endpoints, self._identity) as client:
+        with BlockingClient(
+            self._settings._replace(command_timeout=timeout), endpoints, self._identity
+        ) as client:
             return client.call(path, request, response_type)
 
     def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
@@ -176,22 +200,45 @@ def render(status: ClusterStatus) -> Group:
         return Group(Text(f"Request rejected: {status.error_message}", "bold red"))
     if not status.members:
         return Group(Text(f"Cluster unreachable: {status.error_message}", "bold red"))
-    leader = status.leader
-    tolerance, sentence = status.fault_tolerance()
-    color = "red" if tolerance < 0 else "yellow" if not tolerance and len(status.members) > 1 else "green"
+    health = status.health()
     writes = "" if status.writes is None else f"   {status.writes:,.0f} writes/s"
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 3, 0, 0))
     for name in ("member", "role", "log", "term", "database", "version", "client"):
         table.add_column(name, no_wrap=name != "client")
     newest = max((state.raftIndex for state in status.states.values()), default=0)
     for member in status.members:
-        table.add_row(*_row(member, status.states.get(member.ID), leader, newest))
+        table.add_row(*_row(member, status.states.get(member.ID), health.leader, newest))
     causes = (
         Text(f"{one.name or format(one.ID, 'x')}: {status.errors[one.ID]}", "red")
         for one in status.members
         if one.ID in status.errors
     )
-    return Group(Text.assemble((sentence, f"bold {color}"), (writes, "dim")), Text(), table, *causes)
+    return Group(
+        Text.assemble((health.summary, f"bold {_color(health)}"), (writes, "dim")), Text(), table, *causes
+    )
+
+
+def _color(health: Health) -> str:
+    if not health.accepts_writes:
+        return "red"
+    has_no_reserve = not health.tolerated_failures and len(health.problems) > 1
+    return "yellow" if has_no_reserve or health.state is State.DEGRADED else "green"
+
+
+def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[MemberReport]:
+    """Return the part of the members' reports that Status contains."""
+    newest = max((state.raftIndex for state in states.values()), default=0)
+    return [
+        MemberReport(
+            member_id=member_id,
+            term=state.raftTerm,
+            leader=state.leader,
+            applied_index=state.raftAppliedIndex,
+            alarms=[name for _, name in _alarms(state)],
+            is_behind=newest - state.raftAppliedIndex > _ETCD_LAG_MAX,
+        )
+        for member_id, state in states.items()
+    ]
 
 
 def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
@@ -253,8 +300,12 @@ def top(
     poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)), fallbacks)
     status = poller.poll()
     if once:
-        console.print(render(status))
-        raise SystemExit(0 if status.members and status.fault_tolerance()[0] >= 0 else 1)
+        deadline = time.monotonic() + timeout
+        while status.health().state is State.NO_LEADER and time.monotonic() < deadline:
+            time.sleep(_RETRY_SECONDS)
+            status = poller.poll()
+        console.print(render(status), soft_wrap=True)  # scripts read the summary as one line
+        raise SystemExit(0 if status.health().accepts_writes else 1)
     try:
         with Live(render(status), console=console, auto_refresh=False, screen=True) as live:
             while True:

@@ -21,8 +21,8 @@ from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES
 from tercet.net.telemetry.metrics import Histogram, histogram_of
 from tercet.net.world import World
 
+from ..health_monitor import HealthMonitor
 from ..report_timeout import report_timeout
-from .fault_tolerance import fault_tolerance
 
 __all__ = ["OVERVIEW", "ClusterView", "Load", "MemberState", "MemberView", "Overview", "own_state"]
 
@@ -79,6 +79,7 @@ class MemberView(msgspec.Struct):
     learner: bool
     alarms: list[str]
     state: MemberState | None
+    problem: str  # why a voter does not count, as in ``Health.problems``; otherwise ""
 
 
 class ClusterView(msgspec.Struct):
@@ -86,11 +87,11 @@ class ClusterView(msgspec.Struct):
 
     cluster: str
     responder: str  # the responding member
-    leader: str
+    leader: str  # that a quorum follows; "" if there is none
     term: int
     auth: bool  # whether auth is enabled
     tolerated_failures: int  # further failures tolerated; -1 if writes are unavailable
-    summary: str  # a one-sentence summary
+    summary: str
     members: list[MemberView]
 
 
@@ -112,13 +113,16 @@ def own_state(parts: MemberParts, config: MemberConfig, load: Load) -> MemberSta
 class Overview:
     """Collects the state of all members. Create one per node: it registers a peer call handler."""
 
-    def __init__(self, world: World, parts: MemberParts, config: MemberConfig) -> None:
+    def __init__(
+        self, world: World, parts: MemberParts, config: MemberConfig, health_monitor: HealthMonitor
+    ) -> None:
         #: Returns the durations of all requests so far. The member sets it once it has a client server.
         self.request_durations: Callable[[], Histogram] = partial(Histogram, ())
         self._world = world
         self._node = parts.node
         self._parts = parts
         self._config = config
+        self._health_monitor = health_monitor
         self._cached = b""
         self._until = 0.0
         self._lock = trio.Lock()
@@ -151,18 +155,18 @@ class Overview:
         async with trio.open_nursery() as nursery:
             for member in members:
                 nursery.start_soon(partial(self._query, member.id, states))
-        own = states.get(node.member_id) or self._own_state()
-        voters = [member.id for member in members if not member.is_learner]
-        reachable = sum(states[one] is not None for one in voters)
-        alarms = [alarm.name for alarm in node.alarms]
-        tolerated_failures, sentence = fault_tolerance(len(voters), reachable, bool(own.leader), alarms)
+            health = await self._health_monitor.health()
+        leader = f"{health.leader:x}" if health.leader else ""
+        terms = [state.term for state in states.values() if state is not None and state.leader == leader]
+        term = max(terms, default=node.term)
         return ClusterView(
-            cluster=f"{node.cluster_id:x}", responder=f"{node.member_id:x}", leader=own.leader, term=own.term,
-            auth=node.machine.auth.enabled, tolerated_failures=tolerated_failures, summary=sentence,
+            cluster=f"{node.cluster_id:x}", responder=f"{node.member_id:x}", leader=leader, term=term,
+            auth=node.machine.auth.enabled, tolerated_failures=health.tolerated_failures,
+            summary=health.summary,
             members=[
                 MemberView(
                     id=f"{one.id:x}", name=one.name, peer_urls=one.peer_urls, client_urls=one.client_urls,
-                    learner=one.is_learner, state=states[one.id],
+                    learner=one.is_learner, state=states[one.id], problem=health.problems.get(one.id, ""),
                     alarms=[alarm.name for alarm in node.alarms if alarm.member == one.id],
                 )
                 for one in members

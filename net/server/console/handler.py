@@ -26,6 +26,7 @@ from tercet.net.parts import MemberParts
 from tercet.net.world import World
 
 from ..gateway.errors import ErrorFormat, GatewayFailure
+from ..health_monitor import HealthMonitor
 from ..http.handlers import JSON, Headers, Request, Response, plain_error
 from .cluster_status import Overview
 from .live_trace import Player, Recordings
@@ -76,14 +77,19 @@ class Console:
     """The console of one member. Create one per node: it registers peer call handlers."""
 
     def __init__(
-        self, world: World, parts: MemberParts, config: MemberConfig, authenticator: Authenticator
+        self,
+        world: World,
+        parts: MemberParts,
+        config: MemberConfig,
+        authenticator: Authenticator,
+        health_monitor: HealthMonitor,
     ) -> None:
         self._node = parts.node
         self._peer_calls = parts.peer_calls
         self._authenticator = authenticator
         self._enabled = config.enable_ui
         self._has_v2 = config.enable_v2
-        self.overview = Overview(world, parts, config)
+        self.overview = Overview(world, parts, config, health_monitor)
         self._recordings = Recordings(world, parts)
         #: Creates the trace player on first use; None if no player is available.
         self.player: Callable[[], Player] | None = None

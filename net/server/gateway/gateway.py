@@ -105,6 +105,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/machine/change-timers": "/tercetpb.Machines/ChangeTimers",
     "/machine/reset-time": "/tercetpb.Machines/ResetTime",
     "/traffic/top": "/tercetpb.Traffic/Top",
+    "/health/reports": "/tercetpb.ClusterHealth/Reports",
 }
 
 

@@ -40,6 +40,7 @@ _SERVICES: Final[Mapping[str, str]] = {
     "Election": "Leader election among clients.",
     "Machines": "User-defined state machines.",
     "Traffic": "The busiest clients and key prefixes of the cluster.",
+    "ClusterHealth": "The members' reports, from which tools decide the cluster's health.",
 }
 
 _SCALARS: Final[Mapping[int, Json]] = {

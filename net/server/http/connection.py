@@ -27,6 +27,7 @@ from ..gateway.calls import LineWriter
 from ..gateway.errors import ErrorFormat, ErrorResponse, GatewayFailure
 from ..gateway.gateway import PARSE_INLINE_BYTES, Gateway, encode_chunked, encode_small
 from ..grpc.durations import CallDurations
+from ..health_monitor import HealthMonitor
 from ..loopback_call import CallbackCall, metadata_of
 from .clean_path import redirect
 from .cors import allowed_host, allowed_origin, cors_headers, host_error_text, host_name
@@ -59,6 +60,7 @@ def make_http1_handler(
     v2: V2Handlers | None = None,
     gate: StartupGate | None = None,
     durations: CallDurations | None = None,
+    health_monitor: HealthMonitor | None = None,
 ) -> Http1Handler:
     """Return the handler for HTTP/1.1 connections.
 
@@ -66,17 +68,23 @@ def make_http1_handler(
         node: The member's node.
         config: The member's configuration.
         methods: The services behind the gateway. None selects the peer port's handler, which serves only the
-            version and the member list.
+            version, the member list and the member's health report.
         v2: The v2 API handlers, or None if the v2 API is disabled.
         gate: Holds requests for client data while it is closed. None disables waiting.
         durations: Records the gateway's calls, unless it is None.
+        health_monitor: Supplies that report and the metrics of the cluster's health. None omits them.
     """
-    return make_router_handler(Handlers(node, config, methods, v2, gate, durations), v2, gate)
+    return make_router_handler(Handlers(node, config, methods, v2, gate, durations, health_monitor), v2, gate)
 
 
-def make_metrics_handler(node: Node, config: MemberConfig, gate: StartupGate | None = None) -> Http1Handler:
+def make_metrics_handler(
+    node: Node,
+    config: MemberConfig,
+    gate: StartupGate | None = None,
+    health_monitor: HealthMonitor | None = None,
+) -> Http1Handler:
     """Like ``make_http1_handler``, for a listener that serves only metrics and health checks."""
-    return make_router_handler(MetricsHandler(node, config, None, gate=gate))
+    return make_router_handler(MetricsHandler(node, config, None, gate=gate, health_monitor=health_monitor))
 
 
 def make_router_handler(

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import parse_qs, unquote
 
+from google.protobuf.json_format import MessageToJson
+
 from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.response_memory import Account, Reservation
@@ -21,6 +23,7 @@ from ...node.startup_gate import StartupGate
 from ..gateway.gateway import Gateway
 from ..gateway.json_codec import dumps
 from ..grpc.durations import CallDurations
+from ..health_monitor import HealthMonitor
 from .debug import InvalidLogLevel, set_log_level, variables
 from .health import CHECKS, HealthChecks, health_body
 from .protocol import Headers, InlineRouter
@@ -135,7 +138,9 @@ class Handlers:
         v2: V2Handlers | None = None,
         gate: StartupGate | None = None,
         durations: CallDurations | None = None,
+        health_monitor: HealthMonitor | None = None,
     ) -> None:
+        self._health_monitor = health_monitor
         self._node = node
         self._v2 = v2
         self.config = config
@@ -187,6 +192,10 @@ class Handlers:
     def _serve_peer(self, request: Request) -> Response:
         if request.path == "/version":
             return self._version(request)
+        if request.path == "/report" and self._health_monitor is not None:
+            if request.method != "GET":
+                return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+            return Response(200, [JSON], MessageToJson(self._health_monitor.own_report()).encode())
         if request.path == "/members":
             if request.method != "GET":
                 return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
@@ -265,6 +274,8 @@ class Handlers:
         metrics = getattr(world.probe, "metrics", None)
         if not isinstance(metrics, Metrics):  # a simulated member has no metrics registry
             return plain_error(404, "404 page not found")
+        if self._health_monitor is not None:
+            await self._health_monitor.prepare_samples()
         metrics.count("promhttp_metric_handler_requests_total", labels={"code": "200"})
         metrics.gauge("promhttp_metric_handler_requests_in_flight", self._scrapes + 1.0)
         self._scrapes += 1

@@ -17,11 +17,13 @@ from ...storage.quota import Quota
 from ...work_budget import WorkBudget
 from ...world import World
 from ..console.handler import Console
+from ..health_monitor import HealthMonitor
 from ..read_scheduler import ReadScheduler
 from ..traffic.monitor import TrafficMonitor
 from .auth import AuthService
 from .base import ResponseWriter
 from .cluster import ClusterService
+from .cluster_health import ClusterHealthService
 from .concurrency import ElectionService, LockQueue, LockService
 from .dispatch import Dispatcher
 from .downgrade import DowngradeService
@@ -80,7 +82,8 @@ class Services:
         self._authenticator = authenticator
         world.request_memory.is_authenticated = authenticator.is_known
         self.traffic = TrafficMonitor(world, authenticator.name_of)
-        self.console = Console(world, parts, config, authenticator)
+        self.health_monitor = HealthMonitor(world.clock, parts)
+        self.console = Console(world, parts, config, authenticator, self.health_monitor)
         self.quota = Quota(node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room)
         reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
@@ -154,6 +157,7 @@ class Services:
             DowngradeService(node),
             SnapshotService(world, partial(open_view, parts)),
             TrafficService(world, parts, self.traffic),
+            ClusterHealthService(self.health_monitor),
             self._health,
             ReflectionService(),
         )
@@ -171,6 +175,7 @@ class Services:
         parts.committer.on_commit.append(self.quota.refresh)
         parts.node.on_installed.append(self._on_snapshot_installed)
         world.probe.add_source(lambda: service_samples(self.watch.hub, self.leases))
+        world.probe.add_source(self.health_monitor.samples)
 
     def _on_snapshot_installed(self, revision_before: int) -> None:
         """Resynchronize watchers and waiters after a snapshot replaces the state machine."""

@@ -15,6 +15,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import (
+    cluster_health_pb2,
     election_pb2,
     health_pb2,
     lock_pb2,
@@ -37,6 +38,7 @@ _PUBLIC: Final = (
     election_pb2.DESCRIPTOR,
     machines_pb2.DESCRIPTOR,
     traffic_pb2.DESCRIPTOR,
+    cluster_health_pb2.DESCRIPTOR,
 )
 
 Request = reflection_pb2.ServerReflectionRequest

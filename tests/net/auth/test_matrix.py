@@ -17,6 +17,7 @@ from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto import traffic_pb2
+from tercet.core.wire.proto.cluster_health_pb2 import ReportsRequest
 from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.calls import LineWriter
 from tercet.net.server.gateway.errors import GatewayFailure
@@ -139,6 +140,7 @@ _FOR_USERS: dict[str, Message] = {
     "Lease/LeaseTimeToLive": rpc.LeaseTimeToLiveRequest(ID=9), "Maintenance/Alarm": rpc.AlarmRequest(),
     "Maintenance/Status": rpc.StatusRequest(),
 }  # fmt: skip
+_HEALTH = "tercetpb.ClusterHealth/Reports"  # likewise
 _SECRETS = (b"secret-z", b"z/x", *(word.encode() for word in PASSWORDS.values()))
 _CALLERS = ("nobody", "stranger", "expired", "bob", "alice")
 
@@ -172,7 +174,8 @@ def test_every_method_is_protected_or_listed_as_open() -> None:
     async def test(harness: AuthHarness, _: trio.Nursery) -> None:
         offered = {path[1:] for path in (*harness.services.unary, *harness.services.stream)}
         ours = {path for path in offered if not path.startswith("grpc.")}
-        assert ours == set(_REQUESTS) | _OPEN | _MACHINES | {f"etcdserverpb.{name}" for name in _FOR_USERS}
+        for_users = {_HEALTH, *(f"etcdserverpb.{name}" for name in _FOR_USERS)}
+        assert ours == set(_REQUESTS) | _OPEN | _MACHINES | for_users
         assert {path[1:] for path in ROUTES.values()} <= ours
 
     with_auth_harness(test)
@@ -185,6 +188,8 @@ def test_some_methods_need_only_authentication() -> None:
             rejected = await harness.complete(method, request)
             assert rejected.status == (3, "etcdserver: user name is empty")
             await harness.wait(method, request, token=harness.tokens["bob"])
+        rejected = await harness.complete(f"/{_HEALTH}", ReportsRequest())
+        assert rejected.status == (3, "etcdserver: user name is empty")
 
     with_auth_harness(test)
 

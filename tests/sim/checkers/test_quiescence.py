@@ -30,6 +30,7 @@ NOT_PENDING_WORK = {
     "FlightRecorder": "_budget_left _cost _gap _recorded",
     "KeysHandler": "_files _reads",
     "LeaderChange": "_is_announced",
+    "PaceMonitor": "_silent_ticks _waiting_ticks",
     "PeerServer": "_accepted",
     "Peers": "peers",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",

@@ -99,6 +99,7 @@ function memberCard(member, status) {
   const badge = h("span", { class: `badge ${role}` }, role === "leader" ? "♛ leader" : role);
   const here = member.id === status.responder && h("span", { class: "here" }, "serves this page");
   const advice = "This member is unreachable. If it does not recover, check its log and replace it.";
+  const problem = status.leader && member.problem && `This voter does not count: it ${member.problem}.`;
   const alarms = member.alarms.map((alarm) =>
     h("p", { class: "alarm" }, h("b", {}, alarm), " ", ALARMS[alarm]),
   );
@@ -113,6 +114,7 @@ function memberCard(member, status) {
     h("header", {}, h("h3", {}, member.name || "not started yet"), badge),
     h("p", { class: "mono quiet" }, member.client_urls[0] ?? member.peer_urls[0], here),
     member.state ? stateFacts(member, status) : h("p", {}, advice),
+    member.state && problem && h("p", { class: "alarm" }, problem),
     alarms,
     session.allowsChanges && memberActions(member, status, role),
   );
@@ -131,7 +133,7 @@ async function saveSnapshot() {
 function severityOf(status) {
   if (status.tolerated_failures < 0) return "bad";
   const isAtRisk = status.tolerated_failures === 0 && status.members.length > 1;
-  return isAtRisk || !status.leader ? "warn" : "good";
+  return isAtRisk || status.members.some((member) => member.problem) ? "warn" : "good";
 }
 
 function summary(status, isStale) {

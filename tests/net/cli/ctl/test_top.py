@@ -32,7 +32,7 @@ def test_top_shows_leader_lagging_and_unreachable_members() -> None:
     members = (member(1), member(2), member(3), member(4, isLearner=True))
     snapshot = ClusterStatus(members, {1: status(5000), 2: status(4990), 4: status(9)}, writes=12.4)
     assert shown(snapshot) == [
-        "Degraded: 2 of 3 voters up; the next failure loses quorum. 12 writes/s",
+        "Degraded: 2 of 3 voters up; the next failure loses quorum. n3 does not respond. 12 writes/s",
         "member role log term database version client",
         "n1 leader 5,000 3 2.1 MB 3.4.35 http://10.0.0.1:2379",
         "n2 follower 4,990 3 2.1 MB 3.4.35 http://10.0.0.2:2379",

@@ -1,0 +1,218 @@
+"""Decide a cluster's health from its members' reports. ``assess`` is a pure function.
+
+``tercet top``, ``tercet cluster``, the console and the metrics behind the alerts all show its result, and
+``sim.checkers.health`` compares that result with the truth.
+
+A voter *counts* if it responds, is in contact with the current leader, keeps up, and is connected to all
+other voters that count. The cluster tolerates as many failures as it has such voters beyond a quorum. The
+last condition matters when the leader is among the failures, because the others must then elect a new one.
+
+Learners never count. Members change one voter at a time, so there is no joint configuration to consider.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
+
+__all__ = ["Health", "State", "assess"]
+
+
+class State(StrEnum):
+    """The kinds of result. The cluster accepts writes in the first two."""
+
+    HEALTHY = "healthy"  # all voters count
+    DEGRADED = "degraded"  # some voters do not count
+    ALARM = "alarm"  # the cluster commits entries, but an alarm blocks writes
+    STALLED = "stalled"  # the leader is in contact with a quorum, but commits nothing
+    NO_LEADER = "no_leader"  # a quorum may be connected, but follows no leader
+    QUORUM_LOST = "quorum_lost"  # no quorum is connected
+    OUT_OF_REACH = "out_of_reach"  # like QUORUM_LOST, unless the voters that did not respond have a quorum
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """A statement about a cluster."""
+
+    state: State
+    tolerated_failures: int  # of any voters, including the leader; -1 unless the cluster accepts writes
+    summary: str  # for people; names each voter that does not count, if the cluster has a leader
+    leader: int  # the ID of the leader that a quorum follows; 0 if there is none
+    #: For each voter, why it does not count, such as "does not respond"; "" if it counts.
+    problems: Mapping[int, str]
+
+    @property
+    def accepts_writes(self) -> bool:
+        """Whether the cluster is known to accept writes."""
+        return self.tolerated_failures >= 0
+
+
+def assess(
+    names: Mapping[int, str],
+    voters: Collection[int],
+    reports: Iterable[MemberReport],
+    stopped: Collection[int] = (),
+) -> Health:
+    """Return the health of a cluster.
+
+    Args:
+        names: The members' names by ID. A member without one is shown by its ID.
+        voters: The IDs of the voters, as far as the observer knows. A report's list takes precedence.
+        reports: Those that the observer has just fetched. If a member has several, the last one is used.
+        stopped: The members that the observer knows not to be running.
+    """
+    return _Assessment(names, voters, reports, stopped).health()
+
+
+class _Assessment:
+    """The inputs of ``assess``, and the steps that derive its result."""
+
+    def __init__(
+        self,
+        names: Mapping[int, str],
+        voters: Collection[int],
+        reports: Iterable[MemberReport],
+        stopped: Collection[int],
+    ) -> None:
+        self._names = names
+        self._stopped = stopped
+        by_member = {report.member_id: report for report in reports}
+        # An isolated member has an old membership and old alarms.
+        self._newest = max(by_member.values(), key=lambda r: r.applied_index, default=MemberReport())
+        self._voters = sorted(self._newest.voters or voters, key=self._name)
+        self._quorum = len(self._voters) // 2 + 1
+        #: The reports of the voters that have responded, in the order of their names.
+        self._reports = {voter: by_member[voter] for voter in self._voters if voter in by_member}
+
+    def health(self) -> Health:
+        # An isolated leader of an earlier term may still believe that it leads.
+        with_leader = [report for report in self._reports.values() if report.leader]
+        current = max(with_leader, key=lambda report: report.term, default=MemberReport())
+        in_contact = [voter for voter in self._reports if self._is_in_contact(voter, current)]
+        if len(in_contact) < self._quorum:
+            return self._without_leader()
+        leader = current.leader
+        leader_report = self._reports.get(leader, MemberReport())
+        problems = {voter: self._problem(voter, in_contact, leader_report) for voter in self._voters}
+        self._exclude_disconnected(problems)
+        if self._newest.alarms:
+            alarms = " and ".join(sorted(set(self._newest.alarms)))
+            state = State.ALARM
+            tolerated = -1
+            headline = f"Writes are blocked by alarm {alarms}: fix the cause and disarm it."
+        elif leader_report.is_commit_stalled:
+            state = State.STALLED
+            tolerated = -1
+            headline = f"Writes are stalled: the leader {self._name(leader)} cannot commit its entries."
+        else:
+            counted = sum(not problem for problem in problems.values())
+            state = State.HEALTHY if counted == len(self._voters) else State.DEGRADED
+            # A slow voter that does not count may still complete the quorum.
+            tolerated = max(0, counted - self._quorum)
+            headline = _describe_tolerance(len(self._voters), counted, tolerated)
+        sentences = [f"{self._name(voter)} {problem}." for voter, problem in problems.items() if problem]
+        if tolerated > 0 and not all(report.voters for report in self._reports.values()):
+            sentences.append("The connections between followers were not checked.")
+        return Health(state, tolerated, " ".join([headline, *sentences]), leader, problems)
+
+    def _name(self, member_id: int) -> str:
+        return self._names.get(member_id) or f"{member_id:x}"
+
+    def _is_in_contact(self, voter: int, current: MemberReport) -> bool:
+        """Return whether a voter follows the leader that ``current`` names, and gets through to it."""
+        report = self._reports[voter]
+        if not report.leader or (report.leader, report.term) != (current.leader, current.term):
+            return False
+        leader_report = self._reports.get(report.leader)
+        if leader_report is None:
+            return True
+        # Followers name a leader for one more election timeout after it has stepped down.
+        return leader_report.leader == report.leader and voter not in leader_report.silent
+
+    def _problem(self, voter: int, in_contact: Collection[int], leader_report: MemberReport) -> str:
+        """Return why a voter does not count, apart from its connections to other followers, or ""."""
+        report = self._reports.get(voter)
+        if report is None:
+            return "does not respond"
+        if voter not in in_contact:
+            return "is not in contact with the leader"
+        if report.is_disk_stalled:
+            return "has a stalled disk"
+        if report.is_behind or voter in leader_report.lagging:
+            return "does not keep up with the log"
+        return ""
+
+    def _are_connected(self, first: int, second: int) -> bool:
+        """Return whether two voters are connected, unless the report of either one contradicts that."""
+        for own, other in ((first, second), (second, first)):
+            report = self._reports.get(own)
+            # etcd reports neither voters nor connections.
+            if report is not None and report.voters and own != other and other not in report.peers:
+                return False
+        return True
+
+    def _exclude_disconnected(self, problems: dict[int, str]) -> None:
+        """Give voters a problem, the least connected first, until the rest are all connected to each other.
+
+        One voter that reaches a quorum is not enough for an election. If its log is the shortest, it gets no
+        votes, and the others reach too few voters.
+        """
+        while counted := [voter for voter, problem in problems.items() if not problem]:
+            missing = {
+                voter: [other for other in counted if not self._are_connected(voter, other)]
+                for voter in counted
+            }
+            worst = max(reversed(counted), key=lambda voter: len(missing[voter]))
+            if not missing[worst]:
+                return
+            problems[worst] = f"is not connected to {self._enumerate(missing[worst])}"
+
+    def _without_leader(self) -> Health:
+        """Return the health of a cluster in which no quorum is known to follow a leader."""
+        responding = list(self._reports)
+        absent = [voter for voter in self._voters if voter not in self._reports]
+        problems = dict.fromkeys(responding, "has no leader") | dict.fromkeys(absent, "does not respond")
+        up = f"{len(responding)} of {len(self._voters)} voters up"
+        if self._may_elect(responding):
+            state = State.NO_LEADER
+            summary = f"No leader: {up}. Writes are unavailable until they elect one."
+        else:
+            shortage = f"{up}, {self._quorum} needed"
+            if len(responding) >= self._quorum:
+                shortage = f"{up}, but no {self._quorum} of them are connected"
+            # An observer that is cut off from a working majority sees the same as the last survivor.
+            if self._may_elect([voter for voter in self._voters if voter not in self._stopped]):
+                state = State.OUT_OF_REACH
+                summary = f"Quorum lost: {shortage}. Writes are unavailable, unless a quorum is out of reach."
+            else:
+                state = State.QUORUM_LOST
+                summary = f"Quorum lost: {shortage}. Writes are unavailable."
+        if absent:
+            summary += f" {self._enumerate(absent)} {'does' if len(absent) == 1 else 'do'} not respond."
+        return Health(state, -1, summary, 0, problems)
+
+    def _may_elect(self, voters: Collection[int]) -> bool:
+        """Return whether one of these voters may be connected to a quorum of them."""
+        return any(
+            sum(self._are_connected(candidate, voter) for voter in voters) >= self._quorum
+            for candidate in voters
+        )
+
+    def _enumerate(self, members: Iterable[int]) -> str:
+        *others, last = map(self._name, members)
+        return f"{', '.join(others)} and {last}" if others else last
+
+
+def _describe_tolerance(voters: int, counted: int, tolerated: int) -> str:
+    failures = "failure" if tolerated == 1 else "failures"
+    if counted < voters:
+        outlook = f"tolerates {tolerated} more {failures}" if tolerated else "the next failure loses quorum"
+        return f"Degraded: {counted} of {voters} voters up; {outlook}."
+    if voters == 1:
+        return "Single-member cluster: data is not replicated."
+    if not tolerated:
+        return "All voters up, but the next failure loses quorum."
+    return f"Healthy: {voters} of {voters} voters up; tolerates {tolerated} {failures}."

@@ -1,0 +1,79 @@
+"""Track whether a member keeps up with the log and, on a leader, whether the other members do.
+
+The results feed the health reports (``net.server.health_monitor``) and have no effect on Raft. Time is
+counted in ticks, so that a member that was paused does not blame the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from tercet.core.raft import RaftState
+
+from .persist import STALL_TIMEOUTS
+
+__all__ = ["PaceMonitor"]
+
+
+class PaceMonitor:
+    """Samples a member's Raft state at every tick.
+
+    A member keeps up if it has the entries that were committed ``STALL_TIMEOUTS`` peer timeouts ago. The
+    limit is a time, because any number of entries is too many for an idle cluster and too few for a busy one.
+
+    Args:
+        state: The state at startup.
+        peer_timeout: See ``MemberConfig.peer_timeout``.
+    """
+
+    def __init__(self, state: RaftState, peer_timeout: float) -> None:
+        self._timeout_ticks = math.ceil(1000 * peer_timeout / state.config.tick_ms)
+        self._stall_ticks = STALL_TIMEOUTS * self._timeout_ticks
+        self._commits = deque([state.commit_index], self._stall_ticks)  # at the latest ticks, oldest first
+        self._silent_ticks: dict[int, int] = {}  # on a leader: since each member last counted as active
+        self._waiting_ticks = 0  # on a leader: for which it has had entries to commit, and committed none
+
+    def tick(self, state: RaftState) -> None:
+        """Advance one tick."""
+        has_committed = state.commit_index != self._commits[-1]
+        self._commits.append(state.commit_index)
+        if state.leadership is None:
+            self._silent_ticks.clear()
+            self._waiting_ticks = 0
+            return
+        self._silent_ticks = {
+            peer.node_id: 0 if peer.active else self._silent_ticks.get(peer.node_id, self._timeout_ticks) + 1
+            for peer in state.leadership.progress
+        }
+        is_waiting = not has_committed and state.commit_index < state.log.last_index
+        self._waiting_ticks = self._waiting_ticks + 1 if is_waiting else 0
+
+    @property
+    def due_index(self) -> int:
+        """The index that a member that keeps up has reached."""
+        return self._commits[0]
+
+    @property
+    def is_commit_stalled(self) -> bool:
+        """Whether this member leads, and has waited too long to commit an entry."""
+        return self._waiting_ticks >= self._stall_ticks
+
+    def silent(self, state: RaftState) -> list[int]:
+        """Return the members that have not responded to this leader lately; none on another member."""
+        if state.leadership is None:
+            return []
+        # CheckQuorum clears ``active`` once per election timeout, and the next response sets it again.
+        return [
+            peer.node_id
+            for peer in state.leadership.progress
+            if peer.node_id != state.config.node_id
+            and not peer.active
+            and self._silent_ticks.get(peer.node_id, self._timeout_ticks) >= self._timeout_ticks
+        ]
+
+    def lagging(self, state: RaftState) -> list[int]:
+        """Return the members whose logs do not keep up with this leader; none on another member."""
+        if state.leadership is None:
+            return []
+        return [peer.node_id for peer in state.leadership.progress if peer.match_index < self.due_index]
