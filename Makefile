@@ -74,7 +74,7 @@ help:
 	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
 	@echo "make docs           build the documentation site into build/site"
 	@echo "make site           the same, with what-if branches in the lessons; downloads Pyodide with npm"
-	@echo "make client-matrix  run the client tests against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
+	@echo "make client-matrix  test the client and revert against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
 	@echo "make discovery-acceptance  test DNS with nginx, in rolling restarts and in an outage; compare it with CoreDNS"
 	@echo "make bench          benchmark Tercet and etcd side by side"
 	@echo "make soak           load and kill real members for an hour, and check for leaks; see SOAK_ARGS=--help"
@@ -258,7 +258,7 @@ unit: $(VENV)/.dev-installed
 	$(BIN)/pytest $(PYTEST_OPTIONS) $(PYTEST_ARGS)
 
 client-matrix: $(VENV)/.dev-installed debian $(TOOLS)/bin/etcd35 $(TOOLS)/bin/etcd36 $(TOOLS)/bin/etcd37
-	$(BIN)/pytest -rs tests/e2e/test_client_library.py $(PYTEST_ARGS)
+	$(BIN)/pytest -rs tests/e2e/test_client_library.py tests/e2e/test_revert.py $(PYTEST_ARGS)
 
 discovery-acceptance: $(VENV)/.dev-installed debian $(TOOLS)/bin/etcd37 $(TOOLS)/discovery/bin/coredns
 	DISCOVERY_SEEDS=20 $(BIN)/pytest -s tests/e2e/discovery_acceptance.py tests/net/discovery/test_simulated.py $(PYTEST_ARGS)

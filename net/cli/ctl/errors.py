@@ -1,7 +1,8 @@
 """Command failures, with etcdctl's messages and exit statuses.
 
 Statuses: 1 server error, 2 connection or authentication failure, 3 invalid input, 4 unsupported format or
-option value, 5 interrupted or cancelled, 6 I/O error, 128 invalid arguments.
+option value, 5 interrupted or cancelled, 6 I/O error, 7 ``revert`` has left some keys, 128 invalid
+arguments.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ __all__ = [
     "BAD_CONNECTION",
     "BAD_FEATURE",
     "ERROR",
+    "INCOMPLETE",
     "INTERRUPTED",
     "INVALID_INPUT",
     "IO",
@@ -25,6 +27,7 @@ INVALID_INPUT: Final = 3
 BAD_FEATURE: Final = 4
 INTERRUPTED: Final = 5
 IO: Final = 6
+INCOMPLETE: Final = 7
 BAD_ARGS: Final = 128
 
 

@@ -14,6 +14,7 @@ from .auth import AUTH, ROLE, USER
 from .command import Command, Program, group
 from .machine import MACHINE
 from .register import REGISTER
+from .revert import REVERT
 from .top import TOP
 
 __all__ = ["ETCDCTL", "SNAPSHOT_FILES", "WRITE_OUT", "common_commands"]
@@ -514,7 +515,7 @@ ETCDCTL: Final = Program(
         "A simple command line client for etcd3.",
         children=(
             *_KEY_VALUE, *_CLUSTER, *_STREAMS, _MEMBER, *_COPIES, AUTH, USER, ROLE, _CHECK, _CALL, REGISTER,
-            MACHINE, TOP,
+            MACHINE, REVERT, TOP,
             Command("options", "Show the global command-line flags", "commands.help:options"),
             *common_commands("etcdctl"),
         ),

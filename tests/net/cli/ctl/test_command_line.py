@@ -148,7 +148,8 @@ def test_every_command_has_a_function_and_a_help_text(program: object) -> None:
 
 def test_help_lists_the_commands_that_etcdctl_lacks() -> None:
     section = help_text(ETCDCTL, (ETCDCTL.root,)).partition("Tercet commands\n")[2].partition("\n\n")[0]
-    assert [line.split()[0] for line in section.splitlines()] == ["call", "register", "machine", "top"]
+    names = [line.split()[0] for line in section.splitlines()]
+    assert names == ["call", "register", "machine", "revert", "top"]
 
 
 def test_commands_of_older_releases_are_found_but_not_shown() -> None:

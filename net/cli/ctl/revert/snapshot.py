@@ -1,0 +1,72 @@
+"""Load the target from a snapshot file of Tercet or etcd."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Final
+
+from tercet.core.etcd.bbolt import Read
+from tercet.core.etcd.snapshot import HASH_BYTES, Import, has_hash
+from tercet.core.mvcc.record import value_of
+
+from ..errors import ERROR, Failure
+from .plan import Plan
+
+__all__ = ["load_snapshot"]
+
+_READ_BYTES: Final = 1 << 20
+
+
+def load_snapshot(
+    plan: Plan, read: Read, size: int, prefix: bytes, revision: int, progress: Callable[[str], None]
+) -> int:
+    """Verify a snapshot, and make its keys with ``prefix`` the target. Return the revision of the target.
+
+    Args:
+        size: The size of the file in bytes.
+        revision: The revision to load; 0: the latest one in the snapshot.
+        progress: Called often, with a description of the progress.
+
+    Raises:
+        Failure: The checksum is missing or wrong, or the snapshot does not have ``revision``.
+        DamagedDatabase, UnsupportedFormat, CannotApply: See ``Import``.
+    """
+    _verify_checksum(read, size, progress)
+    snapshot = Import(read, size)
+    oldest = max(snapshot.state().compacted, 1)
+    # A compaction at the latest revision removes its records if they are deletions.
+    latest = max(snapshot.last_revision(), oldest)
+    revision = revision or latest
+    if not oldest <= revision <= latest:
+        raise Failure(
+            ERROR,
+            f"the snapshot does not have revision {revision}: its oldest available revision is {oldest}, "
+            f"and its latest is {latest}. Choose one in this range, or another snapshot",
+        )
+    for record in snapshot.records():
+        if record.mod_revision > revision:
+            break
+        progress(f"Reading the snapshot: revision {record.mod_revision} of {revision}")
+        if not record.key.startswith(prefix):
+            continue
+        if record.version:
+            assert record.data is not None
+            plan.set_target(record.key, value_of(record.data), record.lease)
+        else:
+            plan.remove_target(record.key)
+    return revision
+
+
+def _verify_checksum(read: Read, size: int, progress: Callable[[str], None]) -> None:
+    if not has_hash(size):
+        raise Failure(
+            ERROR, "the snapshot has no checksum: it is truncated, or `snapshot save` did not write it"
+        )
+    end = size - HASH_BYTES
+    digest = hashlib.sha256()
+    for offset in range(0, end, _READ_BYTES):
+        progress(f"Verifying the snapshot: {offset} of {end} bytes")
+        digest.update(read(offset, min(_READ_BYTES, end - offset)))
+    if digest.digest() != read(end, HASH_BYTES):
+        raise Failure(ERROR, "the snapshot is damaged: its SHA-256 checksum does not match. Use another one")

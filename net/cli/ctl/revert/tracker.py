@@ -1,0 +1,110 @@
+"""Record every change of the prefix after the baseline in the plan, through a watch.
+
+The guard of a transaction cannot detect that an absent key was created and deleted again (the ABA problem).
+The watch can. It also shows what a transaction with an unknown outcome has done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import RpcRejected
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.errors import RequestTimedOut
+from tercet.net.client.rpc.watch import orders_requested_progress
+
+from .plan import Plan
+from .reader import OUTAGE_TIMEOUTS, Reader
+
+__all__ = ["Tracker"]
+
+PROGRESS_SECONDS: Final = 0.1  # Fixed: only the interval of a poll.
+#: Without progress notifications, a watch that is silent for this long is assumed to have caught up.
+SILENCE_SECONDS: Final = 1.0  # Fixed: etcd sends past events every 0.1 s.
+
+
+class Tracker:
+    """The watch. ``run`` must be running while another task calls the other methods.
+
+    Those raise the ``TercetError`` that has ended the watch, such as ``Compacted``.
+    """
+
+    def __init__(
+        self, client: RpcClient, reader: Reader, plan: Plan, *, baseline: int, preview_revision: int
+    ) -> None:
+        self._client = client
+        self._reader = reader
+        self._plan = plan
+        self._preview_revision = preview_revision
+        self._watch = client.watch(
+            reader.start, range_end=reader.end, start_revision=baseline + 1, track_progress=True
+        )
+        self._received_through = baseline
+        self._error: TercetError | None = None
+        self._updated = trio.Event()
+
+    @property
+    def revision(self) -> int:
+        """The revision of the cluster whose state the plan has."""
+        return max(self._received_through, self._preview_revision)
+
+    async def run(self) -> None:
+        """Update the plan until cancelled, or until the watch fails."""
+        try:
+            async with self._watch:
+                async for batch in self._watch:
+                    self._plan.add_events(batch.events, self._preview_revision)
+                    self._received_through = self._watch.next_revision - 1
+                    self._updated.set()
+        except TercetError as error:
+            # Not raised here: that would cancel a transaction in flight, and lose its outcome.
+            self._error = error
+            self._updated.set()
+
+    async def wait_for(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition that an event, which is known to exist, will make true."""
+        while not condition():
+            if not await self._wait_for_update(OUTAGE_TIMEOUTS * self._client.request_timeout):
+                raise RequestTimedOut("the watch on the prefix has stopped delivering changes")
+
+    async def catch_up(self) -> None:
+        """Wait until the watch has reached the current revision, or has been silent for a while.
+
+        Old releases of etcd and its proxy cannot confirm that a watch has caught up. The writer therefore
+        does not rely on this; it only has less to undo.
+        """
+        revision = await self._reader.revision()
+        if self._received_through >= revision:
+            return
+        can_request_progress = False
+        with suppress(RpcRejected):  # some releases of etcd require the root role
+            status = await self._reader.retry(self._client.status)
+            can_request_progress = orders_requested_progress(status.version)
+        silence_max = self._client.request_timeout if can_request_progress else SILENCE_SECONDS
+        silence = 0.0
+        while self._received_through < revision and silence < silence_max:
+            if can_request_progress:
+                await self._watch.request_progress()
+            before = self._received_through
+            if not await self._wait_for_update(PROGRESS_SECONDS):
+                silence += PROGRESS_SECONDS
+            elif self._received_through > before:
+                silence = 0.0
+            else:  # the member lags, and responds to each request immediately
+                await self._client.world.clock.sleep(PROGRESS_SECONDS)
+                silence += PROGRESS_SECONDS
+
+    async def _wait_for_update(self, seconds: float) -> bool:
+        """Return whether the watch has delivered something within ``seconds``."""
+        self._updated = trio.Event()
+        if self._error is None:
+            with self._client.world.clock.timeout(seconds):
+                await self._updated.wait()
+        if self._error is not None:
+            raise self._error
+        return self._updated.is_set()

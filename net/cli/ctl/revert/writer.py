@@ -1,0 +1,132 @@
+"""Write the pending changes of a plan, in transactions that each key's ``mod_revision`` guards.
+
+The writer never marks a key as written. A key stops being pending when the watch reports a change of it,
+whichever client has made that change. After a lost response, the keys that are still pending are sent again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from tercet.core import rpc_errors
+from tercet.core.errors import OutcomeUnknown, TercetError
+from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.values import Compare, Delete, Put, Txn
+
+from .plan import Change, Plan
+from .reader import Outage, Reader, is_too_large
+from .tracker import Tracker
+
+__all__ = ["Writer"]
+
+#: The first limits of a transaction. No server reports its own, so each rejection halves one of these.
+TXN_KEYS_MAX: Final = 128
+TXN_BYTES_MAX: Final = 512 << 10
+
+
+class Writer:
+    """The transactions of one run. ``send_limit`` is the client's limit for a request, in bytes.
+
+    Attributes:
+        written: The number of keys in transactions that are known to have succeeded.
+        in_doubt: The number of keys in transactions whose outcome is unknown.
+    """
+
+    def __init__(
+        self, client: RpcClient, reader: Reader, plan: Plan, tracker: Tracker, send_limit: int
+    ) -> None:
+        self._client = client
+        self._reader = reader
+        self._plan = plan
+        self._tracker = tracker
+        self._send_limit = send_limit
+        self._keys_max = TXN_KEYS_MAX
+        self._bytes_max = TXN_BYTES_MAX
+        self.written = 0
+        self.in_doubt = 0
+
+    async def run(self, on_progress: Callable[[], None]) -> None:
+        """Write until no key is pending. Raises ``TercetError`` for a permanent error or a long outage."""
+        start = b""
+        outage = Outage(self._client)
+        await self._tracker.catch_up()
+        while changes := self._plan.pending(start, self._keys_max, self._bytes_max):
+            start = changes[0].key
+            try:
+                revision = await self._send(changes)
+            except TercetError as error:
+                await outage.pause_or_raise(error)
+                await self._tracker.catch_up()
+                continue
+            if revision is not None:
+                await self._undo_overwrites(changes, revision)
+            outage = Outage(self._client)
+            on_progress()
+
+    async def _send(self, changes: list[Change]) -> int | None:
+        """Send one transaction. Return its revision, or None if the next one must be different."""
+        guards = tuple(Compare.mod_revision(change.key, "=", change.mod_revision) for change in changes)
+        operations = tuple(map(_operation, changes))
+        if Txn(guards, operations, ()).request().ByteSize() > self._send_limit:
+            self._reduce_size(changes)
+            return None
+        try:
+            result = await self._client.txn(guards, operations)
+        except OutcomeUnknown:
+            self.in_doubt += len(changes)
+            for change in changes:
+                self._plan.mark_in_doubt(change.key)
+            raise
+        except TercetError as error:
+            if error == rpc_errors.TOO_MANY_OPERATIONS and len(changes) > 1:
+                self._keys_max = len(changes) // 2
+            elif is_too_large(error):
+                self._reduce_size(changes)
+            elif error != rpc_errors.LEASE_NOT_FOUND or not await self._mark_lost_leases(changes):
+                raise
+            return None
+        if not result.succeeded:
+            await self._tracker.wait_for(lambda: any(self._plan.first_change(each.key) for each in changes))
+            return None
+        self.written += len(changes)
+        return result.header.revision
+
+    def _reduce_size(self, changes: list[Change]) -> None:
+        if len(changes) == 1:
+            self._plan.mark_too_large(changes[0].key)
+        else:
+            self._bytes_max = sum(len(change.key) + len(change.value or b"") for change in changes) // 2
+
+    async def _mark_lost_leases(self, changes: list[Change]) -> bool:
+        """Record the leases that have expired since the preview. Return whether there are any."""
+        leases = sorted({change.lease for change in changes if change.lease})
+        lost = [lease for lease in leases if not await self._reader.has_lease(lease)]
+        for lease in lost:
+            self._plan.mark_lease_gone(lease)
+        return bool(lost)
+
+    async def _undo_overwrites(self, changes: list[Change], revision: int) -> None:
+        """Wait for the events of the transaction at ``revision``, and delete what it should not have created.
+
+        Another client may have created and deleted a key while the transaction was in flight.
+        """
+        await self._tracker.wait_for(lambda: self._tracker.revision >= revision)
+        overwritten = [change.key for change in changes if self._plan.first_change(change.key) < revision]
+        for key in overwritten:
+            self._plan.mark_in_doubt(key)  # reported if an error prevents its deletion
+        for key in overwritten:
+            await self._delete_if_unchanged(key, revision)
+
+    async def _delete_if_unchanged(self, key: bytes, revision: int) -> None:
+        guard = Compare.mod_revision(key, "=", revision)
+        await self._reader.retry(partial(self._client.txn, [guard], [Delete(key)]))
+        # Either the deletion or the change that has prevented it follows ``revision``.
+        await self._tracker.wait_for(lambda: self._plan.last_change(key) > revision)
+
+
+def _operation(change: Change) -> Put | Delete:
+    if change.value is None:
+        return Delete(change.key)
+    return Put(change.key, change.value, change.lease)
