@@ -27,6 +27,7 @@ from .directories import sync_ancestors
 
 __all__ = [
     "ACCEPT_AGAIN",
+    "CAN_RENAME_OPEN_FILES",
     "EPOLLIN",
     "HAS_EPOLL",
     "TCP_OPTIONS",
@@ -48,6 +49,7 @@ __all__ = [
     "network_bytes",
     "new_epoll",
     "new_eventfd",
+    "open_exclusively",
     "open_file",
     "open_files",
     "open_files_limit",
@@ -118,6 +120,34 @@ _seek_lock: Final = threading.Lock()  # without pread and pwrite, threads share 
 def open_file(path: str, flags: int, mode: int = 0o600) -> int:
     """Like ``os.open``, but without the newline translation of Windows."""
     return os.open(path, flags | getattr(_os, "O_BINARY", 0), mode)
+
+
+def open_exclusively(path: str) -> int:
+    """Create or empty a file, and lock it until it is closed, if the system has locks. Return a descriptor.
+
+    Raises:
+        BlockingIOError: Another process has the lock. The file is unchanged.
+    """
+    descriptor = open_file(path, os.O_RDWR | os.O_CREAT)
+    try:
+        if hasattr(_fcntl, "flock"):
+            _lock_if_supported(descriptor)
+            # The previous holder may have renamed the file between our open and our lock.
+            if not os.path.exists(path) or not os.path.samestat(os.fstat(descriptor), os.stat(path)):
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN), path)
+        os.ftruncate(descriptor, 0)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _lock_if_supported(descriptor: int) -> None:
+    try:
+        _fcntl.flock(descriptor, _fcntl.LOCK_EX | _fcntl.LOCK_NB)
+    except OSError as problem:
+        if problem.errno not in (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS):  # some network file systems
+            raise
 
 
 def read_at(descriptor: int, length: int, offset: int) -> bytes:
@@ -241,6 +271,7 @@ def private_file(data: bytes) -> Iterator[str]:
 
 # -- sockets --------------------------------------------------------------------------------------
 
+CAN_RENAME_OPEN_FILES: Final = _fcntl is not None  # False on Windows
 HAS_EPOLL: Final = hasattr(_select, "epoll")
 EPOLLIN: Final[int] = getattr(_select, "EPOLLIN", 0)
 

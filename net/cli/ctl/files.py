@@ -49,17 +49,36 @@ def opened(path: str, operation: str = "open") -> Iterator[tuple[Read, int]]:
 
 
 class PartFile:
-    """A file that is written as ``PATH.part`` and renamed once complete."""
+    """A file that is written as ``PATH.part`` and renamed once complete.
+
+    It is locked until then. Otherwise a second command for the same path could truncate it, and the first one
+    would replace an earlier file with the remains.
+
+    Raises:
+        Failure: The file cannot be created, or another process is writing it.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
         self.part = path + ".part"
+        self._is_renamed = False
         try:
-            self._descriptor = portable.open_file(self.part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            self._descriptor = portable.open_exclusively(self.part)
+        except BlockingIOError:
+            raise Failure(
+                INTERRUPTED, f"another process is writing {self.part}; wait for it, or choose another name"
+            ) from None
         except OSError as problem:
             raise Failure(
                 INTERRUPTED, f"could not open {self.part} (open {self.part}: {reason(problem)})"
             ) from None
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read what was written; no ``write`` may follow. Raises ``Failure`` on a disk error."""
+        try:
+            return portable.read_at(self._descriptor, length, offset)
+        except OSError as problem:
+            raise Failure(INTERRUPTED, f"read {self.part}: {reason(problem)}") from None
 
     def write(self, data: bytes) -> None:
         """Append data. Raises ``Failure`` on a disk error."""
@@ -74,8 +93,9 @@ class PartFile:
         """Sync the file and durably rename it to its final name. Raises ``Failure`` on a disk error."""
         try:
             portable.sync_file(self._descriptor)
-            self._close_descriptor()  # Windows cannot rename an open file
+            self._close_on_windows()
             os.replace(self.part, self._path)
+            self._is_renamed = True
         except OSError as problem:
             why = "file exists" if isinstance(problem, IsADirectoryError) else reason(problem)
             both = f"{self.part} {self._path}"
@@ -89,9 +109,15 @@ class PartFile:
 
     def close(self) -> None:
         """Close the file, and delete it if it is unfinished."""
-        self._close_descriptor()
-        if os.path.exists(self.part):
+        self._close_on_windows()
+        if not self._is_renamed and os.path.exists(self.part):
             os.unlink(self.part)
+        self._close_descriptor()
+
+    def _close_on_windows(self) -> None:
+        """Windows cannot rename or delete an open file. Elsewhere, the lock must outlast the name."""
+        if not portable.CAN_RENAME_OPEN_FILES:
+            self._close_descriptor()
 
     def _close_descriptor(self) -> None:
         descriptor, self._descriptor = self._descriptor, -1

@@ -113,3 +113,18 @@ def test_restore_of_etcds_database_path_in_a_tercet_directory_names_the_backend(
     assert run_program(ETCDUTL, ["snapshot", "restore", "old/member/snap/db", "--skip-hash-check"], {}) == 1
     assert f"use {member / 'backend'}" in capsys.readouterr().err
     assert not (here / "default.etcd").exists()
+
+
+def test_second_writer_of_a_path_does_not_damage_the_first_ones_file(here: Path) -> None:
+    first = PartFile("a.db")
+    first.write(b"first half, ")
+    with pytest.raises(Failure, match=r"another process is writing a\.db\.part"):
+        PartFile("a.db")
+    first.write(b"second half")
+    first.finish()
+    second = PartFile("a.db")
+    first.close()
+    assert (here / "a.db.part").exists()
+    second.close()
+    assert (here / "a.db").read_bytes() == b"first half, second half"
+    assert not (here / "a.db.part").exists()
