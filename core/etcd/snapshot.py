@@ -35,7 +35,16 @@ from .schema import (
     read_versions,
 )
 
-__all__ = ["HASH_BYTES", "DatabaseHash", "Export", "Import", "SnapshotStatus", "has_hash", "snapshot_status"]
+__all__ = [
+    "HASH_BYTES",
+    "DatabaseHash",
+    "Export",
+    "Import",
+    "SnapshotStatus",
+    "has_hash",
+    "snapshot_revision",
+    "snapshot_status",
+]
 
 #: Length of the hash that follows the database.
 HASH_BYTES: Final = 32
@@ -210,6 +219,18 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
     return SnapshotStatus(
         total, revision, sum(exists.values()), database.size, version.decode(errors="replace")
     )
+
+
+def snapshot_revision(read: Read, size: int) -> int:
+    """Return the revision of the store in a file, without a scan. Raises ``DamagedDatabase``."""
+    database = Database(read, size)
+    keys = database.bucket(b"key")
+    revision_keys = [b"" if keys is None else keys.last_key()]
+    # A compaction may have removed the newest record, if that was a deletion.
+    meta = database.bucket(b"meta")
+    if meta is not None:
+        revision_keys += [value for name, value in meta.items() if name.endswith(b"CompactRev")]
+    return max(1, *(int.from_bytes(key[:8], "big") for key in revision_keys))
 
 
 class DatabaseHash:

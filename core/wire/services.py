@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
+from typing import Final
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -24,7 +25,12 @@ from .proto import (
     traffic_pb2,
 )
 
-__all__ = ["METHODS", "Method"]
+__all__ = ["METHODS", "SNAPSHOT_MODE", "Method"]
+
+#: Tercet's own metadata key for ``Maintenance.Snapshot``, which etcd ignores. With "current", the member
+#: first waits for a ReadIndex, and confirms that with a message that has only a header. With "current" or
+#: "stale", it sends empty messages while it scans its data.
+SNAPSHOT_MODE: Final = "tercet-snapshot"
 
 
 @dataclass(frozen=True, slots=True)

@@ -128,6 +128,19 @@ class Bucket:
                 previous = key
                 yield key, value, is_bucket
 
+    def last_key(self) -> bytes:
+        """Return the greatest key, or b"" if there is none. It reads one page for each level of the tree."""
+        page = self._database.page(self._root) if self._root else self._inline
+        number = self._root
+        for _ in range(_DEPTH_MAX):
+            if _kind(page) == LEAF:
+                return max((key for key, _, _ in _leaf_elements(page)), default=b"")
+            if _kind(page) != BRANCH:
+                break
+            number = _children(page, number)[-1]
+            page = self._database.page(number)
+        raise DamagedDatabase(f"page {number} of type {_kind(page)} is invalid at its depth")
+
     def nested(self, name: bytes, value: bytes) -> Bucket:
         """Open the nested bucket in an element of this one. Raises ``DamagedDatabase``."""
         if len(value) < BUCKET_HEADER.size:

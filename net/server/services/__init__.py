@@ -39,7 +39,7 @@ from .maintenance import MaintenanceService
 from .metrics import service_samples
 from .range_stream import RangeStreamService
 from .reflection import ReflectionService
-from .snapshots import SnapshotService, open_view
+from .snapshots import SnapshotService, confirm_revision, open_view
 from .state_machines import MachineService
 from .traffic import TrafficService
 from .watch import WatchService
@@ -155,7 +155,7 @@ class Services:
             ClusterService(world, parts, leader, config),
             self._maintenance,
             DowngradeService(node),
-            SnapshotService(world, partial(open_view, parts)),
+            SnapshotService(world, partial(open_view, parts), partial(confirm_revision, parts.node)),
             TrafficService(world, parts, self.traffic),
             ClusterHealthService(self.health_monitor),
             self._health,

@@ -19,8 +19,11 @@ from tercet.core.etcd.snapshot import DatabaseHash, Export
 from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.services import SNAPSHOT_MODE
 
 from ...common.fairness import Shares
+from ...node.future import wait_for
+from ...node.node import Node
 from ...parts import MemberParts
 from ...response_memory import Account, account_of
 from ...storage.views import ViewRevoked
@@ -28,13 +31,22 @@ from ...world import World
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, server_stream, unary
 
-__all__ = ["SNAPSHOT_CHUNK_BYTES", "VIEWS_MAX", "SnapshotService", "SnapshotView", "open_view"]
+__all__ = [
+    "SNAPSHOT_CHUNK_BYTES",
+    "VIEWS_MAX",
+    "SnapshotService",
+    "SnapshotView",
+    "confirm_revision",
+    "open_view",
+]
 
 #: Bytes per snapshot message, as in etcd.
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
 #: Concurrent Snapshot and Hash calls; all connections together can have twice as many. The backend has 126
 #: readers, and a commit fails without a free one.
 VIEWS_MAX: Final = 16
+#: While a scan yields no data, a client that has set ``SNAPSHOT_MODE`` gets an empty message this often.
+PROGRESS_SECONDS: Final = 1.0  # Fixed: far below the time for which a client waits.
 
 
 class SnapshotView(AbstractContextManager["SnapshotView"]):
@@ -72,6 +84,31 @@ async def open_view(parts: MemberParts) -> SnapshotView:
     return SnapshotView(parts)
 
 
+async def confirm_revision(node: Node) -> int:
+    """Wait until the node has applied every acknowledged write, and return its revision.
+
+    Raises:
+        RpcError: No quorum has confirmed that within the request timeout.
+    """
+    await wait_for(node.read_index)
+    return node.machine.revision
+
+
+def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse]]:
+    """Yield the messages of each bounded step. The steps of the first pass have none."""
+    export = Export(view.buckets)
+    for _ in export.measure():
+        yield []
+    left = export.size
+    version = storage_version(view.cluster_version)
+    for chunks in export.chunks_in_steps(SNAPSHOT_CHUNK_BYTES):
+        messages = []
+        for chunk in chunks:
+            left = max(0, left - len(chunk))
+            messages.append(rpc.SnapshotResponse(remaining_bytes=left, blob=chunk, version=version))
+        yield messages
+
+
 OpenView: TypeAlias = Callable[[], Awaitable[SnapshotView]]
 
 
@@ -80,11 +117,15 @@ class SnapshotService:
 
     Args:
         open_view: Returns a view that includes every entry applied at the time of the call.
+        confirm_revision: See the function of that name.
     """
 
-    def __init__(self, world: World, open_view: OpenView) -> None:
+    def __init__(
+        self, world: World, open_view: OpenView, confirm_revision: Callable[[], Awaitable[int]]
+    ) -> None:
         self._world = world
         self._open_view = open_view
+        self._confirm_revision = confirm_revision
         self._views = Shares()  # by connection
 
     @contextmanager
@@ -106,18 +147,26 @@ class SnapshotService:
 
     @server_stream("/etcdserverpb.Maintenance/Snapshot", access=Access.ADMIN_PLAIN_ERRORS, on_learner=True)
     async def snapshot(self, request: rpc.SnapshotRequest, caller: StreamCaller) -> None:
-        """Stream the database in chunks, each with the remaining byte count, followed by its hash."""
-        started = self._world.clock.monotonic()
+        """Stream the database in chunks, each with the remaining byte count, followed by its hash.
+
+        As in etcd, the state may be stale, unless the client sets ``SNAPSHOT_MODE``.
+        """
+        clock = self._world.clock
+        started = clock.monotonic()
+        mode = caller.call.metadata.get(SNAPSHOT_MODE)
+        if mode == "current":
+            header = rpc.ResponseHeader(revision=await self._confirm_revision())
+            await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
+        sent_at = started
         with self._counted(account_of(caller.call)), await self._open_view() as view:
-            export = Export(view.buckets)
-            await self._world.budget.run(export.measure())
-            left, version = export.size, storage_version(view.cluster_version)
-            step = partial(next, export.chunks_in_steps(SNAPSHOT_CHUNK_BYTES), None)
-            while (chunks := await self._world.budget.call(step)) is not None:
-                for chunk in chunks:
-                    left = max(0, left - len(chunk))
-                    message = rpc.SnapshotResponse(remaining_bytes=left, blob=chunk, version=version)
+            step = partial(next, _messages_in_steps(view), None)
+            while (messages := await self._world.budget.call(step)) is not None:
+                # etcd's clients may take a message without remaining bytes for the last one.
+                if not messages and mode and clock.monotonic() - sent_at >= PROGRESS_SECONDS:
+                    messages = [rpc.SnapshotResponse()]
+                for message in messages:
                     await caller.send(message.SerializeToString())
+                    sent_at = clock.monotonic()
         self._observe_duration("etcd_disk_backend_snapshot_duration_seconds", started)
 
     @unary("/etcdserverpb.Maintenance/Hash", access=Access.ADMIN_PLAIN_ERRORS, may_block=True)

@@ -9,7 +9,7 @@ import tercet
 from tercet.net.world import World
 from tercet.sim.simulation import Simulation
 
-from ...simulated_cluster import run_checked
+from ...simulated_cluster import Expected, run_checked
 
 __all__ = ["ClusterEnv", "with_cluster"]
 
@@ -49,6 +49,7 @@ def with_cluster(
     members: int = 1,
     seed: int = 3,
     options: Mapping[str, Any] | None = None,
+    expects: Expected = (),
 ) -> None:
     """Run ``test`` as the program of the host "app". See ``run_checked``."""
     simulation = Simulation(seed, members=members, options=options)
@@ -59,4 +60,4 @@ def with_cluster(
     async def main() -> None:
         await simulation.sim.start("app", program).done.wait()
 
-    run_checked(simulation, main)
+    run_checked(simulation, main, expects=expects)

@@ -8,17 +8,16 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import CannotApply, TercetError
 from tercet.core.etcd.bbolt import DamagedDatabase, Database
-from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.flags.goflags.go_format import size_text
 
 from ..calls import DEADLINE, report_error
 from ..context import Context
-from ..errors import ERROR, INTERRUPTED, Failure
+from ..errors import BAD_CONNECTION, ERROR, INTERRUPTED, Failure
 from ..output import log, write
 from ..peer_urls import check_peer_urls
 from ..settings import Settings
@@ -27,13 +26,18 @@ if TYPE_CHECKING:
     from tercet.net.startup.restore import RestoreOptions
     from tercet.net.statemachine.inspection import Summary
 
+    from ..snapshot_download import Download
+
 __all__ = ["restore", "save", "status"]
 
-PATH = "/etcdserverpb.Maintenance/Snapshot"
+_LOGIN_ADVICE: Final = (
+    "a login with a password needs a quorum; without one, pass the client certificate of a user with the root"
+    " role, or stop the member and copy its data directory"
+)
 
 
 def save(context: Context) -> None:
-    """``snapshot save``."""
+    """Run ``snapshot save``. Only an explicit ``--command-timeout`` limits the whole command."""
     context.require(len(context.arguments) == 1, "snapshot save expects one argument <filename>")
     path = context.arguments[0]
     settings = context.settings()
@@ -43,44 +47,47 @@ def save(context: Context) -> None:
             INTERRUPTED, f"snapshot must be requested to one selected node, not multiple [{several}]"
         )
     limit = max(settings.command_timeout, 0.0) if "command-timeout" in context.chosen else math.inf
+    allow_stale = context.flag("allow-stale")
     try:
-        version = context.run(_save, settings, path, limit)
+        download = context.run(_save, settings, path, limit, allow_stale)
     except Failure as failure:
+        if failure.status == BAD_CONNECTION and allow_stale and settings.login is not None:
+            log("warn", _LOGIN_ADVICE)
         raise Failure(INTERRUPTED if failure.status == ERROR else failure.status, failure.text) from None
-    write(f"Snapshot saved at {path}\n" + (version and f"Server version {version}\n"))
+    write(f"Snapshot saved at {path}\n")
+    if download.version:
+        write(f"Server version {download.version}\n")
+    if allow_stale:
+        write(f"Revision {download.revision}, possibly stale: the cluster may have later writes\n")
 
 
-async def _save(settings: Settings, path: str, limit: float) -> str:
-    """Save a snapshot to a file within ``limit`` seconds. Return its storage version, which may be ""."""
+async def _save(settings: Settings, path: str, limit: float, allow_stale: bool) -> Download:
+    """Save a snapshot to a file within ``limit`` seconds."""
     from ..connect import world
 
     with world().clock.timeout(limit):
-        return await _fetch(settings, path)
+        return await _fetch(settings, path, allow_stale)
     raise Failure(ERROR, DEADLINE)
 
 
-async def _fetch(settings: Settings, path: str) -> str:
+async def _fetch(settings: Settings, path: str, allow_stale: bool) -> Download:
     from ..connect import connect
     from ..files import PartFile
+    from ..snapshot_download import download_snapshot
 
+    endpoint = settings.endpoints[0]
     file = PartFile(path)
     try:
         log("info", "created temporary db file", path=file.part)
-        started, size, version = time.monotonic(), 0, ""
+        started = time.monotonic()
         async with connect(settings) as client:
-            connection = await client.connection()
-            call = connection.start(PATH, client.metadata)
-            call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
-            log("info", "fetching snapshot", endpoint=settings.endpoints[0])
-            while (message := await call.receive()) is not None:
-                response = rpc.SnapshotResponse.FromString(message)
-                size, version = size + len(response.blob), version or response.version
-                file.write(response.blob)
+            log("info", "fetching snapshot", endpoint=endpoint)
+            download = await download_snapshot(client, file, allow_stale=allow_stale)
         took = round(time.monotonic() - started, 6)
-        log("info", "fetched snapshot", endpoint=settings.endpoints[0], size=size_text(size), took=took)
+        log("info", "fetched snapshot", endpoint=endpoint, size=size_text(download.size), took=took)
         file.finish()
-        log("info", "saved", path=path)
-        return version
+        log("info", "saved", path=path, revision=download.revision)
+        return download
     except TercetError as error:
         raise Failure(ERROR, report_error(error)) from None
     finally:

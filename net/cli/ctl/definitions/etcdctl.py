@@ -352,6 +352,11 @@ _COPIES: Final = (
                 "save <filename>",
                 "Stores an etcd node backend snapshot to a given file",
                 "commands.snapshot:save",
+                long="Stores an etcd node backend snapshot to a given file\n\n"
+                "The file includes every write that was acknowledged before the command began, or the\n"
+                "command fails. With --allow-stale, it saves the member's state without a quorum, and\n"
+                "prints its revision.",
+                flags=(bool_flag("allow-stale", "Save the member's state without a quorum", hidden=True),),
             ),
             *(command._replace(hidden=True) for command in SNAPSHOT_FILES),
         ),

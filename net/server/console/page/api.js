@@ -10,6 +10,7 @@ const BODY_TIMEOUT_MS = 60_000;
 // gRPC status codes.
 export const PERMISSION_DENIED = 7;
 export const OUT_OF_RANGE = 11;
+export const UNAVAILABLE = 14;
 const UNKNOWN = 2;
 const UNAUTHENTICATED = 16;
 
@@ -127,8 +128,8 @@ export function callWithLeader(method, message, signal) {
 }
 
 /** Yield the results of a streaming method once the stream has ended. Throws the stream's error, if any. */
-export async function* callStreaming(method, message) {
-  const { blob } = await request(`/v3/${method}`, { body: JSON.stringify(message) });
+export async function* callStreaming(method, message, headers) {
+  const { blob } = await request(`/v3/${method}`, { body: JSON.stringify(message), headers });
   const reader = blob.stream().pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {

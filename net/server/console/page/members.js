@@ -1,7 +1,7 @@
 // Members view: roles, replication lag, fault tolerance, and events since the page was opened.
 
 import { change, changeInDialog, save } from "./actions.js";
-import { callStreaming, callWithLeader, request } from "./api.js";
+import { callStreaming, callWithLeader, request, UNAVAILABLE } from "./api.js";
 import { arrayOf, bytesOf } from "./bytes.js";
 import { nameOf } from "./cluster.js";
 import { button, download, fact, h, meter, note } from "./dom.js";
@@ -120,11 +120,19 @@ function memberCard(member, status) {
   );
 }
 
-/** Download a snapshot in etcdctl's format. */
+/** Download a snapshot in etcdctl's format. It includes every write that was acknowledged before. */
 async function saveSnapshot() {
   const parts = [];
-  for await (const { blob } of callStreaming("maintenance/snapshot", {})) {
-    parts.push(new Blob([arrayOf(bytesOf(blob))]));
+  // See `SNAPSHOT_MODE` in core/wire/services.py.
+  const headers = { "Grpc-Metadata-tercet-snapshot": "current", "Grpc-Metadata-hasleader": "true" };
+  try {
+    for await (const { blob } of callStreaming("maintenance/snapshot", {}, headers)) {
+      if (blob) parts.push(new Blob([arrayOf(bytesOf(blob))]));
+    }
+  } catch (error) {
+    if (error.code !== UNAVAILABLE) throw error;
+    const advice = 'Use another member, or "tercetctl snapshot save --allow-stale" if there is no quorum';
+    throw new Error(`${error.message}. ${advice}`);
   }
   const time = new Date().toISOString().slice(0, 19).replaceAll(":", "");
   download(new Blob(parts), `tercet-${time}.db`);

@@ -1,0 +1,65 @@
+"""``tercetctl snapshot save`` and the console against real members that lose their quorum."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from ..reports.browser import Browser
+from .console_page import click, expect, expect_text, put, visit
+from .etcd_servers import cluster_of
+from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, Member, environment, free_ports
+
+pytestmark = pytest.mark.costly
+
+PAGE_TEXT = "document.body.innerText"
+#: Records the size of each file that the page offers, instead of saving it.
+RECORD_DOWNLOADS = "globalThis.sizes = []; URL.createObjectURL = blob => `#${sizes.push(blob.size)}`; 0"
+
+
+def save(member: Member, file: Path, *flags: str) -> subprocess.CompletedProcess[str]:
+    argv = [*CTL, f"--endpoints={member.endpoint}", "snapshot", "save", str(file), *flags]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, env=environment())
+
+
+def lose_quorum(member: Member) -> None:
+    """Add a second voter that never starts."""
+    assert member.http("/v3/cluster/member/add", {"peerURLs": [f"http://{HOST}:{free_ports(1)[0]}"]})
+
+
+@pytest.mark.parametrize("server", ["tercet", "etcd37"])
+def test_save_without_a_quorum_fails_and_keeps_the_earlier_file(server: str, tmp_path: Path) -> None:
+    file = tmp_path / "a.db"
+    with cluster_of(server, tmp_path / "members") as cluster:
+        [member] = cluster.members
+        put(member, "key", "old")
+        assert save(member, file, *CTL_TIMEOUT_FLAGS).returncode == 0
+        earlier = file.read_bytes()
+        revision = put(member, "key", "new")
+        lose_quorum(member)
+        failed = save(member, file)
+        assert (failed.returncode, failed.stdout) == (5, "")
+        assert list(tmp_path.glob("a.db*")) == [file]
+        assert file.read_bytes() == earlier
+        stale = save(member, file, "--allow-stale", *CTL_TIMEOUT_FLAGS)
+        assert stale.stdout.splitlines()[-1].startswith(f"Revision {revision}, possibly stale"), stale.stderr
+
+
+@pytest.mark.needs("chromium")
+def test_console_offers_no_snapshot_without_a_quorum(tmp_path: Path) -> None:
+    with (
+        Cluster(tmp_path / "members", flags=["--enable-ui"]) as cluster,
+        Browser(tmp_path / "profile") as page,
+    ):
+        [member] = cluster.members
+        visit(page, member, "members")
+        page.evaluate(RECORD_DOWNLOADS)
+        click(page, "Take a snapshot")
+        expect(page, "sizes.length === 1")
+        assert page.evaluate("sizes[0] % 4096") == 32  # whole pages and the hash
+        lose_quorum(member)
+        click(page, "Take a snapshot")
+        expect_text(page, "snapshot save --allow-stale", PAGE_TEXT)
+        assert page.evaluate("sizes.length") == 1
