@@ -18,7 +18,7 @@ from .observe import Observer
 from .pages import Pages, read_range
 from .recipes.barrier import open_barrier
 from .recipes.election import Election
-from .recipes.mutex import LockHandle, WaitQueue
+from .recipes.mutex import LockHandle, WaitQueue, recipe_label
 from .recipes.queue import Queue
 from .recipes.registry import Registry
 from .rpc.client import RpcClient
@@ -385,7 +385,7 @@ class Client:
             LeaseLost: The slot was lost; see ``lock``.
             NotAcquired: No slot became free within ``wait`` seconds. The body did not run.
         """
-        return WaitQueue(self._client, name, size).hold(b"", ttl, wait)
+        return WaitQueue(self._client, name, size).hold(recipe_label("semaphore", size), ttl, wait)
 
     def barrier(self, name: str | bytes, parties: int, *, ttl: int = 5) -> AbstractAsyncContextManager[int]:
         """Enter and leave an ``async with`` block together with other clients (a double barrier).

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+import threading
 import urllib.request
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import count, product
 from pathlib import Path
 from typing import Any
@@ -15,6 +18,8 @@ from urllib.parse import quote
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+
+import tercet
 
 from ..reports.browser import Browser
 from .console_page import (
@@ -199,6 +204,69 @@ def test_election_leader_is_found_among_more_leases_than_are_shown(member: Membe
     assert page.evaluate("document.querySelector('[data-contest=election] .queue').innerText") == "second"
     for text in ("Held by lease 7fffffffffffffff", "Leases 301", "The first 25 of 301"):
         assert text in page.evaluate(TEXT)
+
+
+def card(name: str) -> str:
+    """Return an expression for the text of a recipe's card."""
+    return f"(document.querySelector('[data-contest={name}]')?.textContent ?? '')"
+
+
+def listed(page: Browser, name: str, list_class: str) -> Any:
+    items = f"document.querySelectorAll('[data-contest={name}] .{list_class} li')"
+    return page.evaluate(f"[...{items}].map(item => item.textContent)")
+
+
+def test_semaphore_shows_its_holders_and_waiters(member: Member, page: Browser) -> None:
+    put(member, "gpus/config", "not a contender")
+    with tercet.connect_sync(member.endpoint) as db, ThreadPoolExecutor() as pool, ExitStack() as stack:
+
+        def wait_for_slot() -> None:
+            with db.semaphore("gpus", 22, ttl=600):
+                pass
+
+        # There are more holders than the first read of a queue returns.
+        slots = [stack.enter_context(db.semaphore("gpus", 22, ttl=600)) for _ in range(22)]
+        visit(page, member, "leases")
+        expect_text(page, "22 of 22 slots held", card("gpus"))
+        expect_text(page, "No waiters", card("gpus"))
+        assert listed(page, "gpus", "holders") == [f"lease {slot.lease.id:x}" for slot in slots[:20]]
+        pool.submit(wait_for_slot)
+        expect(page, "document.querySelectorAll('[data-contest=gpus] .queue li').length === 1")
+        expect_text(page, "22 of 22 slots held", card("gpus"))
+
+
+def test_barrier_shows_the_parties_that_wait_and_those_inside(member: Member, page: Browser) -> None:
+    may_leave = threading.Event()
+    with tercet.connect_sync(member.endpoint) as db, ThreadPoolExecutor() as pool:
+
+        def take_part() -> None:
+            with db.barrier("phase", 2, ttl=600):
+                may_leave.wait()
+
+        try:
+            pool.submit(take_part)
+            try:
+                visit(page, member, "leases")
+                expect_text(page, "1 of 2 parties have arrived", card("phase"))
+            finally:
+                pool.submit(take_part)
+            expect_text(page, "2 inside the barrier", card("phase"))
+            assert listed(page, "phase", "queue") == []
+        finally:
+            may_leave.set()
+
+
+def test_other_keys_under_the_prefix_of_a_lock_are_no_contenders(member: Member, page: Browser) -> None:
+    put(member, "jobs/config", "not a candidate")
+    with (
+        tercet.connect_sync(member.endpoint) as db,
+        db.lock("jobs", ttl=600) as held,
+        db.lock("jobs/a", ttl=600),
+    ):
+        visit(page, member, "leases")
+        expect_text(page, f"Held by lease {held.lease.id:x}", card("jobs"))
+        expect_text(page, "the older key jobs/config", card("jobs"))
+        assert listed(page, "jobs", "queue") == []
 
 
 def test_service_shares_include_the_entries_that_are_not_shown(member: Member, page: Browser) -> None:

@@ -16,7 +16,7 @@ from ..lease import LeaseLost, first_write, open_lease
 from ..observe import Observer
 from ..rpc.client import RpcClient
 from ..rpc.values import Compare, Delete, KeyValue, Put
-from .mutex import enqueue_contender, is_contender, owned_key
+from .mutex import enqueue_contender, is_contender, owned_key, recipe_label
 from .ownership import guard_key
 
 __all__ = ["open_barrier"]
@@ -30,9 +30,10 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
     """Run the body as one party of a round; see ``Client.barrier``."""
     if not 1 <= parties <= PARTIES_MAX:
         raise ValueError(f"parties must be between 1 and {PARTIES_MAX}, got {parties}")
+    label = recipe_label("barrier", parties)
     async with open_lease(client, ttl) as lease:
         with first_write(lease):
-            handle = await enqueue_contender(client, encode(name) + b"/", lease)
+            handle = await enqueue_contender(client, encode(name) + b"/", lease, label)
         barrier = _Barrier(client, encode(name) + b"/", parties)
         revision = await barrier.begin(handle.key)
         async with guard_key(client, owned_key(handle)):

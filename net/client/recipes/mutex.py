@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Final
+from typing import Final, Literal
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
@@ -32,6 +32,7 @@ __all__ = [
     "enqueue_contender",
     "is_contender",
     "owned_key",
+    "recipe_label",
 ]
 
 #: A waiter reads the queue again after this many seconds without an event, in case its watch missed one.
@@ -109,6 +110,11 @@ def owned_key(held: LockHandle) -> OwnedKey:
 def contender_key(prefix: bytes, lease_id: int) -> bytes:
     """Return the key that etcd's recipes use for the contender with this lease."""
     return prefix + b"%x" % (lease_id & (1 << 64) - 1)
+
+
+def recipe_label(recipe: Literal["semaphore", "barrier"], size: int) -> bytes:
+    """Return the value of a contender's key, by which the console tells these recipes from a lock."""
+    return f"tercet:{recipe}:{size}".encode()
 
 
 def is_contender(prefix: bytes, row: KeyValue[bytes]) -> bool:

@@ -1,5 +1,5 @@
-// Leases, locks and elections. The member finds the names of the locks and elections among all leases.
-// As in etcd's recipes, the oldest key under `NAME/` is the holder, and the other keys there are waiting.
+// Leases and the recipes that are built on them: locks, elections, semaphores and barriers.
+// A contender is a key `NAME/ID` that is attached to the lease ID. The member finds the names among all leases.
 
 import { changeInDialog } from "./actions.js";
 import { callWithLeader, mapConcurrently, requestJson } from "./api.js";
@@ -13,32 +13,62 @@ import { session } from "./session.js";
 import { openStore, readIfChanged } from "./store.js";
 
 const POLL_MS = 1500;
-/** The leases, and the locks and elections, that each "Show more" adds. */
+/** The leases, and the cards, that each "Show more" adds. */
 const PAGE_SIZE = 25;
 /** As `LISTED_MAX` in local_state.py. */
 const LISTED_MAX = 1000;
 const WAITERS_SHOWN = 20;
 const LABEL_BYTES = 200;
+/** The value of a contender for a semaphore or a barrier: `recipe_label` in client/recipes/mutex.py. */
+const RECIPE_LABEL = /^tercet:(semaphore|barrier):([1-9]\d*)$/;
 
-/** Return `{name, kvs, count}` with the oldest keys. `kvs` is null if the user may not read all keys. */
+function isContender(name, kv) {
+  if (!kv.lease) return false;
+  // Clients differ in how they format a negative ID.
+  const ids = [BigInt(kv.lease), BigInt.asUintN(64, BigInt(kv.lease))];
+  return ids.some((id) => bytesOf(kv.key) === `${name}/${id.toString(16)}`);
+}
+
+/** Return a contender's recipe, and the number of holders or parties that its client has specified. */
+function recipeOf(kv) {
+  const label = RECIPE_LABEL.exec(bytesOf(kv.value ?? ""));
+  if (label) return { kind: label[1], size: Number(label[2]) };
+  return { kind: kv.value ? "election" : "lock", size: 1 };
+}
+
+/**
+ * Return `{name, contenders, otherKeys, unread}`: the oldest keys under `NAME/`, and the number of later ones.
+ * `contenders` is null if the user may not read all keys.
+ */
 async function readQueue(store, name) {
   const prefix = `${name}/`;
-  if (!store.coversPrefix(prefix)) return { name, kvs: null };
-  const oldestFirst = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 + WAITERS_SHOWN };
-  return { name, ...(await store.read({ start: prefix, end: endOfPrefix(prefix) }, oldestFirst)) };
+  if (!store.coversPrefix(prefix)) return { name, contenders: null };
+
+  async function readOldest(limit) {
+    const oldestFirst = { sort_target: "CREATE", sort_order: "ASCEND", limit };
+    const { kvs, count: total } = await store.read({ start: prefix, end: endOfPrefix(prefix) }, oldestFirst);
+    const contenders = kvs.filter((kv) => isContender(name, kv));
+    const otherKeys = kvs.filter((kv) => !isContender(name, kv));
+    return { name, contenders, otherKeys, unread: total - kvs.length };
+  }
+
+  const queue = await readOldest(1 + WAITERS_SHOWN);
+  const hasOneHolder = queue.contenders.length > 0 && queue.contenders.every((kv) => recipeOf(kv).size === 1);
+  return hasOneHolder || !queue.unread ? queue : readOldest(LISTED_MAX);
 }
 
 async function readLeases(store, limit) {
   const summary = await requestJson(`/ui/leases?limit=${limit}`, { signal: store.signal });
   const queues = await mapConcurrently(summary.queues, (name) => readQueue(store, bytesOf(name)));
-  return { ...summary, queues: queues.filter((queue) => queue.count !== 0) };
+  return { ...summary, queues: queues.filter((queue) => queue.contenders?.length !== 0 || queue.unread) };
 }
 
 /** Return the `LeaseTimeToLive` responses by lease ID. Only the leader knows them. */
 async function readTimes(store, { leases, queues }) {
   const times = new Map();
   if (!store.isCurrent) return times;
-  const ids = new Set([...leases.map((lease) => lease.id), ...queues.map((queue) => queue.kvs?.[0].lease)]);
+  const holders = queues.map((queue) => queue.contenders?.[0]?.lease);
+  const ids = new Set([...leases.map((lease) => lease.id), ...holders]);
   ids.delete(undefined);
   await mapConcurrently([...ids], async (id) => {
     times.set(id, await callWithLeader("lease/timetolive", { ID: id }, store.signal));
@@ -47,35 +77,97 @@ async function readTimes(store, { leases, queues }) {
 }
 
 function contenderLabel(kv) {
-  if (kv.value) return abbreviate(bytesOf(kv.value), LABEL_BYTES);
-  return kv.lease ? `lease ${hexadecimal(kv.lease)}` : abbreviate(bytesOf(kv.key), LABEL_BYTES);
+  const isCandidate = recipeOf(kv).kind === "election";
+  return isCandidate ? abbreviate(bytesOf(kv.value), LABEL_BYTES) : `lease ${hexadecimal(kv.lease)}`;
 }
 
 function releaseNote(holder, times) {
-  if (!holder.lease) return ", without a lease";
   const time = times.get(holder.lease);
   if (!time) return "";
   if (Number(time.TTL) < 0) return ", whose lease has expired";
   return `, released in ${duration(time.TTL ?? 0)} unless the lease is renewed`;
 }
 
-function queueCard({ name, kvs, count: contenders }, times) {
+/** Return a list of the first contenders. `className` is "holders" or "queue". */
+function contenderList(className, kvs) {
+  const items = kvs.slice(0, WAITERS_SHOWN).map((kv) => h("li", {}, contenderLabel(kv)));
+  return [
+    h(className === "queue" ? "ol" : "ul", { class: className }, items),
+    kvs.length > items.length && note(`and ${count(kvs.length - items.length)} more`),
+  ];
+}
+
+function waiterList(waiters, unread) {
+  if (waiters.length) return contenderList("queue", waiters);
+  return !unread && note("No waiters.");
+}
+
+function lockState({ contenders, otherKeys, unread }, kind, times) {
+  const [holder, ...waiters] = contenders;
+  const release = h("span", { class: "quiet" }, releaseNote(holder, times));
+  // Tercet's Python client ignores such a key, so the page cannot tell whether the first contender waits.
+  const older = otherKeys.find((kv) => BigInt(kv.create_revision) < BigInt(holder.create_revision));
+  const olderKey = older && abbreviate(bytesOf(older.key), LABEL_BYTES);
+  return [
+    h("p", {}, kind === "election" ? "Leader: " : "Held by ", h("b", {}, contenderLabel(holder)), release),
+    older && note(`Unless it uses Tercet's Python client, it still waits for the older key ${olderKey}.`),
+    waiterList(waiters, unread),
+  ];
+}
+
+/** A client holds a slot as soon as fewer contenders are ahead of it than the size that it has specified. */
+function semaphoreState({ contenders, unread }, size) {
+  const holders = contenders.filter((kv, ahead) => ahead < recipeOf(kv).size);
+  const waiters = contenders.filter((kv, ahead) => ahead >= recipeOf(kv).size);
+  const bound = unread && !waiters.length ? "At least " : "";
+  return [
+    h("p", {}, bound, h("b", {}, `${count(holders.length)} of ${count(size)}`), " slots held"),
+    contenderList("holders", holders),
+    waiterList(waiters, unread),
+  ];
+}
+
+/** A round starts by rewriting the keys of its parties, and each party deletes its key when it finishes. */
+function barrierState({ contenders, unread }, size) {
+  const inside = contenders.filter((kv) => Number(kv.version) > 1);
+  const waiters = contenders.filter((kv) => Number(kv.version) === 1);
+  const arrived = h("b", {}, `${count(waiters.length)} of ${count(size)}`);
+  return [
+    inside.length > 0 && h("p", {}, h("b", {}, count(inside.length)), " inside the barrier"),
+    inside.length > 0 && contenderList("holders", inside),
+    waiters.length > 0 && h("p", {}, arrived, " parties have arrived for the next round"),
+    waiterList(waiters, unread),
+  ];
+}
+
+/** Return the recipe of a queue. An empty value decides nothing, because a candidate may have one too. */
+function recipeOfQueue(contenders) {
+  const recipes = contenders.map(recipeOf);
+  return recipes.find((recipe) => recipe.kind !== "lock") ?? recipes[0];
+}
+
+function queueState(queue, { kind, size }, times) {
+  if (kind === "semaphore") return semaphoreState(queue, size);
+  if (kind === "barrier") return barrierState(queue, size);
+  return lockState(queue, kind, times);
+}
+
+function queueCard(queue, times) {
+  const { name, contenders, unread } = queue;
   const attributes = { class: "card contest", "data-contest": escapeBytes(name) };
   const link = h("a", { href: linkTo("keys", { prefix: `${name}/` }) }, escapeBytes(name || "/"));
   const title = h("h3", { class: "mono" }, link);
-  if (!kvs)
-    return h("article", attributes, title, note("The holder is unknown: you may not read all of its keys."));
-  const [holder, ...waiters] = kvs;
-  const isElection = kvs.some((kv) => kv.value);
-  const release = h("span", { class: "quiet" }, releaseNote(holder, times));
-  const items = waiters.map((kv) => h("li", {}, contenderLabel(kv)));
+  if (!contenders?.length) {
+    const reason = contenders ? "too many other keys have its prefix" : "you may not read all of its keys";
+    return h("article", attributes, title, note(`The holder is unknown: ${reason}.`));
+  }
+  const recipe = recipeOfQueue(contenders);
   return h(
     "article",
     attributes,
-    h("header", {}, title, h("span", { class: "badge" }, isElection ? "election" : "lock")),
-    h("p", {}, isElection ? "Leader: " : "Held by ", h("b", {}, contenderLabel(holder)), release),
-    items.length ? h("ol", { class: "queue" }, items) : note("No waiters."),
-    contenders > kvs.length && note(`and ${count(contenders - kvs.length)} more`),
+    h("header", {}, title, h("span", { class: "badge" }, recipe.kind)),
+    queueState(queue, recipe, times),
+    unread > 0 && note(`and ${count(unread)} more keys`),
   );
 }
 
@@ -130,11 +222,7 @@ function render({ reading, times, limit, isPartial }, showMore) {
   }
 
   const cards = queues.map((queue) => queueCard(queue, times));
-  const noCards = [
-    `There are no locks or elections${scope}. Try: `,
-    h("code", {}, "tercetctl lock demo"),
-    ".",
-  ];
+  const noCards = [`There are none${scope}. Try: `, h("code", {}, "tercetctl lock demo"), "."];
   const rows = leases.map((lease) => leaseRow(lease, times));
   const leaseTable = h(
     "div",
@@ -142,7 +230,7 @@ function render({ reading, times, limit, isPartial }, showMore) {
     table(["Lease", "Expires in, unless renewed", "Keys", ""], rows),
   );
   return [
-    h("h1", {}, "Locks and elections"),
+    h("h1", {}, "Locks, elections, semaphores and barriers"),
     cards.length ? h("section", { class: "cards" }, cards) : h("p", { class: "quiet panel" }, noCards),
     rest(queue_count),
     h("h1", {}, "Leases ", h("small", {}, count(lease_count), scope)),
