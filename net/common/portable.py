@@ -30,6 +30,9 @@ __all__ = [
     "CAN_RENAME_OPEN_FILES",
     "EPOLLIN",
     "HAS_EPOLL",
+    "KEEPALIVE_IDLE_SECONDS",
+    "KEEPALIVE_INTERVAL_SECONDS",
+    "KEEPALIVE_PROBES",
     "TCP_OPTIONS",
     "UnsupportedPlatform",
     "address_space_limit",
@@ -275,6 +278,11 @@ CAN_RENAME_OPEN_FILES: Final = _fcntl is not None  # False on Windows
 HAS_EPOLL: Final = hasattr(_select, "epoll")
 EPOLLIN: Final[int] = getattr(_select, "EPOLLIN", 0)
 
+KEEPALIVE_IDLE_SECONDS: Final = (
+    30  # Fixed: as in etcd; the peer's kernel responds, however slow its program is
+)
+KEEPALIVE_INTERVAL_SECONDS: Final = 30  # Fixed: as in etcd, and far above any round trip
+KEEPALIVE_PROBES: Final = 8
 #: Options for all TCP connections; accepted sockets inherit them from the listener. As in etcd, keepalive
 #: detects a vanished peer after 4.5 minutes. A server then frees the connection's slot, and a client that is
 #: waiting for events fails over to another server. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
@@ -284,10 +292,10 @@ TCP_OPTIONS: Final = (
         (socket.IPPROTO_TCP, getattr(_socket, f"TCP_{name}"), value)
         for name, value in {
             "NODELAY": 1,
-            "KEEPIDLE": 30,
-            "KEEPALIVE": 30,
-            "KEEPINTVL": 30,
-            "KEEPCNT": 8,
+            "KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
+            "KEEPALIVE": KEEPALIVE_IDLE_SECONDS,
+            "KEEPINTVL": KEEPALIVE_INTERVAL_SECONDS,
+            "KEEPCNT": KEEPALIVE_PROBES,
         }.items()
         if hasattr(_socket, f"TCP_{name}")
     ),

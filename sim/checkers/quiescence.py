@@ -190,7 +190,7 @@ class QuiescenceChecker:
         return Violation(Checker.LIVENESS, rule, ", ".join(items[:_LISTED_MAX]), host)
 
     def end_half_open_connections(self) -> None:
-        """Fail the connections of clients that vanished without a FIN, as keepalive would after hours."""
+        """Fail the connections of clients that vanished without a FIN, as keepalive would after minutes."""
         for name in self._cluster.names:
             for socket in self._connections_of(name):
                 client = socket.other_end

@@ -3,8 +3,8 @@
 ``Pipe`` models the kernel and keeps working while the process is paused: data arrives, is acknowledged and is
 buffered. As on Linux, closing sends FIN after the data, or a reset if unread data remains. A packet for a
 closed endpoint triggers a reset. If the peer is unreachable, the sender retransmits with exponential backoff
-and eventually fails with ETIMEDOUT. Only one call reports a failure. After it, a receive returns EOF and a
-send raises EPIPE.
+and fails with ETIMEDOUT when Linux would (see ``tcp_timers``). Only one call reports a failure. After it, a
+receive returns EOF and a send raises EPIPE.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from tercet.net.world import RECEIVE_BYTES
 
 from ..engine.engine import SECOND, Engine
 from .host import DeferredWakeup, Process, Waiter
-from .link import RTO_MAX, RTO_MIN, Link, MessageFault
+from .link import RTO_MIN, Link, MessageFault
+from .tcp_timers import ORPHAN_TIMEOUT, RETRIES, Backoff, Keepalive, TcpSettings
 
-__all__ = ["TCP_TIMEOUT", "Ending", "Endpoint", "EndpointObserver", "Pipe", "connected_pair"]
+__all__ = ["Ending", "Endpoint", "EndpointObserver", "Pipe", "connected_pair"]
 
 CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
-TCP_TIMEOUT = 15 * SECOND  # a connection times out after this long without an ACK
+_FIN_TIMEOUT = 60 * SECOND  # net.ipv4.tcp_fin_timeout: how long a closed socket waits for its peer's FIN
 _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
 #: The type and version of a handshake record, and of the ChangeCipherSpec that precedes an encrypted one.
@@ -92,7 +93,6 @@ class Pipe:
     __slots__ = (
         "back",
         "blocked",
-        "blocked_since",
         "buffer",
         "buffered",
         "carries_tls",
@@ -102,6 +102,7 @@ class Pipe:
         "eof",
         "handshake_bytes",
         "in_flight",
+        "is_held",
         "is_opaque",
         "last",
         "link",
@@ -109,9 +110,10 @@ class Pipe:
         "outstanding",
         "reader",
         "receiver",
-        "rto",
+        "retransmission",
         "sender",
         "starved",
+        "window_probing",
         "writer",
     )
 
@@ -125,10 +127,11 @@ class Pipe:
         self.last = 0  # arrival time of the newest segment, to preserve order
         self.delivered_at = 0  # when a segment last reached the receiver's kernel
         self.outstanding = 0
-        self.starved = False
-        self.blocked = False
-        self.blocked_since = 0
-        self.rto = RTO_MIN
+        self.starved = False  # the sender waits for the window to open
+        self.blocked = False  # the oldest segment cannot pass the link
+        self.is_held = False  # a clog holds that segment, and will release it
+        self.retransmission: Backoff | None = None  # exists while an acknowledgment is overdue
+        self.window_probing: Backoff | None = None  # the latest series; it runs while ``starved``
         self.dead = False
         self.orphaned = False
         self.buffer: deque[bytes] = deque()
@@ -221,6 +224,13 @@ class Pipe:
             self.starved = False
             self.engine.after(self.back.delay(), self._window)
 
+    def wait_for_window(self) -> None:
+        """Record that the sender has more data than the window allows, and start to probe the window."""
+        if not self.starved:
+            self.starved = True
+            self.window_probing = Backoff(self.engine.now)
+            self.engine.after(self.window_probing.next_interval(), self._probe_window, self.window_probing)
+
     def kill(self) -> None:
         """Drop all traffic. The caller notifies the endpoints."""
         self.dead = True
@@ -250,35 +260,87 @@ class Pipe:
         link = self.link
         if link.clogged:
             self.blocked = True
+            self.is_held = True
             link.wait_for_release(self)
+            self._miss_acknowledgment()
             return False
         if link.cut or not link.target.up:
             if self.orphaned:
                 self.kill()
                 return False
             self.blocked = True
-            self.blocked_since = self.engine.now
-            self.rto = RTO_MIN
-            self.engine.after(self.rto, self._retransmit)
+            self._miss_acknowledgment()
             return False
+        # Across a one-way cut, the data arrives but the sender does not learn that. The congestion window
+        # is not simulated, so later data arrives too.
+        if self.back.cut or self.back.clogged:
+            self._miss_acknowledgment()
+        else:
+            self.retransmission = None
         return self._deliver()
 
     def released(self, _: object) -> bool:
         """Resume delivery after the link is unclogged."""
         self.blocked = False
+        self.is_held = False
         return self._arrive(None)
 
-    def _retransmit(self, _: object) -> bool:
-        if self.dead:
+    def _miss_acknowledgment(self) -> None:
+        """Start the retransmission timer, unless it runs already or the sender has lost power."""
+        if self.retransmission is None and not self.orphaned:
+            self.retransmission = Backoff(self.engine.now)
+            self._set_retransmission_timer(self.retransmission)
+
+    def _set_retransmission_timer(self, series: Backoff) -> None:
+        due = min(self.engine.now + series.next_interval(), self._deadline_of(series))
+        self.engine.at(due, self._retransmit, series)
+
+    def _deadline_of(self, series: Backoff) -> int:
+        """Return the virtual time at which the sender stops retransmitting."""
+        settings = self.sender.settings
+        if self.sender.gone and not settings.user_timeout_ns:  # its program has closed it
+            return series.began + ORPHAN_TIMEOUT
+        return series.began + settings.retransmission_timeout_ns
+
+    def _retransmit(self, series: Backoff) -> bool:
+        """Send the unacknowledged data again, or give up. Return whether a task was woken."""
+        if self.dead or self.orphaned or series is not self.retransmission:
             return False
-        if self.link.dead:
-            if self.engine.now - self.blocked_since >= TCP_TIMEOUT:
-                return self.sender.fail(errno.ETIMEDOUT)
-            self.rto = min(2 * self.rto, RTO_MAX)
-            self.engine.after(self.rto, self._retransmit)
+        if self.engine.now >= self._deadline_of(series):
+            self.kill()  # Linux does not notify the peer
+            return self.sender.fail(errno.ETIMEDOUT)
+        woke = False
+        if not self.blocked:
+            # The data has arrived, but the acknowledgment or the reset was lost.
+            if self.sender.probe_peer():
+                self.retransmission = None
+        elif not (self.is_held or self.link.dead):
+            self.blocked = False
+            woke = self._arrive(None)
+        if series is self.retransmission:
+            self._set_retransmission_timer(series)
+        return woke
+
+    def _probe_window(self, series: Backoff) -> bool:
+        """Probe a closed window, which detects a receiver that has vanished with a full buffer."""
+        sender = self.sender
+        if sender.gone or not self.starved or series is not self.window_probing:
             return False
-        self.blocked = False
-        return self._arrive(None)
+        now = self.engine.now
+        user_timeout = sender.settings.user_timeout_ns
+        if self.in_flight:  # the data is still on its way, so the receiver has not closed the window yet
+            series.began = now
+        elif series.unanswered >= RETRIES or 0 < user_timeout <= now - series.began:
+            return sender.fail(errno.ETIMEDOUT)
+        elif sender.probe_peer():
+            series.unanswered = 0
+        else:
+            series.unanswered += 1
+        due = now + series.next_interval()
+        if user_timeout:
+            due = min(due, series.began + user_timeout)
+        self.engine.at(due, self._probe_window, series)
+        return False
 
     def _deliver(self) -> bool:
         now = self.engine.now
@@ -289,6 +351,8 @@ class Pipe:
             if receiver.gone:
                 in_flight.clear()
                 receiver.reset_peer()
+                if not self.sender.gone:  # if the reset is lost, a retransmission causes another
+                    self._miss_acknowledgment()
                 return False
             self.delivered_at = now
             data = segment.data
@@ -334,6 +398,8 @@ class Endpoint:
         self._closed = False
         self._sending_closed = False
         self.gone = False  # the kernel has dropped the connection
+        self.settings = TcpSettings()  # change them with ``configure``
+        self._keepalive: Keepalive | None = None
         self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
         self.observer: EndpointObserver | None = None  # only in the run that a failure report shows
         #: For ``sim.host_os``: the positions in the stream at which the latest calls of ``send`` have ended.
@@ -359,6 +425,20 @@ class Endpoint:
         """Whether the peer has sent a TLS handshake message that has not been read. Its size is random."""
         return self._in.handshake_bytes > 0
 
+    def configure(self, settings: TcpSettings) -> None:
+        """Apply socket options. If they change the keepalive settings, the idle time starts anew."""
+        is_keepalive_changed = settings.keepalive != self.settings.keepalive
+        self.settings = settings
+        if is_keepalive_changed:
+            self._stop_keepalive()
+            if settings.keepalive is not None and not self.gone:
+                self._keepalive = Keepalive(self._out.engine, self, settings.keepalive)
+
+    def _stop_keepalive(self) -> None:
+        if self._keepalive is not None:
+            self._keepalive.stop()
+            self._keepalive = None
+
     def start_tls(self) -> None:
         """Leave the connection's further bytes out of the digest, and deliver handshake messages whole."""
         self._in.carries_tls = True
@@ -383,7 +463,7 @@ class Endpoint:
                 if self.tap is not None:
                     self.tap(data)
             return len(data)
-        out.starved = True
+        out.wait_for_window()
         if room <= 0:
             return 0
         out.send(bytes(data[:room]))
@@ -411,7 +491,7 @@ class Endpoint:
         await trio.lowlevel.checkpoint()
         out = self._out
         while out.outstanding >= CAPACITY and not (self._closed or self._error):
-            out.starved = True
+            out.wait_for_window()
             await out.writer.wait()
         self._check_can_send()
 
@@ -514,18 +594,28 @@ class Endpoint:
         return max(self._in.delivered_at, self._out.delivered_at)
 
     @property
-    def is_retransmitting(self) -> bool:
-        """Whether this end has sent data that cannot reach the peer now."""
-        return self._out.blocked
+    def has_pending_data(self) -> bool:
+        """Whether this end waits for an overdue acknowledgment, or for the peer's window to open."""
+        return self._out.retransmission is not None or self._out.starved
 
     def probe_peer(self) -> bool:
-        """Send a keepalive probe, and return whether it is acknowledged. A closed peer sends a reset."""
+        """Send a probe, and return whether it is acknowledged. A peer that is gone sends a reset."""
         if any(link.dead or link.clogged for link in (self._out.link, self._in.link)):
             return False
         peer = self._out.receiver
-        if peer.gone:
-            peer.reset_peer()
-        return not peer.gone
+        if not peer.gone:
+            return True
+        # After ``close``, the peer's kernel keeps the connection for a while, but accepts no data.
+        is_peer_closing = self._in.eof and self._in.engine.now - self._in.delivered_at < _FIN_TIMEOUT
+        if is_peer_closing and not self.has_pending_data:
+            return True
+        peer.reset_peer()
+        return False
+
+    def give_up_probing(self) -> bool:
+        """Fail with ETIMEDOUT because keepalive has had no response. Return whether a task was woken."""
+        self.reset_peer()  # it arrives if only the other direction is cut
+        return self.fail(errno.ETIMEDOUT)
 
     def arriving_from(self, within_ns: int) -> Endpoint | None:
         """Return the peer, if its latest data is in flight or has arrived in the last ``within_ns``."""
@@ -540,7 +630,7 @@ class Endpoint:
         """Return whether ``try_send`` would accept data or raise. If not, a notification will follow."""
         if self._out.outstanding < CAPACITY or self._error:
             return True
-        self._out.starved = True
+        self._out.wait_for_window()
         return False
 
     def receive_now(self, max_bytes: int, peek: bool) -> bytes:
@@ -603,6 +693,7 @@ class Endpoint:
         if self.observer is not None:
             self.observer.on_end(Ending.TIMED_OUT if code == errno.ETIMEDOUT else Ending.RESET)
         self.gone = True  # data already received stays readable, as on Linux
+        self._stop_keepalive()
         self._out.kill()
         self.process.host.engine.note(_NOTE_FAILURE, self.process.host.index, code)
         self.process.sockets.pop(self._handle, None)
@@ -625,6 +716,7 @@ class Endpoint:
     def _forget(self) -> None:
         self._closed = True
         self.gone = True
+        self._stop_keepalive()
         self.process.sockets.pop(self._handle, None)
         self._in.buffer.clear()
         self._in.buffered = 0

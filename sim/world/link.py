@@ -14,10 +14,10 @@ from typing import Any, Literal, NamedTuple, Protocol
 from ..engine.engine import SECOND, Engine
 from ..engine.seeds import stream
 
-__all__ = ["RTO_MAX", "RTO_MIN", "Link", "LinkClock", "LinkEnd", "MessageFault"]
+__all__ = ["RTO_MIN", "Link", "LinkClock", "LinkEnd", "MessageFault"]
 
 RTO_MIN = SECOND // 5
-RTO_MAX = 3 * SECOND
+_LOSS_RTO_MAX = 3 * SECOND  # random loss spares a segment whose retransmission timeout has grown beyond this
 _LOOPBACK = 20_000
 _QUEUE = SECOND // 4  # maximum queueing delay of a bandwidth-limited link
 
@@ -142,7 +142,7 @@ class Link:
             when += self.free_at - start + (min(start - now, _QUEUE) if is_light else start - now)
         if self.loss:
             timeout = RTO_MIN
-            while self._rng.random() < self.loss and timeout <= RTO_MAX:
+            while self._rng.random() < self.loss and timeout <= _LOSS_RTO_MAX:
                 when += timeout
                 timeout *= 2
         return when

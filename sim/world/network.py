@@ -18,12 +18,15 @@ from zlib import crc32
 
 import trio
 
+from tercet.net.common.portable import KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS, KEEPALIVE_PROBES
+
 from ..engine.engine import SECOND, Engine
-from .connection import TCP_TIMEOUT, Endpoint, connected_pair
+from .connection import Endpoint, connected_pair
 from .datagram import SimDatagramSocket
 from .host import DeferredWakeup, Host, Process, Waiter
 from .link import Link, LinkEnd
 from .names import ANY, LOOPBACK, NameServer, is_local
+from .tcp_timers import RTO_MAX, KeepaliveSettings, TcpSettings
 
 __all__ = [
     "ANY",
@@ -40,6 +43,10 @@ T = TypeVar("T")
 
 _NOTE_CONNECT = 0x22
 PORT_MAX = 65_535  # of TCP; see ``unix_port``
+#: The options that ``net.real.world`` sets on the connections of members and of Tercet's client.
+_REAL_WORLD_SETTINGS = TcpSettings(
+    KeepaliveSettings(KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS, KEEPALIVE_PROBES)
+)
 
 
 def unix_port(path: str) -> int:
@@ -160,6 +167,7 @@ class SimListener:
         self.key = (process.host.name, port)
         self.backlog = backlog
         self.is_opaque = False  # the digest leaves out the bytes of its connections
+        self.settings = TcpSettings()  # each connection inherits them when it is established
         self._network = network
         self._queue: deque[Endpoint] = deque()
         self._waiter = Waiter(process)
@@ -217,6 +225,7 @@ class SimListener:
     def arrived(self, endpoint: Endpoint) -> bool:
         if self.is_opaque:
             endpoint.make_opaque()
+        endpoint.configure(self.settings)
         self._queue.append(endpoint)
         return self.waiter.fire()
 
@@ -244,14 +253,18 @@ class ConnectionAttempt:
         "network",
         "port",
         "process",
+        "settings",
         "source",
         "started",
         "target",
         "waiter",
     )  # fmt: skip
 
-    def __init__(self, network: SimNetwork, process: Process, ip: str, port: int, source: int) -> None:
+    def __init__(
+        self, network: SimNetwork, process: Process, ip: str, port: int, source: int, settings: TcpSettings
+    ) -> None:
         self.network = network
+        self.settings = settings
         self.process = process
         self.target = target = network.resolve(ip, process.host)
         self.ip = LOOPBACK if ip == ANY else ip
@@ -283,7 +296,8 @@ class ConnectionAttempt:
         if listener is None or not listener.backlog or self.target.refuses:
             engine.after(self.back.delay(), self.refused)
             return False
-        if listener.full:
+        # If the SYN-ACK is lost, the server's program must not see a connection.
+        if listener.full or self.back.dead or self.back.clogged:
             return self.lost()
         host = self.process.host
         near = LOOPBACK if is_local(self.ip) else host.address
@@ -291,6 +305,7 @@ class ConnectionAttempt:
         self.endpoint, far = connected_pair(
             engine, self.forward, self.back, self.process, listener.process, addresses
         )
+        self.endpoint.configure(self.settings)
         self.endpoint.tap = self.network.tap(self.process, self.port)
         if self.network.on_connect is not None:
             self.network.on_connect(self.endpoint, far)
@@ -302,8 +317,7 @@ class ConnectionAttempt:
         if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
-            self.network.engine.after(SECOND, self.syn_ack_arrives)
-            return self.timed_out()
+            return self._retry(self.syn_ack_arrives)
         return self.waiter.fire()
 
     def refused(self, _: object) -> bool:
@@ -315,12 +329,21 @@ class ConnectionAttempt:
         return self.waiter.fire()
 
     def lost(self) -> bool:
-        self.network.engine.after(self.backoff, self.syn_arrives)
-        self.backoff *= 2
-        return self.timed_out()
+        return self._retry(self.syn_arrives)
 
-    def timed_out(self) -> bool:
-        if self.network.engine.now - self.started < TCP_TIMEOUT:
+    def _retry(self, arrival: Callable[[object], bool]) -> bool:
+        """Retransmit a lost packet after the backoff, unless the attempt times out first."""
+        engine = self.network.engine
+        deadline = self.started + self.settings.connect_timeout_ns
+        if engine.now + self.backoff < deadline:
+            engine.after(self.backoff, arrival)
+        else:
+            engine.at(deadline, self._time_out)
+        self.backoff = min(2 * self.backoff, RTO_MAX)
+        return False
+
+    def _time_out(self, _: object) -> bool:
+        if self.aborted:
             return False
         self.error = errno.ETIMEDOUT
         return self.waiter.fire()
@@ -340,10 +363,12 @@ class NetworkPort:
 
     async def listen(self, host: str, port: int, *, backlog: int = 1024) -> SimListener:
         await trio.lowlevel.checkpoint()
-        return self.listen_now(host, port, backlog)
+        listener = self.listen_now(host, port, backlog)
+        listener.settings = _REAL_WORLD_SETTINGS
+        return listener
 
     def listen_now(self, host: str, port: int, backlog: int) -> SimListener:
-        """Like ``listen``, but without a checkpoint."""
+        """Like ``listen``, but without a checkpoint, and with the default socket options of Linux."""
         ip, chosen = self._bind_address(host, port)
         if self._network.bound(self._process.host, ip, chosen) is not None:
             raise OSError(errno.EADDRINUSE, "Address already in use")
@@ -411,9 +436,8 @@ class NetworkPort:
         names, caller = self._network.names, self._process.host
         await self._wait(names.delay_of(host, caller))
         self._process.network_operation()
-        attempt = ConnectionAttempt(
-            self._network, self._process, names.destination_of(host, caller), port, source_port
-        )
+        ip = names.destination_of(host, caller)
+        attempt = ConnectionAttempt(self._network, self._process, ip, port, source_port, _REAL_WORLD_SETTINGS)
         attempt.waiter = waiter = Waiter(self._process)
         attempt.syn_sent()
         try:

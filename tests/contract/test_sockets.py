@@ -210,6 +210,21 @@ async def test_close_without_linger_resets_and_recv_reports_it_once(sockets: Soc
         server.shutdown(socket.SHUT_WR)
 
 
+@on_both_systems
+def test_reset_after_the_end_of_the_stream_fails_only_send() -> None:
+    with socket.create_server((HOST, 0)) as listener, socket.socket() as client:
+        client.connect(listener.getsockname())
+        listener.accept()[0].close()
+        assert client.recv(1) == b""
+        client.send(b"x")
+        reset = select.poll()
+        reset.register(client, select.POLLERR)
+        reset.poll()
+        assert client.recv(1) == b""
+        with fails(errno.EPIPE):
+            client.send(b"x")
+
+
 @contract
 async def test_close_with_unread_data_resets(sockets: Sockets) -> None:
     client, server = await sockets.pair()

@@ -8,22 +8,23 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from collections.abc import Mapping
 from operator import index
 from typing import Any, Final
 
 from tercet.net.common.portable import unix_family
 
 from ...engine.escape_guard import refuse
+from ...world.tcp_timers import KeepaliveSettings, TcpSettings
 from ..kernel import os_error
-from .keepalive import KeepaliveSettings
 from .transports import Transport
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["get_option", "set_option"]
+__all__ = ["get_option", "set_option", "tcp_settings"]
 
-#: The defaults of Linux, by level. SO_BROADCAST, SO_LINGER, SO_SNDBUF and the options of keepalive have
-#: an effect. The others are only stored.
+#: The defaults of Linux, by level. SO_BROADCAST, SO_LINGER, SO_SNDBUF, SO_KEEPALIVE and the options in
+#: ``_TIMER_OPTION_RANGES`` have an effect. The others are only stored.
 _DEFAULTS_BY_LEVEL: Final[dict[int, dict[str, int | bytes]]] = {
     socket.SOL_SOCKET: {
         "SO_BROADCAST": 0,
@@ -80,13 +81,16 @@ _BOOLEAN_OPTIONS: Final = frozenset(
 _C_INT: Final = struct.Struct("i")
 _BUFFER_BYTES_MIN: Final = {"SO_SNDBUF": 4608, "SO_RCVBUF": 2304}
 _BUFFER_BYTES_MAX: Final = 212_992  # net.core.wmem_max and rmem_max
-#: The largest value of each option of keepalive. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
-_KEEPALIVE_OPTION_MAX: Final = {
-    "TCP_KEEPIDLE": 32_767,
-    "TCP_KEEPALIVE": 32_767,
-    "TCP_KEEPINTVL": 32_767,
-    "TCP_KEEPCNT": 127,
+#: The valid values of the options that set TCP's timers. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
+_TIMER_OPTION_RANGES: Final = {
+    "TCP_KEEPIDLE": range(1, 32_768),
+    "TCP_KEEPALIVE": range(1, 32_768),
+    "TCP_KEEPINTVL": range(1, 32_768),
+    "TCP_KEEPCNT": range(1, 128),
+    "TCP_SYNCNT": range(1, 128),
+    "TCP_USER_TIMEOUT": range(1 << 31),
 }
+_NS_PER_MILLISECOND: Final = 1_000_000
 
 
 def _has_level(transport: Transport, level: int) -> bool:
@@ -141,7 +145,7 @@ def _effective_value(name: str, requested: Any) -> Any:
     if name in _BUFFER_BYTES_MIN:  # the size of the send or receive buffer
         doubled = 2 * min(requested, _BUFFER_BYTES_MAX)  # Linux reserves half for itself; see socket(7)
         return max(doubled, _BUFFER_BYTES_MIN[name])
-    if name in _KEEPALIVE_OPTION_MAX and not 1 <= requested <= _KEEPALIVE_OPTION_MAX[name]:
+    if name in _TIMER_OPTION_RANGES and requested not in _TIMER_OPTION_RANGES[name]:
         raise os_error(errno.EINVAL)
     return requested
 
@@ -151,24 +155,25 @@ def set_option(transport: Transport, level: int, option: int, value: Any) -> Non
     name = _checked_option_name("setsockopt", transport, level, option)
     requested = _decode_value(name, value)
     transport.options[level, option] = _effective_value(name, requested)
-    is_keepalive_option = name == "SO_KEEPALIVE" or name in _KEEPALIVE_OPTION_MAX
-    if is_keepalive_option:
-        # The probes depend on several options together, so compute their settings anew after each change.
-        transport.set_keepalive(_keepalive_settings(transport))
+    is_timer_option = name == "SO_KEEPALIVE" or name in _TIMER_OPTION_RANGES
+    if is_timer_option and not transport.is_unix:
+        # The timers depend on several options together, so compute their settings anew after each change.
+        transport.configure(tcp_settings(transport.options))
 
 
-def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
-    """Return the settings that a socket's options give, or None if it sends no probes."""
+def tcp_settings(options: Mapping[tuple[int, int], Any]) -> TcpSettings:
+    """Return the settings that a TCP socket's options give. ``options`` has values by level and number."""
     # Start with the defaults, and override them with the options that the program has set.
     values: dict[str, Any] = dict(_DEFAULTS_BY_LEVEL[socket.IPPROTO_TCP])
-    for key, value in transport.options.items():
+    for key, value in options.items():
         name = _OPTION_NAMES[key]
         if name == "TCP_KEEPALIVE":  # the name on macOS
             name = "TCP_KEEPIDLE"
         values[name] = value
-    if transport.is_unix or not values.get("SO_KEEPALIVE"):
-        return None
-    return KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
+    keepalive = None
+    if values.get("SO_KEEPALIVE"):
+        keepalive = KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
+    return TcpSettings(keepalive, values["TCP_USER_TIMEOUT"] * _NS_PER_MILLISECOND, values["TCP_SYNCNT"])
 
 
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:

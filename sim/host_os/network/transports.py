@@ -22,8 +22,8 @@ from ...world.connection import CAPACITY, Endpoint, is_tls_handshake
 from ...world.datagram import BROADCAST, SimDatagramSocket
 from ...world.host import Process
 from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
+from ...world.tcp_timers import TcpSettings
 from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
-from .keepalive import Keepalive, KeepaliveSettings
 from .resolver import wait_for_lookup
 
 __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "channel_pair"]
@@ -58,8 +58,8 @@ class Transport(Description):
         self.is_unix = False  # it is a Unix socket, and not an IPv4 socket
         self.path: str | bytes = ""  # the local address of a Unix socket, once it is bound
 
-    def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
-        """Turn TCP keepalive on, or off with None. Other kinds of socket ignore it."""
+    def configure(self, settings: TcpSettings) -> None:
+        """Apply the options that decide when TCP gives up. Other kinds of socket ignore them."""
 
     def _destination_of(self, name: str) -> str:
         """Return the address for a name or address that the program has passed. Raises ``gaierror``."""
@@ -131,17 +131,16 @@ class TcpTransport(Transport):
         self._bytes_read = 0  # by the program, in total
         self._bytes_seen = 0  # the position in the stream up to which a peek or FIONREAD has shown the data
         self._rng = current_kernel().io_choices  # random source for short reads and writes
-        self._keepalive_settings: KeepaliveSettings | None = None  # None while SO_KEEPALIVE is off
-        self._keepalive: Keepalive | None = None  # exists once the socket is connected too
+        self._settings = TcpSettings()
 
-    def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
-        """Store the settings, and restart the probes if the socket is connected. None turns them off."""
-        self._keepalive_settings = settings
-        if self._keepalive is not None:
-            self._keepalive.stop()
-            self._keepalive = None
-        if settings is not None and self._endpoint is not None:
-            self._keepalive = Keepalive(self._endpoint, settings)
+    def configure(self, settings: TcpSettings) -> None:
+        self._settings = settings
+        if self._listener is not None:
+            self._listener.settings = settings
+        if self._attempt is not None:
+            self._attempt.settings = settings
+        if self._endpoint is not None:
+            self._endpoint.configure(settings)
 
     def is_listening(self) -> bool:
         return self._listener is not None and self._listener.backlog > 0
@@ -172,6 +171,8 @@ class TcpTransport(Transport):
         self._connect_error = 0
         if self._endpoint is not None and self._endpoint.error and not self._has_reported_error:
             code = self._endpoint.error
+            if code == errno.ECONNRESET and self._endpoint.peer_has_finished:
+                code = errno.EPIPE
             self._has_reported_error = True
         return code
 
@@ -180,6 +181,7 @@ class TcpTransport(Transport):
             raise os_error(errno.EINVAL)
         # A listener with a backlog of 0 only reserves the port. ``listen`` raises the backlog later.
         self._listener = NetworkPort(self.process, self.network).listen_now(*address, backlog=0)
+        self._listener.settings = self._settings
         self._listener.waiter = self.changed  # a new connection wakes the callers that wait for this socket
 
     def listen(self, backlog: int) -> None:
@@ -199,7 +201,7 @@ class TcpTransport(Transport):
         accepted.options = dict(self.options)
         accepted.is_unix = self.is_unix
         accepted.path = self.path
-        accepted.set_keepalive(self._keepalive_settings)
+        accepted.configure(self._settings)
         endpoint = self._listener.accept_now()
         # Several processes can share a listener. The connection must end with the one that accepts it.
         endpoint.move_to(accepted.process)
@@ -231,7 +233,7 @@ class TcpTransport(Transport):
         # A simulated Tercet cluster looks for its client port in this set. Its checkers see only the requests
         # of Tercet's own client, which does not use ``socket``, so they must know of any other client.
         self.network.socket_api_ports.add(port)
-        self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
+        self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port, self._settings)
         self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result
         self._attempt.syn_sent()  # starts the handshake
 
@@ -257,8 +259,7 @@ class TcpTransport(Transport):
         """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
-        # If the program has turned on keepalive before the connection existed, the probes start now.
-        self.set_keepalive(self._keepalive_settings)
+        endpoint.configure(self._settings)  # the program may have changed them since the handshake began
 
     def readable(self) -> bool:
         """Return whether a read, or ``accept`` on a listening socket, would not block."""
@@ -374,7 +375,8 @@ class TcpTransport(Transport):
             self._bytes_seen = max(self._bytes_seen, self._bytes_read + len(data))
         else:
             self._bytes_read += len(data)
-        if not data:  # an error is reported only after the data that has arrived before it
+        # An error is reported only after the data that has arrived before it, and never after a FIN.
+        if not data and not self._endpoint.peer_has_finished:
             code = self.take_error()
             if code:
                 raise os_error(code)

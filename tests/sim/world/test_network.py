@@ -16,6 +16,7 @@ from tercet.net.world import Connection, World
 from tercet.sim.engine.engine import SECOND
 from tercet.sim.world import connection as connections
 from tercet.sim.world.message_proxy import Proxy
+from tercet.sim.world.tcp_timers import TcpSettings
 from tercet.sim.world.world import SimWorld
 
 T = TypeVar("T")
@@ -106,17 +107,31 @@ def test_one_way_cut_blocks_one_direction_until_retransmission() -> None:
 
 def test_long_cut_times_out_sender_and_leaves_peer_half_open() -> None:
     async def body(pair: Pair) -> None:
+        assert isinstance(pair.far, connections.Endpoint)
+        pair.far.configure(TcpSettings())  # keepalive would end the connection sooner
         pair.cut("a", "b")
         pair.near.try_send(b"never")
         with pytest.raises(OSError) as caught:
             await pair.near.receive(100)
         assert caught.value.errno == errno.ETIMEDOUT
-        assert 15 <= pair.sim.now < 20
+        assert round(pair.sim.now) == 925
         pair.cut("a", "b", -1)
         pair.far.try_send(b"who are you")  # triggers a reset
         with pytest.raises(OSError) as caught:
             await pair.far.receive(100)
         assert caught.value.errno == errno.ECONNRESET
+
+    Pair().run(body)
+
+
+def test_connections_of_a_world_have_the_keepalive_of_production() -> None:
+    async def body(pair: Pair) -> None:
+        pair.cut("a", "b")
+        pair.cut("b", "a")
+        for end in (pair.near, pair.far):
+            with pytest.raises(TimeoutError):
+                await end.receive(100)
+            assert round(pair.sim.now) == 30 + 8 * 30
 
     Pair().run(body)
 
