@@ -102,8 +102,8 @@ def _explain_lock_wait(
     reason = f"{client.host} is cut off" if client.ending is None else describe_ending(client)
     return (
         f"{cause}: {reason}, and the server has not noticed. Set `idle_in_transaction_session_timeout` to"
-        " roll such a transaction back, and `lock_timeout` to limit the wait. In production, TCP keepalive"
-        " (`tcp_keepalives_idle`, 2 hours by default) also ends the session, but not in the simulator."
+        " roll such a transaction back, and `lock_timeout` to limit the wait. TCP keepalive also ends the"
+        " session, but only after 2 hours unless you set `tcp_keepalives_idle`."
     )
 
 

@@ -6,6 +6,7 @@
  * runnable, the turn returns to the simulator (lockstep.py), which alone advances the clocks.
  *
  * Clocks, process IDs and entropy come from the simulator, so the same requests get the same responses.
+ * The server's connections are Unix sockets. Their TCP options go to the simulated connections instead.
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
@@ -13,6 +14,8 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -26,6 +29,8 @@
 #include <sys/prctl.h>
 #include <sys/select.h>
 #include <sys/shm.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
 #include <sys/wait.h>
@@ -36,20 +41,28 @@
 #define SECOND 1000000000LL
 #define MILLISECOND 1000000LL
 #define PROCESSES_MAX 512
+#define DESCRIPTORS_MAX 16384 /* Redis accepts 10,000 clients */
+#define OPTION_CHANGES_MAX 8192 /* five for each connection that one turn can accept or serve */
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
 enum state { FREE, WAITING, RUNNABLE, EXITED };
 
-/* lockstep.py declares the same two structures, and describes their fields. */
+/* lockstep.py declares the same three structures, and describes their fields. */
 struct process {
     union { sem_t semaphore; char padding[64]; } turn;
     int64_t deadline, state, pid, real_pid;
 };
 
+struct option_change {
+    int64_t connection, level, option, value;
+};
+
 struct shared {
     union { sem_t semaphore; char padding[64]; } idle;
     int64_t wall, monotonic, entropy, simulator_pid, next_pid, is_stopping, slots, running, earliest;
+    int64_t address, port, accepted_count, option_change_count;
     struct process processes[PROCESSES_MAX];
+    struct option_change option_changes[OPTION_CHANGES_MAX];
 };
 
 static struct shared *shared;
@@ -239,6 +252,100 @@ int sem_wait(sem_t *semaphore) {
     if (!is_main_thread) return REAL(sem_wait)(semaphore);
     while (sem_trywait(semaphore))
         if (wait_until(shared->monotonic + MILLISECOND)) return -1;
+    return 0;
+}
+
+/* -- Connections ------------------------------------------------------------------------------ */
+
+/* By descriptor. The inode shows whether the descriptor has been reused for something else. */
+static struct { ino_t inode; int64_t number; } connections[DESCRIPTORS_MAX];
+
+static ino_t inode_of(int descriptor) {
+    struct stat status;
+    return fstat(descriptor, &status) ? 0 : status.st_ino;
+}
+
+/* Return the number of a client's connection, counted from 1, or 0 for any other descriptor. */
+static int64_t connection_number(int descriptor) {
+    if (descriptor < 0 || descriptor >= DESCRIPTORS_MAX || !connections[descriptor].number) return 0;
+    return connections[descriptor].inode == inode_of(descriptor) ? connections[descriptor].number : 0;
+}
+
+int accept4(int listener, __SOCKADDR_ARG address, socklen_t *size, int flags) {
+    int descriptor = REAL(accept4)(listener, address, size, flags);
+    if (descriptor < 0 || !shared) return descriptor;
+    shared->accepted_count++;
+    if (descriptor < DESCRIPTORS_MAX) {
+        connections[descriptor].inode = inode_of(descriptor);
+        connections[descriptor].number = shared->accepted_count;
+    }
+    return descriptor;
+}
+
+int accept(int listener, __SOCKADDR_ARG address, socklen_t *size) { return accept4(listener, address, size, 0); }
+
+/* PostgreSQL sets TCP options only if the local address is not that of a Unix socket. */
+int getsockname(int descriptor, __SOCKADDR_ARG address, socklen_t *size) {
+    if (!connection_number(descriptor)) return REAL(getsockname)(descriptor, address, size);
+    struct sockaddr_in local = {AF_INET, htons(shared->port), {htonl(shared->address)}};
+    memcpy(address.__sockaddr__, &local, *size < sizeof local ? *size : sizeof local);
+    *size = sizeof local;
+    return 0;
+}
+
+/* The options that set TCP's timers, with the defaults and the limits of Linux. */
+static const struct timer_option {
+    int level, option, initial, minimum, maximum;
+} timer_options[] = {
+    {SOL_SOCKET, SO_KEEPALIVE, 0, INT32_MIN, INT32_MAX},
+    {IPPROTO_TCP, TCP_KEEPIDLE, 7200, 1, 32767},
+    {IPPROTO_TCP, TCP_KEEPINTVL, 75, 1, 32767},
+    {IPPROTO_TCP, TCP_KEEPCNT, 9, 1, 127},
+    {IPPROTO_TCP, TCP_USER_TIMEOUT, 0, 0, INT32_MAX},
+};
+
+static const struct timer_option *find_timer_option(int level, int option) {
+    for (size_t index = 0; index < sizeof timer_options / sizeof *timer_options; index++)
+        if (timer_options[index].level == level && timer_options[index].option == option)
+            return &timer_options[index];
+    return NULL;
+}
+
+/* Report a change to the simulator. It replaces an unread one of the same option, as from a loop of SETs. */
+static void report_option(struct option_change change) {
+    int64_t index = 0;
+    for (; index < shared->option_change_count; index++) {
+        const struct option_change *unread = &shared->option_changes[index];
+        if (unread->connection == change.connection && unread->level == change.level &&
+            unread->option == change.option)
+            break;
+    }
+    if (index == OPTION_CHANGES_MAX) abort();
+    shared->option_changes[index] = change;
+    if (index == shared->option_change_count) shared->option_change_count++;
+}
+
+int setsockopt(int descriptor, int level, int option, const void *value, socklen_t size) {
+    const struct timer_option *timer = find_timer_option(level, option);
+    int64_t connection = connection_number(descriptor);
+    if (!connection || !(timer || level == IPPROTO_TCP))
+        return REAL(setsockopt)(descriptor, level, option, value, size);
+    if (!timer) return 0; /* such as TCP_NODELAY, which a Unix socket would reject */
+    int number = *(const int *)value;
+    if (number < timer->minimum || number > timer->maximum) {
+        errno = EINVAL;
+        return -1;
+    }
+    report_option((struct option_change){connection, level, option, number});
+    return 0;
+}
+
+/* PostgreSQL reads an option only to learn its default, before it first sets it. */
+int getsockopt(int descriptor, int level, int option, void *value, socklen_t *size) {
+    const struct timer_option *timer = find_timer_option(level, option);
+    if (!timer || !connection_number(descriptor)) return REAL(getsockopt)(descriptor, level, option, value, size);
+    *(int *)value = timer->initial;
+    *size = sizeof(int);
     return 0;
 }
 

@@ -29,7 +29,7 @@ from ..isolation.watchdog import ProgramHung
 from .programs import ServerError, ServerKind
 from .storage import DataDirectory, descriptor_path, process_options
 
-__all__ = ["RealServer", "Worker"]
+__all__ = ["OptionChange", "RealServer", "Worker"]
 
 #: Real seconds for which a server may compute without waiting.
 BUSY_SECONDS = 60.0
@@ -59,6 +59,17 @@ class _ProcessEntry(ctypes.Structure):
     )
 
 
+class _OptionChangeEntry(ctypes.Structure):
+    """An ``OptionChange`` in the shared memory. The layout is that in ``lockstep.c``."""
+
+    _fields_ = (
+        ("connection", ctypes.c_int64),
+        ("level", ctypes.c_int64),
+        ("option", ctypes.c_int64),
+        ("value", ctypes.c_int64),
+    )
+
+
 class _SharedMemory(ctypes.Structure):
     """The memory that the simulator shares with the server. The layout is that in ``lockstep.c``."""
 
@@ -73,8 +84,22 @@ class _SharedMemory(ctypes.Structure):
         ("slots", ctypes.c_int64),  # how many of ``processes`` have been used
         ("running", ctypes.c_int64),  # the slot that has the turn
         ("earliest", ctypes.c_int64),  # while the server is idle, the slot with the next deadline
+        ("address", ctypes.c_int64),  # the IPv4 address that the server sees as its own
+        ("port", ctypes.c_int64),
+        ("accepted_count", ctypes.c_int64),  # how many connections the server has accepted
+        ("option_change_count", ctypes.c_int64),  # how many of ``option_changes`` are unread
         ("processes", _ProcessEntry * 512),
+        ("option_changes", _OptionChangeEntry * 8192),
     )
+
+
+class OptionChange(NamedTuple):
+    """A call of ``setsockopt`` by the server, for one of the options that set TCP's timers."""
+
+    connection: int  # the value of ``RealServer.connection_count`` after it was opened
+    level: int
+    option: int
+    value: int
 
 
 class Worker(NamedTuple):
@@ -135,6 +160,8 @@ class RealServer:
         self.name = name  # of its host
         self.kind = kind
         self._data = data
+        #: How many connections ``connect`` has opened. The server accepts them in the same order.
+        self.connection_count = 0
         #: Releases what ``start`` has acquired.
         self._resources = ExitStack()
         #: All processes of the server wait, so the simulator has the turn. This stays False if a method
@@ -272,8 +299,11 @@ class RealServer:
             self._skip_to_next_timer()
         raise self._error_with_log("does not shut down")
 
-    def connect(self) -> tuple[_socket.socket, Worker]:
+    def connect(self, address: str = "127.0.0.1") -> tuple[_socket.socket, Worker]:
         """Open a real connection to the server, and let the server accept it.
+
+        Args:
+            address: The IPv4 address to which the simulated client has connected.
 
         Returns:
             Our end of the connection, which is non-blocking, and the process of the server that serves it.
@@ -283,6 +313,9 @@ class RealServer:
         try:
             connection.setblocking(False)
             connection.connect(self._socket_path)
+            self.connection_count += 1
+            self._shared.address = int.from_bytes(_socket.inet_aton(address))
+            self._shared.port = self.kind.port
             # A server such as PostgreSQL forks for each connection, and the child will get the next PID. If
             # the server does not fork, ``_find_worker`` returns its first process instead.
             child_pid = self._shared.next_pid
@@ -300,6 +333,12 @@ class RealServer:
             if processes[slot].pid == child_pid:
                 return Worker(slot, child_pid)
         return Worker(_MAIN_SLOT, processes[_MAIN_SLOT].pid)
+
+    def take_option_changes(self) -> list[OptionChange]:
+        """Return the socket options that the server has set since the previous call."""
+        unread = self._shared.option_changes[: self._shared.option_change_count]
+        self._shared.option_change_count = 0
+        return [OptionChange(entry.connection, entry.level, entry.option, entry.value) for entry in unread]
 
     def wake(self, worker: Worker) -> None:
         """Let the server react to a change of the worker's connection."""

@@ -2,7 +2,8 @@
 
 The relay knows no protocol. After each change of a connection, it holds virtual time until the server is
 idle. A statement that waits for a row lock thus gets its response when another client's COMMIT has arrived.
-A fault of the host ends or delays the relay, and the server keeps its data.
+A fault of the host ends or delays the relay, and the server keeps its data. The TCP options that the
+server sets, such as those of keepalive, apply to the simulated connection.
 
 The real server runs only while the relay calls it: ``wake`` lets one of its processes react, and returns when
 all of them wait again. ``harness()`` lets its body use the real system during a run.
@@ -25,8 +26,9 @@ from ...world.connection import CAPACITY, Endpoint
 from ...world.host import Waiter
 from ...world.network import ANY, NetworkPort, SimListener
 from ..kernel import Kernel, current_kernel, current_process, machine_of
+from ..network.socket_options import tcp_settings
 from . import libpq
-from .lockstep import RealServer, Worker
+from .lockstep import OptionChange, RealServer, Worker
 from .programs import KINDS, ServerError
 from .storage import DataDirectory, build_library
 
@@ -49,8 +51,11 @@ class _Connection:
     def __init__(self, endpoint: Endpoint, server: RealServer) -> None:
         self._endpoint = endpoint
         self._server = server
+        address, _, _ = endpoint.address.rpartition(":")
         with harness():
-            socket, worker = server.connect()
+            socket, worker = server.connect(address)
+        #: Identifies this connection in an ``OptionChange``.
+        self.number = server.connection_count
         #: The real connection to the server.
         self.socket: _socket.socket = socket
         #: The process of the server that serves it.
@@ -59,9 +64,14 @@ class _Connection:
         self.awaits_response = False
         #: Both connections are closed.
         self.is_closed = False
+        self._options: dict[tuple[int, int], int] = {}  # that the server has set, by level and option
         self._unsent_request = b""  # what the real socket has not accepted yet
         self._unsent_response = b""  # what the simulated one has not accepted yet
         self._has_forwarded_end_of_stream = False  # from the client to the server
+
+    def set_option(self, change: OptionChange) -> None:
+        self._options[change.level, change.option] = change.value
+        self._endpoint.configure(tcp_settings(self._options))
 
     def forward_request(self) -> bool:
         """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
@@ -177,6 +187,7 @@ class Relay:
             self._accept_clients(listener, waiter)
             if self._forward_all():
                 active_at = clock.monotonic_ns()
+            self._apply_socket_options()
 
             delay_ns = self._time_until_next_wakeup_ns(idle_ns=clock.monotonic_ns() - active_at)
             await _wait_with_timeout(waiter, clock, delay_ns)
@@ -197,6 +208,15 @@ class Relay:
             endpoint = listener.accept_now()
             endpoint.notify(waiter)
             self._connections.append(_Connection(endpoint, self._server))
+            self._apply_socket_options()  # the server has room for only so many unread changes
+
+    def _apply_socket_options(self) -> None:
+        """Apply the options that the server has set to the simulated connections that are still open."""
+        for change in self._server.take_option_changes():
+            for connection in reversed(self._connections):  # it is usually the newest
+                if connection.number == change.connection:
+                    connection.set_option(change)
+                    break
 
     def _close_connections_from_before_crash(self) -> None:
         """Let the server see that the clients from before a crash of its simulated host are gone.

@@ -480,3 +480,63 @@ def test_idempotent_increments_survive_faults_and_repeat(new_world, driver, seed
     worlds = [new_world(seed, db="postgresql") for _ in range(2)]
     assert [world.run(test) for world in worlds] == [12, 12]
     assert worlds[0].digest == worlds[1].digest
+
+
+KEEPALIVES = {"tcp_keepalives_idle": 10, "tcp_keepalives_interval": 5, "tcp_keepalives_count": 3}
+
+
+@pytest.mark.parametrize(
+    ("source", "settings", "seconds"),
+    [
+        ("SET", {}, 7200 + 9 * 75),
+        ("SET", KEEPALIVES, 25),
+        ("options", KEEPALIVES, 25),
+        ("ALTER DATABASE postgres SET", KEEPALIVES, 25),
+        ("SET", {**KEEPALIVES, "tcp_user_timeout": 40_000}, 40),
+    ],
+)
+def test_keepalive_of_postgresql_releases_the_lock_of_a_vanished_client(new_world, source, settings, seconds):
+    assignments = [f"{name}={value}" for name, value in settings.items()]
+
+    def hold():
+        options = " ".join(f"-c {assignment}" for assignment in assignments if source == "options")
+        if source.startswith("ALTER"):
+            for assignment in assignments:
+                execute_once(f"{source} {assignment}")
+        with psycopg.connect(URL, autocommit=True, options=options) as connection:
+            if source == "SET":
+                for assignment in assignments:
+                    connection.execute(f"SET {assignment}")
+            connection.execute("SELECT pg_advisory_lock(1)")
+            time.sleep(10_000)
+
+    async def test(world):
+        world.host("holder").start(hold)
+        await trio.sleep(1)
+        with world.cut("holder", "db"):
+            await world.host("waiter").run(execute_once, "SELECT pg_advisory_lock(1)")
+        return world.now
+
+    world = new_world(db="postgresql")
+    world._limit = 10_000
+    assert seconds <= world.run(test) <= seconds + 1
+
+
+@each_libpq_driver
+@pytest.mark.parametrize(("parameters", "seconds"), [({}, 925), ({"tcp_user_timeout": 5000}, 5)])
+def test_libpq_gives_up_on_an_unreachable_server_when_linux_would(new_world, driver, parameters, seconds):
+    def query():
+        with closing(driver.connect(URL, **parameters)) as connection:
+            time.sleep(2)
+            with takes(seconds - 0.5, slack=1), pytest.raises(driver.OperationalError, match="timed out"):
+                execute(connection, "SELECT 1")
+
+    async def test(world):
+        program = world.host("app").start(query)
+        await trio.sleep(1)
+        with world.cut("app", "db"):
+            await program.wait()
+
+    world = new_world(db="postgresql")
+    world._limit = 1000
+    world.run(test)

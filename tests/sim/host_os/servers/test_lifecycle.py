@@ -217,3 +217,25 @@ def test_servers_die_with_a_killed_test(server_directory):
         time.sleep(0.01)
     # The key is 0 once a segment is marked for removal.
     assert [key for key, _, _, _, creator, *_ in map(str.split, segments) if int(creator) in pids] == ["0"]
+
+
+@needs_servers
+def test_keepalive_of_redis_ends_the_connection_of_a_vanished_client(new_world):
+    def subscribe():
+        with socket.create_connection(("cache", 6379)) as connection:
+            connection.sendall(b"SUBSCRIBE news\r\n")
+            time.sleep(1000)
+
+    async def test(world):
+        await world.host("app").run(command, "CONFIG SET tcp-keepalive 30")
+        world.host("subscriber").start(subscribe)
+        await trio.sleep(1)
+        counts = []
+        with world.cut("subscriber", "cache"):
+            for seconds in (58, 2):  # Redis sends three probes, 10 s apart
+                await trio.sleep(seconds)
+                response = await world.host("app").run(command, "PUBSUB NUMSUB news")
+                counts.append(response[-1])
+        return counts
+
+    assert new_world(cache="redis").run(test) == [":1", ":0"]
