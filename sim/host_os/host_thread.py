@@ -453,6 +453,7 @@ class HostThread:
         # Give the turn to the task, and block until it has stored the result.
         self._trio_wakeup.release()
         self._thread_wakeup.acquire()
+        self._request = None  # its arguments can refer to the program's objects, such as a socket
         result = self._result
         self._result = None
         self._raise_if_dead()  # the process may have been killed during the wait
@@ -460,7 +461,10 @@ class HostThread:
         if self.has_preemption_enabled:
             self.kernel.preemptor.start_preempting_in_code(self)
         assert result is not None
-        value: T = result.unwrap()
+        try:
+            value: T = result.unwrap()
+        finally:
+            del result  # an error's traceback refers to this frame, and that cycle would keep the whole stack
         return value
 
     def wait_unless_hurried(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:

@@ -108,9 +108,10 @@ def _waiting_frames(kernel: Kernel, caller: HostThread) -> Iterator[FrameType]:
     for thread in threads:
         for task in reversed(list(thread.tasks.values())[-_TASKS_MAX:]):
             yield from reversed(_await_chain(task.get_coro()))
-    stacks = sys._current_frames()
     for thread in threads:
-        frame = own_frame(stacks.get(thread.real_thread.ident or 0))
+        # No variable may hold the result of ``_current_frames``. It includes this frame, and that cycle would
+        # keep the locals of all threads alive until the next garbage collection.
+        frame = own_frame(sys._current_frames().get(thread.real_thread.ident or 0))
         if frame is not None:
             yield frame
 

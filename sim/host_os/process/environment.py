@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -156,13 +157,14 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
         process = current_process()
         process.check()  # raises if the process is dead, because it would then never remove the handler
         unique_key = (logger, id(handler))
-        process.on_end[unique_key] = partial(_remove_log_handler, logger, handler)
+        # The program may remove and drop the handler earlier, which must free it.
+        process.on_end[unique_key] = partial(_remove_log_handler, logger, weakref.ref(handler))
     _real_add_handler(logger, handler)
 
 
-def _remove_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
+def _remove_log_handler(logger: logging.Logger, handler: weakref.ref[logging.Handler]) -> None:
     """Remove a handler without the lock of ``logging``, which a stalled thread may hold during a kill."""
-    logger.handlers = [other for other in logger.handlers if other is not handler]
+    logger.handlers = [other for other in logger.handlers if other is not handler()]
 
 
 class _LoggerSettings(NamedTuple):
