@@ -31,6 +31,7 @@ from .faults.sim_nemesis import SimNemesis
 from .timeline import ElectionEvent, FaultEvent, RestartEvent, SnapshotEvent, Timeline
 from .trace_recorder import Recording
 from .violation import Checker, Violation
+from .world.clock import EPOCH_NS
 from .world.journal import Model
 from .world.world import SimWorld
 
@@ -70,6 +71,7 @@ class Simulation:
         full_log: Store every record of the engine in ``Engine.log``.
         scheduler_hook: See ``Engine``.
         file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
+        epoch_ns: The wall time at virtual time 0, since 1970.
         make_nemesis: Creates the nemesis.
         probes: Also check the Raft core on steps that the run does not take (``checkers.raft_probes``).
         hypothetical: See ``Checkers``.
@@ -87,12 +89,15 @@ class Simulation:
         full_log: bool = False,
         scheduler_hook: SchedulerHook | None = None,
         file_system: Model | None = None,
+        epoch_ns: int = EPOCH_NS,
         make_nemesis: NemesisFactory = SimNemesis,
         probes: bool = True,
         hypothetical: bool = True,
     ) -> None:
         #: The hosts, the network and the virtual clock.
-        self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system)
+        self.sim = SimWorld(
+            seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system, epoch_ns=epoch_ns
+        )
         #: Writes the trace, or is None.
         self.recording = Recording(self.sim, trace) if trace is not None and members > 0 else None
         #: Observe every step of the members, and the calls of their clients.

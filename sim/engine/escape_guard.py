@@ -17,6 +17,7 @@ For user programs, ``sim.host_os`` simulates most of these calls, and this modul
 from __future__ import annotations
 
 import ctypes
+import importlib
 import os
 import random
 import ssl
@@ -37,6 +38,7 @@ from .origins import REAL_FILE_READERS, is_installed, is_tercet, passes_calls_on
 __all__ = [
     "Escape", "describe_callers", "escapes_first", "exempt_thread", "guard", "hand_over", "harness",
     "is_active", "is_guarded_thread", "is_importing", "refuse", "set_modules_private",
+    "shared_module_being_imported",
 ]  # fmt: skip
 
 _FORBIDDEN = (
@@ -72,6 +74,7 @@ class Escape(RuntimeError):
 _escapes: list[str] | None = None  # escapes of the guarded run; None outside runs
 _thread = 0  # ID of the thread that executes the guarded run
 _installed = False
+_imports_in_progress = vars(importlib._bootstrap)["_module_locks"]  # by the name of the module
 _modules_are_private = False  # the process that has the turn executes its own copy of each module
 #: The native ID of the thread that is inside ``harness``, or 0. The barrier's supervisor reads this memory.
 exempt_thread = ctypes.c_int(0)
@@ -151,6 +154,14 @@ def set_modules_private(are_private: bool) -> None:
     """Tell ``is_importing`` whether the process that has the turn has its own modules, as a command does."""
     global _modules_are_private
     _modules_are_private = are_private
+
+
+def shared_module_being_imported() -> str | None:
+    """Return the name of the module whose import has begun last, if ``is_importing``, and otherwise None."""
+    if not _imports_in_progress or not is_importing():  # the first test is much faster
+        return None
+    name: str | None = next(reversed(_imports_in_progress), None)
+    return name
 
 
 def is_importing() -> bool:

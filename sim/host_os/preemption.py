@@ -21,7 +21,6 @@ Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent prog
 from __future__ import annotations
 
 import dis
-import importlib._bootstrap
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -37,7 +36,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import trio
 
 from ..engine.engine import Engine
-from ..engine.escape_guard import is_guarded_thread, is_importing
+from ..engine.escape_guard import is_guarded_thread, shared_module_being_imported
 from ..engine.origins import (
     ENTRY_POINT_MODULES,
     HARNESS,
@@ -73,7 +72,6 @@ _EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
 #: The prefixes of the actions at sites inside Python code. All other actions are names of calls.
 _IN_CODE_ACTION_PREFIXES: Final = ("enter-", "after-")
 _LOOP_ITERATION_ACTION: Final = "after-iteration"
-_imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
 
 #: The file, the line, and the action there, such as "acquire" or "enter-work".
 _SiteKey: TypeAlias = tuple[str, int, str]
@@ -436,7 +434,7 @@ class Preemptor:
         """
         # Python imports a module only once, so later runs would not repeat a visit during an import. Counting
         # it would make a run depend on the runs before it.
-        if _imports_in_progress and is_importing():
+        if shared_module_being_imported() is not None:
             return
 
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.

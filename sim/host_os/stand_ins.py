@@ -262,6 +262,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "time.monotonic time.perf_counter time.process_time time.thread_time": _in_seconds(
         environment.monotonic_ns
     ),
+    "time.get_clock_info": environment.clock_info,
     "time.clock_gettime_ns": environment.clock_ns,
     "time.clock_gettime": _in_seconds(environment.clock_ns),
     "time.ctime": lambda seconds=None: _real_asctime(time.localtime(seconds)),

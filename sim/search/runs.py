@@ -47,7 +47,6 @@ __all__ = [
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
 _NEVER_AWAITED_WARNING = "coroutine .* was never awaited"
-_OLD_DATE_WARNING = "System time is way off"  # from urllib3
 
 
 class WorldConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -272,8 +271,6 @@ def _recording_warnings() -> Iterator[list[warnings.WarningMessage]]:
     with warnings.catch_warnings(record=True) as caught:
         # A forgotten ``await`` fails the test, so record that warning even if it was shown before.
         warnings.filterwarnings("always", message=_NEVER_AWAITED_WARNING, category=RuntimeWarning)
-        # urllib3 warns if the date is long ago, as that of a simulated host may be.
-        warnings.filterwarnings("ignore", message=_OLD_DATE_WARNING)
         yield caught
 
 

@@ -39,6 +39,7 @@ from ..host_os.process import signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
 from ..host_os.servers.programs import require_valid_servers
 from ..host_os.servers.relay import Relay, running_servers
+from ..host_os.start_time import WALL_START_NS
 from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
@@ -85,6 +86,8 @@ class SavedWorld(NamedTuple):
 
 class SimulatedWorld:
     """A simulated world determined by a seed. Supports a single ``run``.
+
+    Its date is 18 May 2033, so whatever was computed before the run lies in the past.
 
     Example::
 
@@ -147,6 +150,7 @@ class SimulatedWorld:
             trace=None if trace is None else partial(_pass_to_harness, trace),
             scheduler_hook=scheduler_hook,
             file_system=file_system,
+            epoch_ns=WALL_START_NS,
             make_nemesis=partial(TestbedNemesis, on_thread_error=self._on_thread_error),
             probes=False,  # steps that the members do not take cannot affect the programs
         )

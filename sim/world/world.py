@@ -54,6 +54,7 @@ class SimWorld:
         full_log: Store every engine record in ``engine.log``.
         scheduler_hook: See ``Engine``.
         file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
+        epoch_ns: The wall time at virtual time 0, since 1970.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class SimWorld:
         full_log: bool = False,
         scheduler_hook: SchedulerHook | None = None,
         file_system: Model | None = None,
+        epoch_ns: int = EPOCH_NS,
     ) -> None:
         self.seed = seed
         #: What a power cut can lose on any host.
@@ -89,7 +91,7 @@ class SimWorld:
         self.harmful_calls = HarmfulCalls(self._end_and_restart)
         self.hosts: dict[str, SimMachine] = {}
         #: The wall time at virtual time 0, in ns, for the hosts that are created from now on.
-        self.epoch_ns = EPOCH_NS
+        self.epoch_ns = epoch_ns
         #: Environment variables for programs started from now on.
         self.environment: dict[str, str] = {}
         #: Entered before the first program starts, and exited after the last one has ended.

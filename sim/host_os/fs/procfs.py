@@ -20,6 +20,7 @@ from ...world.host import Process
 from ..kernel import current_kernel, current_process, machine_of
 from ..nodes import Attributes, Directory, Node
 from ..process_state import ProcessState
+from ..start_time import WALL_START_NS
 
 __all__ = ["CPU_COUNT", "RESIDENT_KIB", "ProcDirectory"]
 
@@ -29,7 +30,7 @@ _MEMORY_KIB: Final = 8 << 20  # of each host
 _PAGE_KIB: Final = 4
 _RESIDENT_PAGES: Final = RESIDENT_KIB // _PAGE_KIB
 _TICKS_PER_SECOND: Final = 100
-_BOOT_TIME: Final = 1_699_999_000  # in seconds since 1970, before every run
+_BOOT_TIME: Final = WALL_START_NS // SECOND - 1000  # in seconds since 1970, before every run
 _STAT_FIELD_COUNT: Final = 52
 _DEVICE: Final = 22
 _NAME_CHARACTERS: Final = 15  # Linux truncates the name of a process

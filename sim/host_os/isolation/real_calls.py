@@ -23,7 +23,7 @@ _HARMLESS_FUNCTIONS_BY_MODULE: Final = {
         sched_get_priority_min sched_rr_get_interval strerror
         unsetenv waitstatus_to_exitcode
     """,
-    "time": "clock_getres get_clock_info gmtime localtime mktime strftime strptime tzset",
+    "time": "clock_getres gmtime localtime mktime strftime strptime tzset",
     "signal": "default_int_handler strsignal",
     "socket": """
         CMSG_LEN CMSG_SPACE getdefaulttimeout getprotobyname getservbyname getservbyport htonl htons

@@ -3,7 +3,7 @@
 OpenSSL never gets a descriptor. It works on memory buffers, and ``BlockingSession`` moves their bytes to and
 from the simulated socket. ``ssl.SSLSocket`` itself runs unmodified on top of that.
 
-OpenSSL reads the real clock, which is years ahead of a host's. So ``Session`` checks the dates instead, and
+OpenSSL reads the real clock, which is years behind a host's. So ``Session`` checks the dates instead, and
 accepts a certificate that is valid on either clock: a fixture creates it at one, and a program at the other.
 
 A ``transport`` is the kernel's side of a socket, whose methods never block. In the body of ``harness()``,
@@ -137,8 +137,10 @@ class Session:
             end = ssl.cert_time_to_seconds(fields["notAfter"])
             is_valid = begin <= host_time <= end or begin <= real_time <= end
             if not is_valid:
-                # The two clocks can disagree about the reason. Use the real one, as OpenSSL itself would.
-                reason = _EXPIRED if end < real_time else _NOT_YET_VALID
+                # The two clocks can disagree about the reason. Use the one at which it was probably created.
+                is_from_program = abs(begin - host_time) < abs(begin - real_time)
+                now = host_time if is_from_program else real_time
+                reason = _EXPIRED if end < now else _NOT_YET_VALID
                 raise _verification_error(reason.code, reason.message)
         self._must_check_dates = False
 

@@ -20,17 +20,20 @@ from typing import Any, Final, NamedTuple
 
 import time_machine
 
-from ...engine.escape_guard import is_guarded_thread, is_importing
+from ...engine.engine import SECOND
+from ...engine.escape_guard import is_guarded_thread, is_importing, shared_module_being_imported
 from ...world.clock import HostClock
 from ...world.host import CURRENT_PROCESS
 from ..kernel import Kernel, current_kernel, current_process, machine_of
+from ..start_time import MONOTONIC_RESOLUTION_SECONDS, MONOTONIC_START_NS, WALL_START_NS
 
 __all__ = [
-    "add_log_handler", "clock_ns", "host_dates", "monotonic_ns",
+    "add_log_handler", "clock_info", "clock_ns", "host_dates", "monotonic_ns",
     "process_id", "restored_settings", "seed_generator", "time_based_uuid", "uname", "urandom",
     "wall_ns",
 ]  # fmt: skip
 
+_real_clock_info = time.get_clock_info
 _real_seed = random.Random.seed
 _real_add_handler = logging.Logger.addHandler
 _UUID_EPOCH: Final = 0x01B21DD213814000  # 1970, in units of 100 ns since 1582 (RFC 9562, section 5.1)
@@ -38,6 +41,7 @@ _CLOCK_REALTIME: Final = 0
 #: The fields of the real ``os.uname``, which Windows lacks.
 _REAL_UNAME: Final = tuple(getattr(os, "uname", tuple)())
 _SEED_BYTES: Final = 32
+_IMPORT_LEAD_NS: Final = SECOND  # a shared module seems to be imported this long before the run
 
 
 def _clock_for_reading() -> HostClock | None:
@@ -62,16 +66,56 @@ def _time_spent_in_calls_ns() -> int:
     return 0 if Kernel.current is None else Kernel.current.durations.elapsed_ns
 
 
+class _ImportTimes(dict[str, int]):
+    """By name, the virtual time in ns at which a shared module has first read a clock during its import."""
+
+
+def _time_in_shared_import_ns() -> int | None:
+    """Return the time for the top level of a module that all runs share, relative to the start of a run.
+
+    Only the first run imports such a module. With its host's time, it would keep values that lie in the
+    future of the next run. Return None for any other caller.
+    """
+    module = shared_module_being_imported()
+    if module is None or Kernel.current is None:
+        return None
+    now = Kernel.current.sim.engine.now
+    began = Kernel.current.singleton(_ImportTimes).setdefault(module, now)
+    return now - began - _IMPORT_LEAD_NS  # it advances, because the module may sleep until a deadline
+
+
 def wall_ns() -> int:
     """Stand in for ``time.time_ns``. Code that belongs to no simulated process gets 0."""
     clock = _clock_for_reading()
-    return 0 if clock is None else clock.wall_ns() + _time_spent_in_calls_ns()
+    if clock is None:
+        return 0
+    import_time = _time_in_shared_import_ns()
+    if import_time is not None:
+        return WALL_START_NS + import_time
+    return clock.wall_ns() + _time_spent_in_calls_ns()
 
 
 def monotonic_ns() -> int:
     """Stand in for ``time.monotonic_ns``, and for the clocks that count CPU time."""
     clock = _clock_for_reading()
-    return 0 if clock is None else clock.monotonic_ns() + _time_spent_in_calls_ns()
+    if clock is None:
+        return 0
+    import_time = _time_in_shared_import_ns()
+    if import_time is not None:
+        return MONOTONIC_START_NS + import_time
+    return MONOTONIC_START_NS + clock.monotonic_ns() + _time_spent_in_calls_ns()
+
+
+def clock_info(name: Any) -> Any:
+    """Stand in for ``time.get_clock_info``.
+
+    asyncio runs the timers before ``now + resolution``. If that sum were rounded to ``now``, the loop would
+    spin at the exact time of a timer, because computing takes no virtual time.
+    """
+    info: Any = _real_clock_info(name)
+    if name != "time":
+        info.resolution = MONOTONIC_RESOLUTION_SECONDS
+    return info
 
 
 def clock_ns(clock: int) -> int:

@@ -11,14 +11,17 @@ import secrets
 import socket
 import ssl
 import sys
+import time
 import uuid
 from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 import trio
 
 from tercet.sim.engine.escape_guard import Escape
+from tercet.sim.host_os.start_time import wall_start_seconds
 from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import run
@@ -50,6 +53,61 @@ def test_entropy_depends_only_on_the_seed(source: Callable[[], object]) -> None:
 
 def test_explicit_seed_gives_the_same_values_as_outside() -> None:
     assert result_of(lambda: random.Random(0).random()) == random.Random(0).random()
+
+
+CLOCKS = {
+    "time": lambda: time.time(),
+    "datetime": lambda: datetime.now(UTC),
+    "monotonic": lambda: time.monotonic(),
+    "perf_counter": lambda: time.perf_counter(),
+    "process_time": lambda: time.process_time(),
+}
+
+
+@pytest.mark.parametrize("clock", CLOCKS)
+def test_real_reading_lies_in_the_past_of_a_run(clock: str) -> None:
+    assert CLOCKS[clock]() < result_of(CLOCKS[clock])  # type: ignore[operator]
+
+
+def test_members_and_programs_have_the_same_date() -> None:
+    async def test(world: SimulatedWorld) -> float:
+        return time.time() - world._sim.hosts["n1"].clock.wall_ns() / 1e9
+
+    assert abs(SimulatedWorld(1, members=1).run(test)) < 1
+
+
+def test_start_moves_only_when_the_real_date_comes_close() -> None:
+    def start_on(year: int, month: int) -> str:
+        start = wall_start_seconds(datetime(year, month, 1, tzinfo=UTC).timestamp())
+        return str(datetime.fromtimestamp(start, UTC))
+
+    assert start_on(2024, 1) == start_on(2033, 4) == "2033-05-18 03:33:20+00:00"
+    assert start_on(2033, 5) == start_on(2036, 1) == "2036-07-18 13:20:00+00:00"
+
+
+def test_import_late_in_one_run_lies_in_the_past_of_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = "import time\nwall = time.time()\nbegan = time.monotonic()\n"
+    source += "while time.monotonic() < began + 0.2:\n    time.sleep(0.1)\n"
+    (tmp_path / "with_timestamps.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def ages(delay: float) -> tuple[int, int]:
+        time.sleep(delay)
+        module = importlib.import_module("with_timestamps")
+        return round(time.time() - module.wall), round(time.monotonic() - module.began)
+
+    SimulatedWorld(1).run(lambda world: world.host("app").run(ages, 500))
+    assert min(SimulatedWorld(1).run(lambda world: world.host("app").run(ages, 0))) >= 1
+
+
+def test_asyncio_does_not_spin_at_the_exact_time_of_a_timer() -> None:
+    async def test(world: SimulatedWorld) -> float:
+        await world.host("app").run(lambda: asyncio.run(asyncio.sleep(1)))
+        return world.now
+
+    assert SimulatedWorld(1).run(test) == 1
 
 
 def test_first_import_does_not_change_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
