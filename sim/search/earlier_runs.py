@@ -97,7 +97,9 @@ def _passes_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) ->
     """Return whether the test passes with this plan in a new interpreter, or None if pytest cannot run it."""
     with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
         private_directories = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
-        return _passes_with_each_hash_seed([*pytest_command, *private_directories, f"--tercet-replay={plan}"])
+        # Without ``--runxfail``, pytest would exit with 0 after an expected failure.
+        replay_options = [f"--tercet-replay={plan}", "--runxfail"]
+        return _passes_with_each_hash_seed([*pytest_command, *private_directories, *replay_options])
 
 
 def _passes_with_each_hash_seed(command: Sequence[str]) -> bool | None:

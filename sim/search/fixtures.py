@@ -1,82 +1,285 @@
-"""Give each run of a simulated test its own function-scoped fixtures, as if it were a test of its own.
+"""Treat each run of a simulated test as a test of its own: set its fixtures up, and tear them down after it.
 
-pytest has no public way to set a fixture up again. This module is the only one that uses its internals.
+pytest has no public way to do that. This module is the only one that uses its internals. It works in the same
+way in the user's process and in a child of the fork server, so that a test has the same verdict in both.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
 import shutil
+import unittest
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from types import CodeType, FunctionType, GeneratorType
+from typing import Any, Final, NamedTuple
+from unittest import mock
+
+import pytest
+from _pytest.unraisableexception import collect_unraisable
+
+from tercet.net.common.exception_groups import only_leaf
 
 from ..host_os import patches
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["Fixtures"]
+__all__ = ["Fixtures", "ItemChanges"]
+
+#: With these exceptions, a test ends without having failed.
+_SKIP_EXCEPTIONS: Final = (pytest.skip.Exception, pytest.xfail.Exception, unittest.SkipTest)
+
+
+class ItemChanges(NamedTuple):
+    """What a forked run has recorded in its pytest item, in picklable form."""
+
+    expected_failures: list[pytest.Mark]  # the marks ``xfail``
+    properties: list[tuple[str, str]]  # from ``record_property``
+
+
+class _Subtests:
+    """Replaces pytest's fixture ``subtests``, which would report a failure without failing the run."""
+
+    @contextmanager
+    def test(self, msg: str | None = None, **parameters: object) -> Iterator[None]:
+        """Name the subtest in an error of the body, which ends the run."""
+        try:
+            yield
+        except Exception as error:
+            error.add_note(f"The subtest was: {msg or ''} {parameters or ''}".rstrip())
+            raise
 
 
 class Fixtures:
-    """The function-scoped fixtures of one pytest item."""
+    """The function-scoped fixtures of one pytest item.
+
+    pytest sets them up before it calls the test. Each run then calls ``set_up``, and either ``tear_down`` or
+    ``discard``.
+    """
 
     def __init__(self, item: Any) -> None:
         self._item = item  # a ``pytest.Function``
-        self._active: list[tuple[Any, Any]] = []  # each definition and its request, in the order of setup
-        self._tmp_path_definition: Any = None  # None unless the item uses pytest's own ``tmp_path``
-        self._has_run_used_values = False
+        #: False from a teardown until the next ``set_up``.
+        self._are_set_up = True
 
-    def add(self, definition: Any, request: Any) -> None:
-        """Note that pytest sets up a function-scoped fixture for the item.
-
-        Args:
-            definition: pytest's ``FixtureDef``.
-            request: The ``SubRequest`` with which pytest sets it up, and which its teardown needs.
-        """
-        # ``tmp_path`` is emptied between runs instead of being set up again. A new one would have another
-        # name, which could make two runs with the same seed and faults differ.
-        if definition.argname == "tmp_path" and definition.func.__module__ == "_pytest.tmpdir":
-            self._tmp_path_definition = definition
-        else:
-            self._active.append((definition, request))
-
-    def for_next_run(self) -> dict[str, Any]:
-        """Return the item's fixtures and parameters by name. After the first call, set them up anew first.
+    def set_up(self) -> dict[str, Any]:
+        """Return the item's fixtures and parameters by name. Set them up anew if they were torn down.
 
         The errors of fixtures propagate.
         """
-        if self._has_run_used_values:
-            self._renew()
-        self._has_run_used_values = True
+        if not self._are_set_up:
+            self._are_set_up = True
+            self._set_up_again()
         values: dict[str, Any] = self._item.funcargs
+        if isinstance(values.get("subtests"), getattr(pytest, "Subtests", ())):  # since pytest 9
+            return values | {"subtests": _Subtests()}
         return values
 
-    def _renew(self) -> None:
-        """Tear the fixtures down, empty ``tmp_path``, and let pytest set them up again."""
-        if self._active:
-            self._tear_down()
-            # During a run, the simulator replaces functions such as ``time.time``. If the test used
-            # ``monkeypatch`` on one, that fixture has saved the simulator's replacement as the original, and
-            # its teardown has just installed it again. Restore the real function.
-            patches.remove_leftovers()
-        if self._tmp_path_definition is not None:
-            directory = self._tmp_path_definition.cached_result[0]  # the fixture's value
-            _empty_directory(directory)
+    def _set_up_again(self) -> None:
+        """Empty ``tmp_path``, and let pytest set up all fixtures that were torn down."""
         request = self._item._request
-        # This sets up all fixtures that are missing. The plugin calls ``add`` for each of them.
+        for name, definition in list(request._fixture_defs.items()):
+            if definition.cached_result is None:
+                # pytest skips the setup of a fixture that is in either of these dictionaries.
+                del request._fixture_defs[name]
+                self._item.funcargs.pop(name, None)
+        for definition in map(_fixture_of, self._finalizers()):
+            if _is_tmp_path(definition):
+                _empty_directory(definition.cached_result[0])  # the fixture's value
         request._fillfixtures()
         # A new ``caplog`` still has the previous run's records, because pytest keeps them with the item.
         if "caplog" in request._fixture_defs:
             request.getfixturevalue("caplog").clear()
 
-    def _tear_down(self) -> None:
-        """Tear the fixtures down in reverse order, and make pytest forget that it has set them up."""
-        while self._active:
-            definition, request = self._active.pop()
-            # pytest skips the setup of a fixture that is in either of these dictionaries.
-            self._item._request._fixture_defs.pop(definition.argname, None)
-            self._item.funcargs.pop(definition.argname, None)
-            # Run the fixture's teardown, and drop its cached value.
-            definition.finish(request)
+    def tear_down(
+        self, run_error: BaseException | None, checked_names: Collection[str] | None = None
+    ) -> BaseException | None:
+        """End a run as pytest ends a test: tell the plugins its outcome, and tear the fixtures down.
+
+        Args:
+            run_error: The error of the run itself, or None if it has passed.
+            checked_names: The fixtures whose errors count. None means all.
+
+        Returns:
+            The first of the errors of the run, the plugins and the fixtures, with the others in its notes.
+            None if there is none.
+
+        Raises:
+            BaseException: ``run_error``, if the run has skipped the test.
+        """
+        if run_error is not None and isinstance(only_leaf(run_error), _SKIP_EXCEPTIONS):
+            raise only_leaf(run_error)
+        first_error = self._report_outcome(run_error)
+        for name, error in self._call_finalizers():
+            if checked_names is not None and name not in checked_names:
+                continue
+            source = "A finalizer of the test" if name is None else f"The teardown of the fixture {name}"
+            if first_error is None:
+                error.add_note(f"{source} raised this after the run.")
+                first_error = error
+            else:
+                first_error.add_note(f"{source} also failed: {type(error).__name__}: {error}")
+        return first_error
+
+    def discard(self) -> None:
+        """Tear down fixtures that no complete run has used. Ignore errors, such as "was not called"."""
+        if self._are_set_up:
+            self._report_outcome(None)
+            self._call_finalizers()
+
+    def _report_outcome(self, run_error: BaseException | None) -> BaseException | None:
+        """Pass the outcome of a run through pytest's hook for reports, and return the run's error or None.
+
+        A fixture may read that report in its teardown, and a plugin for soft assertions may make it fail.
+        """
+
+        def repeat_outcome() -> None:
+            if run_error is not None:  # pytest would take long to format the real traceback
+                pytest.fail(f"the run has failed with {type(run_error).__name__}", pytrace=False)
+
+        call = pytest.CallInfo.from_call(repeat_outcome, when="call")
+        # The mark ``xfail`` is about the whole search. Without this, a strict one would fail a passing run.
+        with mock.patch.object(self._item.config.option, "runxfail", True, create=True):
+            report = self._item.ihook.pytest_runtest_makereport(item=self._item, call=call)
+        if run_error is None and report.failed:
+            return AssertionError(report.longreprtext)
+        return run_error
+
+    def _finalizers(self) -> list[Callable[[], object]]:
+        """Return pytest's own list of the functions that tear the item down, in the order of setup."""
+        finalizers: list[Callable[[], object]] = self._item.session._setupstate.stack[self._item][0]
+        return finalizers
+
+    def _call_finalizers(self) -> list[tuple[str | None, BaseException]]:
+        """Tear the fixtures down in reverse order, and return their errors.
+
+        Each error comes with the name of its fixture, or with None for a finalizer that the test has added.
+        """
+        self._are_set_up = False
+        finalizers = self._finalizers()
+        errors: list[tuple[str | None, BaseException]] = []
+        for finalizer in finalizers[::-1]:
+            definition = _fixture_of(finalizer)
+            # ``tmp_path`` is only emptied between runs. A new one would have another name, which could make
+            # two runs with the same plan differ.
+            if _is_tmp_path(definition) or finalizer == self._item.teardown:
+                continue
+            finalizers.remove(finalizer)
+            try:
+                finalizer()
+            except (Exception, BaseExceptionGroup, pytest.fail.Exception) as error:
+                errors.append((None if definition is None else definition.argname, error))
+        # During a run, the simulator replaces functions such as ``time.time``. If the test used
+        # ``monkeypatch`` on one, that fixture has saved the simulator's replacement as the original, and its
+        # teardown has just installed it again. Restore the real function.
+        patches.remove_leftovers()
+        return errors
+
+    # -- forked runs ------------------------------------------------------------------------------
+
+    @contextmanager
+    def refusing_lost_checks(self) -> Iterator[None]:
+        """Surround a forked run, which the teardown of a fixture with a wider scope cannot see.
+
+        Raises:
+            TypeError: Such a teardown has an assertion, and the run has changed one of its variables.
+        """
+        before = self._variables_of_shared_checks()
+        yield
+        for (fixture, variable), contents in self._variables_of_shared_checks().items():
+            if contents != before.get((fixture, variable), contents):
+                raise TypeError(
+                    f"the run has changed {variable}, which the teardown of the fixture {fixture} may check."
+                    " That cannot work in a test with commands, servers or a set-up, whose runs happen in"
+                    " other processes. Give the fixture the scope 'function'"
+                )
+
+    def _variables_of_shared_checks(self) -> dict[tuple[str, str], object]:
+        """Return a snapshot of what the teardowns of wider scopes may check, by fixture and variable."""
+        snapshots = {}
+        for name, definition in self._item._request._fixture_defs.items():
+            if definition.scope == "function":
+                continue
+            for finalizer in definition._finalizers:
+                for variable, value in _variables_of_check(finalizer).items():
+                    snapshots[name, variable] = _snapshot(value)
+        return snapshots
+
+    def report_unraisable_errors(self) -> None:
+        """Issue pytest's warning for each exception that Python has ignored, such as one of ``__del__``."""
+        config = self._item.config
+        if config.pluginmanager.has_plugin("unraisableexception"):
+            collect_unraisable(config)
+
+    def item_changes(self) -> ItemChanges:
+        """In a forked child, return the marks and properties that the item has after the run."""
+        marks = [mark for mark in self._item.own_markers if mark.name == "xfail"]
+        properties = [(name, str(value)) for name, value in self._item.user_properties]
+        return ItemChanges(marks, properties)
+
+    def apply_item_changes(self, changes: ItemChanges) -> None:
+        """In the user's process, add those marks and properties of a forked run that the item lacks."""
+        for mark in changes.expected_failures:
+            if mark not in self._item.own_markers:
+                self._item.own_markers.append(mark)
+        known_names = {name for name, _ in self._item.user_properties}
+        for name, value in changes.properties:
+            if name not in known_names:
+                self._item.user_properties.append((name, value))
+
+
+def _fixture_of(finalizer: Callable[[], object]) -> Any:
+    """Return the ``FixtureDef`` that a finalizer of the item tears down, or None for any other function."""
+    if isinstance(finalizer, partial):
+        owner = getattr(finalizer.func, "__self__", None)
+        if isinstance(owner, pytest.FixtureDef):
+            return owner
+    return None
+
+
+def _is_tmp_path(definition: Any) -> bool:
+    """Return whether a ``FixtureDef`` or None is pytest's own ``tmp_path``."""
+    if definition is None:
+        return False
+    return bool(definition.argname == "tmp_path" and definition.func.__module__ == "_pytest.tmpdir")
+
+
+def _variables_of_check(finalizer: Callable[[], object]) -> dict[str, object]:
+    """Return the local and global variables of a fixture's finalizer, or none if it has no assertion."""
+    # pytest tears down a fixture with ``yield`` by passing its generator to a function.
+    generator = finalizer.args[-1] if isinstance(finalizer, partial) and finalizer.args else None
+    if isinstance(generator, GeneratorType) and generator.gi_frame is not None:
+        frame = generator.gi_frame
+        if _has_assertion(frame.f_code):
+            used_names = frame.f_code.co_names
+            used_globals = {name: frame.f_globals[name] for name in used_names if name in frame.f_globals}
+            return used_globals | dict(frame.f_locals)
+    if isinstance(finalizer, FunctionType) and _has_assertion(finalizer.__code__):
+        variables = inspect.getclosurevars(finalizer)
+        return {**variables.globals, **variables.nonlocals}
+    return {}
+
+
+def _has_assertion(code: CodeType) -> bool:
+    """Return whether code has ``assert`` or ``raise``, or calls a function such as ``assert_not_called``."""
+    if any(name.startswith("assert") or name == "fail" for name in code.co_names):
+        return True
+    return any(instruction.opname == "RAISE_VARARGS" for instruction in dis.get_instructions(code))
+
+
+def _snapshot(value: object) -> object:
+    """Return a value that changes if a number or a container changes, or if a mock is called."""
+    if isinstance(value, mock.NonCallableMock):
+        return len(value.mock_calls)
+    if isinstance(value, dict):
+        return [(id(key), id(item)) for key, item in value.items()]
+    if isinstance(value, list | set | deque):
+        return [id(item) for item in value]
+    return id(value)
 
 
 def _empty_directory(directory: Path) -> None:

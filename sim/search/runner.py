@@ -21,11 +21,12 @@ import logging
 import pickle
 import signal
 import sys
+import time
 import warnings
 from collections.abc import Awaitable, Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
@@ -45,7 +46,6 @@ from .error_transfer import (
     rebuild_class,
     rebuild_error,
 )
-from .fixtures import Fixtures
 from .fork_server import ForkServer, ForkServerFailed, Response, serve
 from .hypothesis_calls import forget_current_example
 from .plan import TestPlan
@@ -59,6 +59,9 @@ from .runs import (
     retry_if_preemption_hangs,
     run_in_world,
 )
+
+if TYPE_CHECKING:  # that module imports pytest, which is optional
+    from .fixtures import Fixtures, ItemChanges
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -119,6 +122,7 @@ class _RunOutcome(NamedTuple):
     trace: bytes
     log: str
     warnings: list[_WarningDescription]
+    item_changes: ItemChanges
 
 
 class _InheritedState(NamedTuple):
@@ -171,6 +175,8 @@ class Runner:
         self._shared_exception_classes: set[type[BaseException]] = set()
         #: In the fork server, what the commands of earlier runs have imported.
         self._import_cache = ImportCache()
+        #: The real Unix time before the first run.
+        self._created_at = time.time()
 
     @property
     def fork_server(self) -> ForkServer | None:
@@ -255,24 +261,43 @@ class Runner:
         Raises:
             _NeedsForkServer: The test has tried to start a command, so it needs the fork server.
         """
-        arguments = self._fresh_arguments()
-        result = self._run_test_or_set_up(
-            arguments, plan, trace, records_calls, on_command=self._switch_to_fork_server
-        )
-        # The test or one of its programs may have caught the exception from ``_switch_to_fork_server``.
-        if self.fork_server is not None:
-            raise _NeedsForkServer
-        return result
-
-    def _fresh_arguments(self) -> dict[str, Any]:
-        """Return the test's arguments for the next run in this process, without changes from earlier runs."""
-        new_fixtures = {} if self._session is None else self._session.fixtures.for_next_run()
-        # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
-        arguments = {name: new_fixtures.get(name, value) for name, value in self._arguments.items()}
         # The arguments from ``@given`` are used for several runs, and the test may modify them. Pass copies.
-        for name in self._generated_names:
-            arguments[name] = _copy_containers(self._arguments[name])
-        return arguments
+        generated = {name: _copy_containers(self._arguments[name]) for name in self._generated_names}
+
+        def run(arguments: dict[str, Any]) -> SimulationResult:
+            result = self._run_test_or_set_up(
+                arguments | generated, plan, trace, records_calls, on_command=self._switch_to_fork_server
+            )
+            # The test or one of its programs may have caught the exception from ``_switch_to_fork_server``.
+            if self.fork_server is not None:
+                raise _NeedsForkServer
+            return result
+
+        return self._run_with_fixtures(run, plan)
+
+    def _run_with_fixtures(
+        self, run: Callable[[dict[str, Any]], SimulationResult], plan: TestPlan
+    ) -> SimulationResult:
+        """Set up new fixtures, call ``run`` with the test's arguments, and tear the fixtures down.
+
+        An error of the teardown is a failure of the run. An error of the setup is raised.
+        """
+        if self._session is None:
+            return run(self._arguments)
+        fixtures = self._session.fixtures
+        try:
+            new_fixtures = fixtures.set_up()
+            # ``_arguments`` has the values that pytest has passed to the test. Replace them with the new ones.
+            result = run({name: new_fixtures.get(name, value) for name, value in self._arguments.items()})
+            if result.is_rejected:
+                return result
+            checked_names = None
+            if self._set_up_function is not None and plan == _SET_UP_PLAN:
+                # The test has not run, so a fixture that only the test uses may complain about missing calls.
+                checked_names = inspect.signature(self._set_up_function).parameters
+            return replace(result, error=fixtures.tear_down(result.error, checked_names))
+        finally:
+            fixtures.discard()
 
     def _switch_to_fork_server(self) -> None:
         """Abandon the current run, which is about to start a command, and make later runs in the fork server.
@@ -348,6 +373,8 @@ class Runner:
     ) -> SimulationResult:
         """Let a child of the fork server make a run, and reproduce its output, warnings and error here."""
         assert self._session is not None
+        # The child has its own fixtures, which may need the same resources as those of this process.
+        self._session.fixtures.discard()
         request = _RunRequest(
             plan=plan,
             has_trace=trace is not None,
@@ -385,6 +412,7 @@ class Runner:
         if self._session.shows_all_output or is_aborted:
             self._pass_output_to_pytest(output)
         self._reissue_warnings(outcome.warnings)
+        self._session.fixtures.apply_item_changes(outcome.item_changes)
         if trace is not None and outcome.trace:
             trace(outcome.trace)
         error = None if outcome.error is None else rebuild_error(outcome.error)
@@ -418,6 +446,8 @@ class Runner:
 
     def serve(self, connection: Connection) -> None:
         """Act as the fork server: fork a child for each run that the user's process requests, until EOF."""
+        assert self._session is not None
+        self._session.fixtures.discard()  # each child sets up its own
         # Errors are sent to the user's process, which lacks the classes that a run defines or imports. So
         # record the exception classes that exist before any run. That process probably has those too.
         self._shared_exception_classes = exception_classes()
@@ -446,16 +476,25 @@ class Runner:
 
     def _run_for_request(self, request: _RunRequest) -> _RunOutcome:
         """Make the requested run, and return its result, error, trace, log and warnings in picklable form."""
-        arguments = self._arguments | pickle.loads(request.generated_arguments)
+        assert self._session is not None
+        fixtures = self._session.fixtures
         log = _capture_log()
         trace_chunks: list[bytes] = []
         trace = trace_chunks.append if request.has_trace else None
+
+        def run(arguments: dict[str, Any]) -> SimulationResult:
+            generated = pickle.loads(request.generated_arguments)
+            return self._run_test_or_set_up(arguments | generated, request.plan, trace, request.records_calls)
+
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
-                result = self._run_test_or_set_up(arguments, request.plan, trace, request.records_calls)
-                error = result.error
-                result = replace(result, error=None)  # pickle cannot transfer the error
+                with fixtures.refusing_lost_checks():
+                    finished_run = self._run_with_fixtures(run, request.plan)
+                if finished_run.error is None:
+                    fixtures.report_unraisable_errors()
+                error = finished_run.error
+                result = replace(finished_run, error=None)  # pickle cannot transfer the error
             except BaseException as raised:
                 # A failing test returns a result, so this error has aborted the run, as a hang does. It is
                 # sent without a result, and the user's process raises it.
@@ -466,6 +505,7 @@ class Runner:
             trace=b"".join(trace_chunks),
             log=log.getvalue(),
             warnings=[self._describe_warning(warning) for warning in caught],
+            item_changes=fixtures.item_changes(),
         )
 
     def _describe_error(self, error: BaseException) -> ErrorDescription:
@@ -483,7 +523,7 @@ class Runner:
         """
         if inherited.saved_world is not None:
             self._saved_world = inherited.saved_world
-        self._import_cache.preload(inherited.warm_up)
+        self._import_cache.preload(inherited.warm_up, first_run_at=self._created_at)
         if inherited.warm_up.shared_modules:
             # ``preload`` has imported new modules. Find the functions in them that runs must replace.
             patches.prepare()

@@ -84,7 +84,8 @@ def simulate(
     """Run an async test in many simulated worlds, and report the simplest one in which it fails.
 
     The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are
-    fixtures, and each run gets new function-scoped ones.
+    fixtures. Function-scoped ones are set up and torn down for each run, and an error of their teardown is a
+    failure of that run.
 
     Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
@@ -96,8 +97,8 @@ def simulate(
     ``data.draw`` draws separately in each.
 
     If the test has commands, ``servers`` or a ``setup``, pytest starts a second process for it. That process
-    sets up the fixtures once more, and forks a child for each run. The test's changes to fixtures and modules
-    then end with the run, arguments from ``@given`` must be picklable, and ``data.draw`` is rejected.
+    forks a child for each run. The test's changes to modules and to fixtures of a wider scope then end with
+    the run, arguments from ``@given`` must be picklable, and ``data.draw`` is rejected.
 
     Example::
 

@@ -29,7 +29,6 @@ __all__ = [
     "pytest_addoption",
     "pytest_cmdline_main",
     "pytest_configure",
-    "pytest_fixture_setup",
     "pytest_generate_tests",
     "pytest_itemcollected",
     "pytest_runtest_call",
@@ -279,16 +278,6 @@ def _command_for(item: pytest.Item, name: str) -> list[str]:
     if _is_xdist_worker(config):
         command.append("-n0")
     return command
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> None:
-    """Record the function-scoped fixtures of a simulated test, so that each run can set them up again."""
-    if request.scope != "function":
-        return
-    simulation = _simulation_of(request.node)  # in this scope, the node is the test
-    if simulation is not None and simulation.session is not None:
-        simulation.session.fixtures.add(fixturedef, request)
 
 
 @pytest.hookimpl(wrapper=True)

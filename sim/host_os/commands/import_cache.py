@@ -189,18 +189,24 @@ class ImportCache:
         with harness():
             return _load_library_copy(file)
 
-    def preload(self, warm_up: WarmUp) -> None:
+    def preload(self, warm_up: WarmUp, first_run_at: float) -> None:
         """Fill this cache with what a run in a forked process has added to its own copy of it.
 
         That copy is lost with its process. So the parent calls this between two runs, and repeats the work
         once for all the runs that it forks later.
+
+        Args:
+            first_run_at: The Unix time of the first run. A file that has changed since then is not cached.
         """
         self._locations |= warm_up.locations
         self._metadata |= warm_up.metadata
         self._derived_keys |= warm_up.derived_keys
         for file, name in warm_up.sources.items():
             with suppress(OSError, SyntaxError):  # the file was changed or removed after the run
-                self.get_code(SourceFileLoader(name, file), name)
+                # A fixture writes its files again for each run, and their contents may differ.
+                is_older_than_runs = os.stat(file).st_ctime < first_run_at
+                if is_older_than_runs:
+                    self.get_code(SourceFileLoader(name, file), name)
         for pattern, flags in warm_up.patterns:
             self.compile_pattern(pattern, flags)
         # These are the modules that all commands share, such as those of the standard library.
