@@ -7,13 +7,12 @@ several worlds, and runs the baseline, given seeds and replays without Hypothesi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
-from hypothesis import target
 from hypothesis.control import BuildContext, _current_build_context, currently_in_test_context
-from hypothesis.errors import InvalidArgument, StopTest, UnsatisfiedAssumption
+from hypothesis.errors import StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
 from hypothesis.reporting import with_reporter
 
@@ -26,6 +25,7 @@ __all__ = [
     "is_rejection",
     "observe_hypothesis_calls",
     "target_coverage",
+    "target_scores",
 ]
 
 
@@ -35,6 +35,7 @@ class HypothesisCalls:
 
     notes: list[str] = field(default_factory=list)  # from ``note`` and ``data.draw``; only in a final run
     has_drawn: bool = False  # the run has called ``data.draw``
+    scores: dict[str, float] = field(default_factory=dict)  # the arguments of ``target``, by label
 
 
 @contextmanager
@@ -61,6 +62,7 @@ def observe_hypothesis_calls() -> Iterator[HypothesisCalls]:
             yield calls
         finally:
             calls.has_drawn = len(context.data.choices) > choices_before
+            calls.scores = dict(context.data.target_observations)
 
 
 def _current_example() -> BuildContext:
@@ -127,13 +129,21 @@ def is_rejection(error: BaseException) -> bool:
     return isinstance(error, UnsatisfiedAssumption | NothingToCheck)
 
 
+def target_scores(scores: Mapping[str, float]) -> None:
+    """Steer Hypothesis toward higher scores, as ``target`` does, but accept a label more than once.
+
+    The current example keeps the highest score for each label. Without an example, this does nothing.
+    """
+    if currently_in_test_context():
+        example = _current_example().data
+        with _keeping_highest_scores(example):
+            example.target_observations.update(scores)
+
+
 def target_coverage(marks: Iterable[str]) -> None:
-    """Steer Hypothesis toward runs that reach more coverage marks. Only an example's first run counts.
+    """Steer Hypothesis toward runs that reach more coverage marks.
 
     Args:
         marks: The names of the notable places in the members' code that the run has reached.
     """
-    if currently_in_test_context():
-        # ``target`` raises ``InvalidArgument`` if an earlier run of this example has used the same label.
-        with suppress(InvalidArgument):
-            target(len(set(marks)), label="coverage marks")
+    target_scores({"coverage marks": len(set(marks))})

@@ -47,7 +47,7 @@ from .error_transfer import (
     rebuild_error,
 )
 from .fork_server import ForkServer, ForkServerFailed, Response, serve
-from .hypothesis_calls import forget_current_example
+from .hypothesis_calls import forget_current_example, target_scores
 from .plan import TestPlan
 from .progress_line import ProgressLine
 from .runs import (
@@ -287,7 +287,7 @@ class Runner:
         fixtures = self._session.fixtures
         try:
             new_fixtures = fixtures.set_up()
-            # ``_arguments`` has the values that pytest has passed to the test. Replace them with the new ones.
+            # ``_arguments`` has the values that pytest has passed to the test. Use the new ones.
             result = run({name: new_fixtures.get(name, value) for name, value in self._arguments.items()})
             if result.is_rejected:
                 return result
@@ -419,6 +419,7 @@ class Runner:
         if outcome.result is None:
             assert error is not None
             raise error
+        target_scores(outcome.result.scores)
         # The error and the output have traveled separately from the result.
         return replace(outcome.result, error=error, output=output)
 

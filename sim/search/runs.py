@@ -92,6 +92,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     trusted: frozenset[str] = frozenset()  # what the run used but could not simulate
     uses_files: bool = False  # a program changed or synced a file
     notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
+    scores: dict[str, float] = {}  # from ``hypothesis.target``, by label
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
     output: Output = Output()  # pytest itself captures that of a run in its own process
@@ -247,6 +248,7 @@ def run_in_world(
         timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
         notes=tuple(hypothesis_calls.notes),
         has_drawn=hypothesis_calls.has_drawn,
+        scores=hypothesis_calls.scores,
     )
 
 

@@ -20,19 +20,17 @@ This module uses these terms:
 from __future__ import annotations
 
 import gc
-import random
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from math import ceil, inf
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import hypothesis
 from hypothesis import (
     HealthCheck,
     Phase,
     Verbosity,
-    assume,
     currently_in_test_context,
     given,
     reject,
@@ -48,10 +46,10 @@ from .budget import SearchBudget, Shard
 from .crash_search import CrashSearch
 from .distinct_failures import DistinctFailures, error_signature
 from .fork_server import cpu_seconds
-from .hypothesis_calls import draw_integer, target_coverage
+from .hypothesis_calls import draw_integer, target_coverage, target_scores
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
-from .runs import RunPlan, SimulationResult, TimedOut
+from .runs import RunPlan, SimulationResult
 from .shrinking import error_type, shrink
 from .stages import POWER_CUTS, Stage, stages_for
 from .summary import Summary
@@ -67,6 +65,22 @@ _SEARCH_CPU_SECONDS: Final = 40.0
 
 class _StageEnded(BaseException):
     """Stops Hypothesis, which has no time limit of its own, without counting as a failure."""
+
+
+class _SearchAborted(BaseException):
+    """Carries an error that ends the search past Hypothesis, which would blame the plan and repeat it."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
+class _Verdict(NamedTuple):
+    """What Hypothesis learns from the run of one plan."""
+
+    is_rejected: bool
+    scores: dict[str, float]  # for ``hypothesis.target``, by label
+    coverage: frozenset[str]
+    failure: SimulationResult | None
 
 
 @contextmanager
@@ -276,20 +290,19 @@ class Search:
         return FaultPlacer(self._baseline, stage.kinds, self._members, loses_writes=loses_writes)
 
     def _random_plan(
-        self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
+        self, stage: Stage, placer: FaultPlacer, schedule: Schedule, seed: int, *, pct: bool
     ) -> TestPlan:
         """Return the plan of a random run.
 
         Args:
+            schedule: Its faults, from ``placer``.
             seed: The seed of the run. It also decides where threads are preempted.
-            rng: Chooses the faults.
             pct: Whether the run schedules its tasks by random priorities.
         """
         # A preemption that takes virtual time acts like a fault, so it needs a test that allows faults.
         allows_faults = bool(self._kinds)
         preemption_rng = stream(seed, "preemption")
         preempt = choose_preemption(preemption_rng, stage.kinds, may_delay=allows_faults)
-        schedule = placer.generate_schedule(rng)
         schedule = placer.maybe_add_dns_fault(schedule, seed)
         return TestPlan(seed=seed, schedule=schedule, pct=pct, preempt=preempt, file_system=stage.file_system)
 
@@ -297,9 +310,9 @@ class Search:
         """Make one random run for each seed, and return the first failure."""
         placer = self._create_placer(stage)
         for seed in seeds:
-            fault_rng = stream(seed, "schedule")
+            schedule = placer.generate_schedule(stream(seed, "schedule"))
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
-            plan = self._random_plan(stage, placer, seed, fault_rng, pct=uses_pct)
+            plan = self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
             result = self._count(plan)  # runs the plan, and counts the run in the summary
             if result.error is not None:
                 return result
@@ -360,15 +373,20 @@ class Search:
         test = self._create_plan_test(budget, end, failed)
         batch_settings = _batch_settings(user_settings, _batch_size(budget, end))
         run_batch = _as_hypothesis_test(test, plans, batch_settings, key=key, seed=seed)
+        abort_error = None
         try:
             with suppress(_StageEnded):
                 run_batch()
-        except (KeyboardInterrupt, TimedOut):
+        except _SearchAborted as aborted:
+            abort_error = aborted.error
+        except KeyboardInterrupt:
             raise
         except BaseException:  # ``pytest.fail`` raises no ``Exception``
             # Hypothesis re-raises the error of a failing run. Drop it, because the run is returned instead.
             if not failed:
                 raise
+        if abort_error is not None:  # raised outside the ``except`` block, so that it keeps its own context
+            raise abort_error
         return failed[0] if failed else None
 
     def _plan_strategy(self, stage: Stage) -> st.SearchStrategy[TestPlan]:
@@ -377,9 +395,12 @@ class Search:
 
         @st.composite
         def plans(draw: st.DrawFn) -> TestPlan:
+            # Hypothesis often completes the first choices of an example with the simplest ones. If the seed
+            # came first, about 30 runs would have the simplest schedule.
+            schedule = placer.generate_schedule(DrawnRandom(draw_integer))
             seed = draw(st.integers(0, _SEED_MAX))
             pct = draw(st.booleans())
-            return self._random_plan(stage, placer, seed, DrawnRandom(draw_integer), pct=pct)
+            return self._random_plan(stage, placer, schedule, seed, pct=pct)
 
         return plans()
 
@@ -388,34 +409,45 @@ class Search:
     ) -> Callable[[TestPlan], None]:
         """Return the function that Hypothesis calls with each plan. It makes a run, and raises its error.
 
-        The function discards plans that have passed before. When ``budget.spent`` reaches ``end``, it stops
-        Hypothesis, unless a run has failed: Hypothesis must be able to repeat a failing example.
+        The outcome of the function depends only on the plan, because Hypothesis may repeat an example at any
+        time. A plan is run only once, so that also holds for a test that is not deterministic. When
+        ``budget.spent`` has reached ``end``, a new plan stops Hypothesis instead, and has no outcome.
 
         Args:
             failed: An empty list. The function stores the latest failing run in it.
         """
-        passed: set[Schedule] = set()  # the schedules of the runs that have passed
-        passed_seeds: set[int] = set()  # the seeds of those that had no schedule
+        verdicts: dict[TestPlan, _Verdict] = {}
 
         def test(plan: TestPlan) -> None:
-            # Skip repeats. Runs without faults differ by their seeds, which choose the preemptions.
-            assume(plan.schedule or plan.seed not in passed_seeds)
-            assume(plan.schedule not in passed)  # Hypothesis tries the simplest schedule about 30 times
-            if not failed and budget.spent >= end:
-                raise _StageEnded
-            result = self._count(plan, budget)
-            assume(not result.is_rejected)
+            if plan not in verdicts:
+                if budget.spent >= end:
+                    raise _StageEnded
+                verdicts[plan] = self._run_for_verdict(plan, budget)
+            verdict = verdicts[plan]
+            if verdict.is_rejected:
+                reject()
+            target_scores(verdict.scores)
             if self._members:  # other programs have no coverage marks
-                target_coverage(result.coverage)
-            if result.error is not None:
-                failed[:] = [result]
-                raise result.error
-            if plan.schedule:
-                passed.add(plan.schedule)
-            else:
-                passed_seeds.add(plan.seed)
+                target_coverage(verdict.coverage)
+            if verdict.failure is not None:
+                assert verdict.failure.error is not None
+                failed[:] = [verdict.failure]
+                raise verdict.failure.error
 
         return test
+
+    def _run_for_verdict(self, plan: TestPlan, budget: SearchBudget) -> _Verdict:
+        """Run a plan inside a Hypothesis example, and count the run in the summary and in ``budget``.
+
+        Raises:
+            _SearchAborted: The run has no result, for example because a fixture could not be set up.
+        """
+        try:
+            result = self._count(plan, budget)
+        except BaseException as error:
+            raise _SearchAborted(error) from None
+        failure = None if result.error is None else result
+        return _Verdict(result.is_rejected, result.scores, result.coverage, failure)
 
 
 def _batch_size(budget: SearchBudget, end: float) -> int:

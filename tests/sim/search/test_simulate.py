@@ -16,11 +16,14 @@ from hypothesis.errors import FailedHealthCheck, Unsatisfiable
 
 import tercet
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.search.budget import SearchBudget, Shard
 from tercet.sim.search.earlier_runs import StateLeaked
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult
+from tercet.sim.search.search import Search
 from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.simulate import register_with_hypothesis
+from tercet.sim.search.summary import Summary
 
 
 @settings(max_examples=5)
@@ -360,3 +363,23 @@ def test_shrinking_makes_no_run_after_its_time_limit(monkeypatch: pytest.MonkeyP
     plan = TestPlan(7, (Fault(0, "pause", 9, ("c1",)),))
     failed = SimulationResult(plan=plan, error=ValueError(), digest="", seconds=1, hosts=("c1",), timeline=[])
     assert shrink(lambda plan: pytest.fail("a run was made"), failed) is failed
+
+
+def test_outcome_of_a_plan_does_not_depend_on_the_plans_before_it() -> None:
+    """Hypothesis repeats examples, and reports a different outcome as ``FlakyFailure``."""
+    ran = []
+
+    def run(plan: TestPlan) -> SimulationResult:
+        ran.append(plan)
+        error = KeyError() if plan.seed == 2 else None
+        return SimulationResult(plan=plan, error=error, digest="", seconds=1, hosts=("a",), timeline=[])
+
+    search = Search(run, run(TestPlan()), ("kill",), 0, "posix", Shard(), Summary())
+    test = search._create_plan_test(SearchBudget(runs=9), end=1, failed=[])
+    schedule = (Fault(0, "kill", 1, ("a",)),)
+    for _ in range(2):
+        test(TestPlan(seed=1))
+        test(TestPlan(seed=1, schedule=schedule))
+        with pytest.raises(KeyError):
+            test(TestPlan(seed=2, schedule=schedule))
+    assert len(ran) == 4
