@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import stat
 import sys
@@ -169,6 +170,8 @@ class Kernel(ThreadTable):
     def __init__(self, sim: SimWorld, on_thread_error: Callable[[str, BaseException], None]) -> None:
         super().__init__(sim)
         self.on_thread_error = on_thread_error
+        #: The real ``time.monotonic()`` after which the watchdog stops the run.
+        self.stop_at = math.inf
         self.entropy = stream(sim.seed, "entropy")  # the source of ``os.urandom``
         self.durations = Durations(sim.seed)  # of file calls and process starts
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused

@@ -7,9 +7,13 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple, TypeVar
 
-__all__ = ["SearchBudget", "Shard"]
+__all__ = ["SearchBudget", "Shard", "TimeIsUp"]
 
 T = TypeVar("T")
+
+
+class TimeIsUp(BaseException):
+    """Ends a test with ``@given`` whose time is up, because Hypothesis has no time limit of its own."""
 
 
 class Shard(NamedTuple):

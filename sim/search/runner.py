@@ -21,11 +21,11 @@ import logging
 import pickle
 import signal
 import sys
-import time
 import warnings
 from collections.abc import Awaitable, Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
+from time import monotonic, time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from hypothesis.strategies import DataObject
@@ -58,6 +58,7 @@ from .runs import (
     raise_if_pytest_timeout,
     retry_if_preemption_hangs,
     run_in_world,
+    stopped_run_error,
 )
 
 if TYPE_CHECKING:  # that module imports pytest, which is optional
@@ -72,6 +73,10 @@ AsyncTest: TypeAlias = Callable[..., Awaitable[object]]
 #: This plan runs the set-up instead of the test. No run of a search has its seed. With an equal seed, a run
 #: would generate the set-up's UUIDs again.
 _SET_UP_PLAN: Final = TestPlan(2**32)
+#: The real seconds after which a run is stopped, unless the search has a limit of its own.
+_RUN_SECONDS_MAX: Final = 600.0
+#: A forked child that has not ended this many real seconds after it should have stopped is killed.
+_KILL_AFTER_SECONDS: Final = 15.0
 
 
 class PytestSession(NamedTuple):
@@ -102,6 +107,7 @@ class _RunRequest(NamedTuple):
     records_calls: bool
     generated_arguments: bytes  # the pickled arguments from ``@given``
     unsafe_sites: set[str]  # see ``Preemptor``
+    stop_at: float  # see ``Kernel``; all processes of a machine share that clock
 
 
 class _WarningDescription(NamedTuple):
@@ -163,6 +169,8 @@ class Runner:
         self._session = session
         #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
+        #: The real ``time.monotonic()`` after which runs are stopped. With None, each may take 10 minutes.
+        self.stop_at: float | None = None
         # The fork server is a helper process that forks a child for each run. A test needs it if it has a
         # set-up or real servers. A test that starts a command needs it too, but that shows only in a run.
         if session is not None and (set_up_function is not None or world_config.servers):
@@ -176,7 +184,7 @@ class Runner:
         #: In the fork server, what the commands of earlier runs have imported.
         self._import_cache = ImportCache()
         #: The real Unix time before the first run.
-        self._created_at = time.time()
+        self._created_at = time()
 
     @property
     def fork_server(self) -> ForkServer | None:
@@ -188,7 +196,11 @@ class Runner:
     def run_plan(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None = None, *, records_calls: bool = False
     ) -> SimulationResult:
-        """Run the test once, with its own fixtures and generated data. See ``run_test``."""
+        """Run the test once, with its own fixtures and generated data. See ``run_test``.
+
+        Raises:
+            RunStopped: The run has not ended by ``stop_at``.
+        """
         result = self._run_here_or_forked(plan, trace, records_calls)
         self.progress.add_run()
         return result
@@ -359,12 +371,16 @@ class Runner:
         """
         world = create_world(self._world_config, plan, trace)
         control = WorldControl(world)
+        control.kernel.stop_at = self._stop_time_of_next_run()
         control.call_before_commands(on_command)
         # The data that the set-up leaves in the real servers becomes their initial data in later runs.
         control.use_server_directory(self._server_directory, saves_data=runs_set_up)
         if self._saved_world is not None:
             control.continue_from(self._saved_world)
         return world
+
+    def _stop_time_of_next_run(self) -> float:
+        return monotonic() + _RUN_SECONDS_MAX if self.stop_at is None else self.stop_at
 
     # -- forked runs, in the user's process -------------------------------------------------------
 
@@ -382,9 +398,18 @@ class Runner:
             generated_arguments=self._pickle_generated_arguments(),
             # These are the lines at which a preemption has hung an earlier run. The child must avoid them.
             unsafe_sites=Preemptor.unsafe_sites,
+            stop_at=self._stop_time_of_next_run(),
         )
+        started_at = monotonic()
+
+        def on_wait() -> None:
+            self.progress.refresh()
+            # The child cannot stop itself while it is in a fixture, or in C code that holds the GIL.
+            if monotonic() > request.stop_at + _KILL_AFTER_SECONDS:
+                raise stopped_run_error(plan, monotonic() - started_at, virtual_seconds=None)
+
         try:
-            response = self._session.fork_server.request(request, self.progress.refresh)
+            response = self._session.fork_server.request(request, on_wait)
         except BaseException as interruption:
             # If pytest-timeout has interrupted the wait, say which plan was running.
             raise_if_pytest_timeout(interruption, plan)
@@ -470,6 +495,7 @@ class Runner:
         forget_current_example()
         # The request lists the lines at which preempting a thread has hung an earlier run. Avoid them.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
+        self.stop_at = request.stop_at
         outcome = self._run_for_request(request)
         # Later children start from the world that the set-up has left, and reuse this run's new imports.
         saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None

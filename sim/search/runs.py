@@ -11,6 +11,7 @@ import re
 import warnings
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from time import monotonic
 from traceback import walk_tb
 from typing import NamedTuple, TypeAlias
 
@@ -19,7 +20,7 @@ from msgspec.structs import replace
 
 from tercet.net.statemachine.base import StateMachine
 
-from ..host_os.isolation.watchdog import ProgramHung
+from ..host_os.isolation.watchdog import ProgramHung, RunStopped
 from ..host_os.preemption import Preemption, Preemptor
 from ..testbed.nemesis import HostIo
 from ..testbed.world import SimulatedWorld, WorldControl
@@ -42,6 +43,7 @@ __all__ = [
     "retry_if_preemption_hangs",
     "run_in_world",
     "run_test",
+    "stopped_run_error",
 ]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
@@ -118,6 +120,14 @@ def _without_note_threads(events: list[TimelineEvent]) -> list[TimelineEvent]:
 
 class NotAwaited(AssertionError):
     """The test called an async function without awaiting it, so the call had no effect."""
+
+
+def stopped_run_error(plan: TestPlan, real_seconds: float, virtual_seconds: float | None) -> RunStopped:
+    """Return the error for a run that was stopped. ``virtual_seconds`` is None if its progress is unknown."""
+    progress = "" if virtual_seconds is None else f", at {virtual_seconds:.3f} s of virtual time"
+    return RunStopped(
+        f"a run was stopped after {real_seconds:.0f} s of real time{progress}: --tercet-replay '{plan}'"
+    )
 
 
 class TimedOut(BaseException):
@@ -255,12 +265,15 @@ def run_in_world(
 def _run_and_catch(test: SimulatedTest, world: SimulatedWorld, plan: TestPlan) -> BaseException | None:
     """Run the test in the world, and return its error, or None if it passes.
 
-    Errors that must end the whole search are raised instead: Ctrl-C, an exit, a hang and a timeout of pytest.
+    Errors that must end the whole search are raised instead: Ctrl-C, an exit, a hang and a real time limit.
     """
+    started_at = monotonic()
     try:
         world.run(test)
     except (KeyboardInterrupt, SystemExit, ProgramHung):
         raise  # shrinking a hang would be too slow
+    except RunStopped:
+        raise stopped_run_error(plan, monotonic() - started_at, world.now) from None
     except BaseException as error:  # pytest.fail raises a BaseException
         raise_if_pytest_timeout(error, plan)
         return error

@@ -42,6 +42,7 @@ from msgspec.structs import replace
 
 from ..engine.seeds import stream
 from ..faults.catalog import Schedule
+from ..host_os.isolation.watchdog import RunStopped
 from .budget import SearchBudget, Shard
 from .crash_search import CrashSearch
 from .distinct_failures import DistinctFailures, error_signature
@@ -149,19 +150,27 @@ class Search:
             name: Identifies the test in Hypothesis's database.
             seed: The argument of ``hypothesis.seed``, or None.
             seconds: The wall time of the search, > 0. With None, the settings determine its length.
+
+        Raises:
+            RunStopped: A run has not ended in time. With ``seconds``, the summary reports that instead.
         """
         # Unless the user has set a budget, the search may exceed it to crash once at each line that does I/O.
         has_default_budget = seconds is None and user_settings.max_examples == _DEFAULT_MAX_EXAMPLES
         self._crash_search.must_cover_all_lines = has_default_budget
         budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
-        # Each stage tries its own kinds of fault, until the fraction ``stage_end`` of the budget is spent.
-        for stage, stage_end in self._stages_with_ends():
-            failure = self._crash_search.find_failure(stage, budget, stage_end)
-            if failure is None:
-                failure = self._try_random_runs(stage, budget, stage_end, user_settings, name, seed)
-            if failure is not None:
-                return self._shrink(failure) if may_shrink else failure
+        try:
+            # Each stage tries its own kinds of fault, until ``budget.spent`` reaches ``stage_end``.
+            for stage, stage_end in self._stages_with_ends():
+                failure = self._crash_search.find_failure(stage, budget, stage_end)
+                if failure is None:
+                    failure = self._try_random_runs(stage, budget, stage_end, user_settings, name, seed)
+                if failure is not None:
+                    return self._shrink(failure) if may_shrink else failure
+        except RunStopped as stopped:
+            if seconds is None:
+                raise
+            self._summary.stopped_run = str(stopped)
 
         # Runs may have failed nevertheless: a search can be set to collect its failures instead of stopping.
         return self._first_collected_failure(may_shrink=may_shrink)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Hashable, Iterator
 from itertools import combinations
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.seeds import stream
 from ..faults.catalog import Fault
+from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt
 from ..shrink import shrink_schedule
 from .fork_server import cpu_seconds
@@ -93,7 +94,11 @@ class _Shrinker:
         # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
         if cpu_seconds() > self._deadline:
             return False
-        result = self._run(plan)
+        try:
+            result = self._run(plan)
+        except RunStopped:  # a variant may never end, and the failure that is known must not be lost
+            self._deadline = -inf
+            return False
         if result.error is None or self._error_key(result.error) != self._original_error_key:
             return False
         self.smallest = result

@@ -20,8 +20,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from time import monotonic
 from types import SimpleNamespace, TracebackType
 from typing import Any, NamedTuple
 
@@ -35,10 +37,11 @@ from tercet.net.statemachine.base import StateMachine
 
 from ..engine.origins import is_internal
 from ..faults.catalog import Environment, parse_kinds
+from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.servers.programs import require_valid_servers
 from ..schedules import require_valid_schedule
-from .budget import Shard
+from .budget import Shard, TimeIsUp
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
 from .failure_report import format_failure, format_failure_list, format_test_timeline
@@ -58,6 +61,15 @@ _SEEDS_PER_EXAMPLE = range(2)
 _BASELINE_SEED_MAX = 20
 #: A real server may wake its clients in another order, so a plan is tried this often to repeat a failure.
 _TRIES_WITH_REAL_SERVERS = 3
+#: A run that is in progress when the time of a search is up may go on for this many real seconds.
+_GRACE_SECONDS = 5.0
+#: The real seconds after which shrinking stops a run. That is twice the CPU time that shrinking may use.
+_SHRINK_SECONDS_MAX = 120.0
+_SEARCH_SECONDS_MIN = 0.001
+_STOPPED_RUN_ADVICE = (
+    "The test has no verdict. If the run is only slow, allow more time with --tercet-seconds. If its virtual"
+    " time hardly advances, a program polls too often. The replay command has no limit, and Ctrl-C ends it."
+)
 _FILE_STEM_CHARS_MAX = 200
 #: Faults cause these errors, so the frames of the library that raised one would not help the user.
 _ERRORS_CAUSED_BY_FAULTS = (
@@ -248,6 +260,10 @@ class DecoratedTest:
         self.shard = Shard()
         #: The wall time for which the search goes on. If None, its usual budget applies.
         self.search_seconds: float | None = None
+        #: The real ``time.monotonic()`` at which that time is up. None until the test has started.
+        self.search_ends_at: float | None = None
+        #: A run has failed, so the time limit must no longer end the test.
+        self.has_failed = False
         #: The plugin repeats a test with ``@given`` for ``search_seconds``. This counts from 0.
         self.repetition = 0
         #: Collects what the searches have covered, for the plugin. If None, each search prints its own.
@@ -300,11 +316,41 @@ class DecoratedTest:
                 # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
                 # do that, because Hypothesis would catch it.
                 raise KeyboardInterrupt
-            failed_set_up = runner.run_set_up()
-            if failed_set_up is not None:
-                runner.show_output(failed_set_up)
-                raise _set_up_error_with_report(failed_set_up)
-            self._search_and_report(runner, settings)
+            self._apply_time_limit(runner)
+            try:
+                failed_set_up = runner.run_set_up()
+                if failed_set_up is not None:
+                    runner.show_output(failed_set_up)
+                    raise _set_up_error_with_report(failed_set_up)
+                self._search_and_report(runner, settings)
+            except RunStopped as stopped:
+                if self._may_end_between_examples():
+                    assert self.summary is not None
+                    self.summary.stopped_run = str(stopped)
+                    raise TimeIsUp from None
+                stopped.add_note(_STOPPED_RUN_ADVICE)
+                raise stopped.with_traceback(None) from None
+
+    def _apply_time_limit(self, runner: Runner) -> None:
+        """Tell the runner when to stop its runs.
+
+        Raises:
+            TimeIsUp: This is a further example of ``@given``, for which no time is left.
+        """
+        if self.replay_plan_text is not None:
+            runner.stop_at = inf
+        elif self.search_seconds is not None and not self.has_failed:
+            if self.search_ends_at is None:
+                self.search_ends_at = monotonic() + self.search_seconds
+            if monotonic() > self.search_ends_at and self._may_end_between_examples():
+                raise TimeIsUp
+            runner.stop_at = self.search_ends_at + _GRACE_SECONDS
+
+    def _may_end_between_examples(self) -> bool:
+        """Return whether the plugin may end a test with ``@given`` and a time limit now, as passed."""
+        has_passing_runs = self.summary is not None and self.summary.runs > 0
+        has_time_limit = self.search_seconds is not None
+        return _is_called_by_given() and has_time_limit and has_passing_runs and not self.has_failed
 
     def _server_directory(self) -> AbstractContextManager[Path | None]:
         """Return a context manager that provides a real directory for the data of servers such as PostgreSQL.
@@ -335,8 +381,13 @@ class DecoratedTest:
             return
 
         runner.progress.phase = "reporting"
+        self.has_failed = True
+        if self.replay_plan_text is None:
+            runner.stop_at = None  # the report repeats a run that is known to end
         error = self._error_with_report(runner, failure)
         self._note_collected_failures(failures, error)
+        if summary.stopped_run is not None:
+            error.add_note(f"Also, {summary.stopped_run}")
         error = error.with_traceback(_trim_traceback(error))
         # The runs may share one interpreter, so the real cause may be state that an earlier run has left,
         # such as a global variable. In that case, report the leak, and chain the failure to it.
@@ -539,7 +590,10 @@ class DecoratedTest:
             return search.run_with_seeds(self.seeds, tries_crash_points=True)
         # The test's own ``@seed`` takes precedence over the option ``--hypothesis-seed``.
         seed = self.command_line_seed if self.decorator_seed is None else self.decorator_seed
-        return search.run_with_hypothesis(settings, self.name, seed, self.search_seconds)
+        seconds_left = None
+        if self.search_ends_at is not None:  # the set-up and the baseline have used some of the time
+            seconds_left = max(self.search_ends_at - monotonic(), _SEARCH_SECONDS_MIN)
+        return search.run_with_hypothesis(settings, self.name, seed, seconds_left)
 
     def _create_search(
         self,
@@ -559,6 +613,7 @@ class DecoratedTest:
 
         def on_shrink() -> None:
             runner.progress.phase = "shrinking"
+            runner.stop_at = monotonic() + _SHRINK_SECONDS_MAX
 
         return Search(
             run=runner.run_plan,

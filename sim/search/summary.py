@@ -27,6 +27,8 @@ class Summary:
     def __init__(self) -> None:
         #: The runs that Hypothesis has not discarded.
         self.runs = 0
+        #: Describes the run that was in progress when the time was up, or is None.
+        self.stopped_run: str | None = None
         #: The kinds of fault and preemption that have taken effect in any run.
         self._fired_kinds: set[str] = set()
         #: The resources that runs have used although they are not simulated.
@@ -87,6 +89,8 @@ class Summary:
             parts.append("power cuts assumed ext4 or XFS")
         if self._trusted_resources:
             parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted_resources))}")
+        if self.stopped_run is not None:
+            parts.append(f"not checked: {self.stopped_run}")
         return "; ".join(parts)
 
     def _describe_crash_coverage(self) -> list[str]:

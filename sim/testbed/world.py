@@ -32,7 +32,7 @@ from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
 from ..host_os.fs.file_system import FileSystem, SavedFiles
-from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
+from ..host_os.isolation.watchdog import ProgramHung, RunStopped, blocked_threads
 from ..host_os.kernel import Kernel, current_process
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import signals
@@ -415,7 +415,7 @@ class SimulatedWorld:
                 report_client_calls(),
             ):
                 result: T = self._simulation.run(self._main, test, relays)
-        except (KeyboardInterrupt, SystemExit, ProgramHung):
+        except (KeyboardInterrupt, SystemExit, ProgramHung, RunStopped):
             raise
         except BaseException as error:  # pytest.fail raises a BaseException
             self._check_members(error)

@@ -11,9 +11,8 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -222,6 +221,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         simulation.name = item.nodeid
     simulation.replay_plan_text = option("--tercet-replay")
     simulation.search_seconds = option("--tercet-seconds") if simulation.replay_plan_text is None else None
+    simulation.search_ends_at = None
+    simulation.has_failed = False
     simulation.command_line_seed = option("--hypothesis-seed", None)
     simulation.summary = Summary()
     simulation.repetition = 0
@@ -298,18 +299,18 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     """Run a simulated test, stop its fork server, and attach the summary of its search if it passes."""
     simulation = _simulation_of(item)
-    started_at = time.monotonic()
     if simulation is None:
         yield
         return
+    from tercet.sim.search.budget import TimeIsUp
+
     # Close these here, because pytest calls no teardown hook after Ctrl-C.
-    with closing(simulation.session.fork_server), closing(simulation.session.progress):
+    with closing(simulation.session.fork_server), closing(simulation.session.progress), suppress(TimeIsUp):
         yield
-        # With ``@given``, Hypothesis decides when the test ends. Repeat it to fill ``--tercet-seconds``.
-        if simulation.generated_names and simulation.search_seconds:
-            while time.monotonic() - started_at < simulation.search_seconds:
-                simulation.repetition += 1
-                item.runtest()
+        # With ``@given``, Hypothesis decides when the test ends. Repeat it until it raises ``TimeIsUp``.
+        while simulation.generated_names and simulation.search_ends_at and not simulation.has_failed:
+            simulation.repetition += 1
+            item.runtest()
     lines = [str(simulation.summary)]
     if item.config.getoption("verbose") > 0:
         lines += simulation.summary.details()

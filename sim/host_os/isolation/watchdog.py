@@ -2,7 +2,7 @@
 
 Such a thread waits for something real, or computes forever. Virtual time stalls meanwhile, so only the
 thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the
-whole test, and is not shrunk.
+whole test, and is not shrunk. The watchdog also stops a run that makes progress, but has no real time left.
 
 Only one thread of a run executes at a time, and is said to have the *turn*. ``Kernel.running_thread`` is that
 simulated thread, or None while Trio's own thread has the turn.
@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from time import process_time, thread_time
+from time import monotonic, process_time, thread_time
 from types import FrameType
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from ..preemption import locate
 from ..process.thread_locks import current_locks
 from .loop_thread import LoopThread
 
-__all__ = ["ProgramHung", "blocked_threads", "watch"]
+__all__ = ["ProgramHung", "RunStopped", "blocked_threads", "watch"]
 
 #: Real seconds for which a program may be blocked outside the simulator.
 BLOCKED_SECONDS = 5.0
@@ -68,6 +68,10 @@ class ProgramHung(BaseException):
 
     #: The sites at which other threads were preempted meanwhile. Such a thread may hold a lock in C code.
     preempted_at: frozenset[str] = frozenset()
+
+
+class RunStopped(BaseException):
+    """A run was stopped when its real time was up, so it has neither passed nor failed."""
 
 
 @contextmanager
@@ -164,6 +168,9 @@ class _Watchdog:
 
         Yields:
             The real seconds that the caller should wait before it resumes the generator.
+
+        Raises:
+            RunStopped: ``Kernel.stop_at`` has passed. The caller ends the run, as it does after Ctrl-C.
         """
         own_cpu_at_start = thread_time()
         cpu_at_last_check = 0.0
@@ -172,6 +179,9 @@ class _Watchdog:
             # After a hang, only the run's ``finally`` blocks execute. If they hang too, give up sooner.
             speedup = _SPEEDUP_AFTER_HANG if self.reports else 1
             yield self._interval / speedup
+
+            if monotonic() > self._kernel.stop_at and not self.reports:  # a hang says more
+                self._stop_run()
 
             own_cpu = thread_time() - own_cpu_at_start  # this thread's polling is not part of the run
             cpu = process_time() - own_cpu
@@ -190,6 +200,18 @@ class _Watchdog:
                 self._interrupt(problem)
                 standstill = None
 
+    def _stop_run(self) -> None:
+        """Raise ``RunStopped``, unless the user is in a debugger."""
+        if not _is_in_debugger(self._running_stack()):
+            raise RunStopped
+
+    def _running_stack(self) -> list[tuple[FrameType, Any]]:
+        """Return the frames of the thread or Trio task that has the turn; see ``_stack_of_thread``."""
+        thread = self._kernel.running_thread
+        if thread is None:
+            return _stack_of_thread(self._kernel.sim.engine.loop_thread)
+        return _stack_of_thread(thread.real_thread.ident)
+
     def _interrupt(self, problem: str) -> None:
         """Report the thread or Trio task that hangs, stop it, and make the run fail.
 
@@ -200,10 +222,8 @@ class _Watchdog:
         """
         engine = self._kernel.sim.engine
         thread = self._kernel.running_thread  # None if a Trio task hangs
-        frames = _stack_of_thread(engine.loop_thread if thread is None else thread.real_thread.ident)
-        # ``bdb`` is the module of the standard library on which ``pdb`` is built.
-        is_in_debugger = any(_module_name(frame) == "bdb" for frame, _ in frames)
-        if is_in_debugger:
+        frames = self._running_stack()
+        if _is_in_debugger(frames):
             return
 
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
@@ -235,6 +255,11 @@ class _Watchdog:
         else:
             self._progress_at_last_interrupt = self._progress()
             raise_in_thread(self._kernel.sim.engine.loop_thread, ProgramHung)
+
+
+def _is_in_debugger(frames: list[tuple[FrameType, Any]]) -> bool:
+    # ``bdb`` is the module of the standard library on which ``pdb`` is built.
+    return any(_module_name(frame) == "bdb" for frame, _ in frames)
 
 
 def _is_in_read_only_loop(thread: HostThread | None) -> bool:

@@ -177,11 +177,12 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     async def body(world: tercet.SimulatedWorld) -> None:
         await world.clients[0].run(program)
 
-    monkeypatch.setattr(
-        search, "SearchBudget", lambda runs, seconds: SearchBudget(runs, seconds, count().__next__)
-    )
+    def budget_of_40_readings(runs: float, seconds: float) -> SearchBudget:
+        return SearchBudget(runs, seconds=40, clock=count().__next__)
+
+    monkeypatch.setattr(search, "SearchBudget", budget_of_40_readings)
     test: Any = settings(database=None, derandomize=True)(tercet.simulate(clients=1, faults="kill")(body))
-    test.tercet_simulation.search_seconds = 40  # readings of the clock
+    test.tercet_simulation.search_seconds = 3600
     with pytest.raises(AssertionError) as caught:
         test()
     listed = re.findall(

@@ -1,0 +1,111 @@
+"""Every run of a search ends in bounded real time, and the search reports a run that it has stopped."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import tercet
+from tercet.sim.faults.catalog import Fault
+from tercet.sim.host_os.isolation.watchdog import RunStopped
+from tercet.sim.search import runner
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.runs import SimulationResult
+from tercet.sim.search.shrinking import shrink
+
+pytestmark = pytest.mark.costly
+
+#: Most of these end their time themselves, so that a slow machine changes no verdict.
+TESTS = """
+import pytest, trio, tercet
+from hypothesis import given, strategies as st
+from tercet.sim.host_os.kernel import current_kernel
+
+async def nothing(world):
+    pass
+
+async def poll():
+    while True:
+        await trio.sleep(1e-6)
+
+def use_up_the_time():
+    current_kernel().stop_at = 0
+
+@tercet.simulate(setup=nothing)
+async def test_first_run_is_endless(world):
+    await poll()
+
+@pytest.mark.parametrize("has_failures", [False, True])
+@tercet.simulate(clients=1, faults="pause")
+async def test_later_run_is_endless(world, has_failures, runs={False: [], True: []}):
+    runs[has_failures].append(None)
+    if len(runs[has_failures]) == 3:
+        use_up_the_time()
+        await poll()
+    assert not (has_failures and len(runs[has_failures]) > 1), "collected failure"
+
+@given(st.integers())
+@tercet.simulate(faults="none")
+async def test_example_is_endless(world, number):
+    if number:
+        use_up_the_time()
+        await poll()
+"""
+
+
+def run_pytest(directory: Path, *arguments: str) -> str:
+    (directory / "test_endless.py").write_text(TESTS)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    environment = os.environ | {"PYTHONHASHSEED": "0"}
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True).stdout
+
+
+def test_test_without_a_finished_run_fails_when_its_time_is_up(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "-k", "first_run", "--tercet-seconds", "1")
+    assert "1 failed" in output, output
+    assert "RunStopped: a run was stopped after" in output
+    assert "The test has no verdict" in output
+
+
+def test_stopped_run_is_reported_with_the_verdict_of_the_others(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "-k", "not first_run", "--tercet-seconds", "3600")
+    assert "1 failed, 2 passed" in output, output
+    assert output.count("; not checked: a run was stopped after") == 2
+    assert "collected failure" in output
+    assert "Also, a run was stopped after" in output
+
+
+def test_run_of_a_search_without_a_time_limit_is_stopped_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    def poll() -> None:
+        while True:
+            time.sleep(1e-6)
+
+    @tercet.simulate()
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("a", poll)
+        await trio.sleep(inf)
+
+    monkeypatch.setattr(runner, "_RUN_SECONDS_MAX", 0)
+    with pytest.raises(RunStopped, match=r"s of virtual time: --tercet-replay '0'"):
+        test()
+
+
+def test_endless_variant_does_not_lose_the_failure_that_is_shrunk() -> None:
+    plan = TestPlan(1, (Fault(5, "kill", 1, ("a",)), Fault(9, "kill", 1, ("a",))))
+    failure = SimulationResult(plan=plan, error=KeyError(), digest="", seconds=1, hosts=(), timeline=[])
+    stopped_plans = []
+
+    def run(plan: TestPlan) -> Any:
+        stopped_plans.append(plan)
+        raise RunStopped
+
+    assert shrink(run, failure) is failure
+    assert len(stopped_plans) == 1
