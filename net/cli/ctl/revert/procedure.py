@@ -239,7 +239,7 @@ class _Procedure:
         if writer.written or writer.in_doubt:
             outcome = f"The command has written {self._written()}"
         next_step = f"run it again with --keep-changes-after {self._baseline}"
-        if isinstance(error, Compacted):
+        if isinstance(error, Compacted):  # or restored: the baseline is no longer of use
             next_step = "run it again, and review the new preview"
         return Failure(ERROR, f"{self._cause(error)}. {outcome}; to continue, {next_step}")
 

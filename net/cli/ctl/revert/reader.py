@@ -10,7 +10,7 @@ from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.client.rpc.errors import ClusterMismatch
+from tercet.net.client.rpc.errors import ClusterMismatch, Compacted, WatchCancelled
 from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult
 
@@ -37,7 +37,7 @@ def is_too_large(error: TercetError) -> bool:
 
 
 def _is_transient(error: TercetError) -> bool:
-    if isinstance(error, ClusterMismatch) or is_too_large(error):
+    if isinstance(error, ClusterMismatch | Compacted | WatchCancelled) or is_too_large(error):
         return False
     if not isinstance(error, RpcError) or isinstance(error, OutcomeUnknown):
         return True

@@ -15,7 +15,7 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcRejected
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.client.rpc.errors import RequestTimedOut
+from tercet.net.client.rpc.errors import ClusterRestored, RequestTimedOut
 from tercet.net.client.rpc.watch import orders_requested_progress
 
 from .plan import Plan
@@ -46,7 +46,7 @@ class Tracker:
         )
         self._received_through = baseline
         self._error: TercetError | None = None
-        self._updated = trio.Event()
+        self._advanced = trio.Event()
 
     @property
     def revision(self) -> int:
@@ -59,17 +59,20 @@ class Tracker:
             async with self._watch:
                 async for batch in self._watch:
                     self._plan.add_events(batch.events, self._preview_revision)
-                    self._received_through = self._watch.next_revision - 1
-                    self._updated.set()
+                    if self._watch.next_revision - 1 > self._received_through:
+                        self._received_through = self._watch.next_revision - 1
+                        self._advanced.set()
         except TercetError as error:
             # Not raised here: that would cancel a transaction in flight, and lose its outcome.
             self._error = error
-            self._updated.set()
+            self._advanced.set()
 
-    async def wait_for(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that an event, which is known to exist, will make true."""
+    async def wait_for(self, condition: Callable[[], bool], revision: int) -> None:
+        """Wait for a condition that an event up to ``revision``, which is known to exist, will make true."""
         while not condition():
-            if not await self._wait_for_update(OUTAGE_TIMEOUTS * self._client.request_timeout):
+            if self._received_through >= revision:
+                raise ClusterRestored(f"the watch has missed a change up to revision {revision}")
+            if not await self._wait_for_advance(OUTAGE_TIMEOUTS * self._client.request_timeout):
                 raise RequestTimedOut("the watch on the prefix has stopped delivering changes")
 
     async def catch_up(self) -> None:
@@ -90,21 +93,17 @@ class Tracker:
         while self._received_through < revision and silence < silence_max:
             if can_request_progress:
                 await self._watch.request_progress()
-            before = self._received_through
-            if not await self._wait_for_update(PROGRESS_SECONDS):
-                silence += PROGRESS_SECONDS
-            elif self._received_through > before:
+            if await self._wait_for_advance(PROGRESS_SECONDS):
                 silence = 0.0
-            else:  # the member lags, and responds to each request immediately
-                await self._client.world.clock.sleep(PROGRESS_SECONDS)
+            else:
                 silence += PROGRESS_SECONDS
 
-    async def _wait_for_update(self, seconds: float) -> bool:
-        """Return whether the watch has delivered something within ``seconds``."""
-        self._updated = trio.Event()
+    async def _wait_for_advance(self, seconds: float) -> bool:
+        """Return whether the watch reaches a later revision within ``seconds``."""
+        self._advanced = trio.Event()
         if self._error is None:
             with self._client.world.clock.timeout(seconds):
-                await self._updated.wait()
+                await self._advanced.wait()
         if self._error is not None:
             raise self._error
-        return self._updated.is_set()
+        return self._advanced.is_set()

@@ -88,10 +88,13 @@ class Writer:
                 raise
             return None
         if not result.succeeded:
-            await self._tracker.wait_for(lambda: any(self._plan.first_change(each.key) for each in changes))
+            await self._tracker.wait_for(partial(self._has_changed, changes), result.header.revision)
             return None
         self.written += len(changes)
         return result.header.revision
+
+    def _has_changed(self, changes: list[Change]) -> bool:
+        return any(self._plan.first_change(change.key) for change in changes)
 
     def _reduce_size(self, changes: list[Change]) -> None:
         if len(changes) == 1:
@@ -112,7 +115,7 @@ class Writer:
 
         Another client may have created and deleted a key while the transaction was in flight.
         """
-        await self._tracker.wait_for(lambda: self._tracker.revision >= revision)
+        await self._tracker.wait_for(lambda: self._tracker.revision >= revision, revision)
         overwritten = [change.key for change in changes if self._plan.first_change(change.key) < revision]
         for key in overwritten:
             self._plan.mark_in_doubt(key)  # reported if an error prevents its deletion
@@ -121,9 +124,9 @@ class Writer:
 
     async def _delete_if_unchanged(self, key: bytes, revision: int) -> None:
         guard = Compare.mod_revision(key, "=", revision)
-        await self._reader.retry(partial(self._client.txn, [guard], [Delete(key)]))
+        result = await self._reader.retry(partial(self._client.txn, [guard], [Delete(key)]))
         # Either the deletion or the change that has prevented it follows ``revision``.
-        await self._tracker.wait_for(lambda: self._plan.last_change(key) > revision)
+        await self._tracker.wait_for(lambda: self._plan.last_change(key) > revision, result.header.revision)
 
 
 def _operation(change: Change) -> Put | Delete:

@@ -21,7 +21,7 @@ from tercet.net.cli.ctl.revert.procedure import Options, run_revert
 from tercet.net.cli.ctl.revert.snapshot import load_snapshot
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.prefix import prefix_end
-from tercet.net.client.rpc.values import Event, Put, TxnResult
+from tercet.net.client.rpc.values import Compare, Event, Put, TxnResult
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.escape_guard import harness
 from tercet.sim.faults.operator import call_unary
@@ -340,6 +340,19 @@ def test_outage_ends_the_command_and_a_second_run_finishes_it() -> None:
         assert second.status == INCOMPLETE
         assert "  create 6 keys" in second.lines
         assert list(await scenario.content()) == list(await scenario.content(before))[1:]
+
+    in_scenario(test)
+
+
+def test_failed_guard_without_an_event_ends_the_command() -> None:
+    """A cluster that was restored from a backup can have other revisions than those of the preview."""
+
+    async def test(scenario: Scenario) -> None:
+        before = await scenario.fill(1)
+        await scenario.lose_prefix()
+        scenario.once(lambda send: scenario.app.txn([Compare.version(b"absent", ">", 0)]))
+        run = await scenario.revert(before)
+        assert "the cluster was restored or replaced" in run.error
 
     in_scenario(test)
 
