@@ -5,7 +5,7 @@ may have taken effect, may do so later, or never. ``Corruption`` means that stor
 the node stops. A test history records the first as ``fail`` and the second as ``info``.
 """
 
-__all__ = ["CannotApply", "Corruption", "OutcomeUnknown", "Rejected", "TercetError"]
+__all__ = ["CannotApply", "Corruption", "InconsistentData", "OutcomeUnknown", "Rejected", "TercetError"]
 
 
 class TercetError(Exception):
@@ -64,3 +64,10 @@ class CannotApply(TercetError):
 
 class Corruption(TercetError):
     """Stored data cannot be trusted. The node must stop and report the file and offset."""
+
+
+class InconsistentData(Corruption):
+    """Other members have proved that this member's data is incomplete or differs from theirs.
+
+    The data is readable, so a restart cannot repeat the diagnosis by itself. The driver must store it.
+    """

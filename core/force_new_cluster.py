@@ -1,4 +1,4 @@
-"""``--force-new-cluster``: turn one surviving member's log into the log of a single-member cluster.
+"""Recovery from a lost quorum: turn one surviving member's log into the log of a single-member cluster.
 
 After a permanent loss of quorum, no entry can commit, including one that removes the lost members. Only the
 operator can know that the loss is permanent. The survivor then appends configuration changes that remove all

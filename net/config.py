@@ -125,7 +125,7 @@ class MemberConfig:
     warning_apply_duration: float = 0.1  # seconds; warn if applying a batch takes longer
     warning_unary_request_duration: float = 0.3  # seconds; warn if a unary gRPC call takes longer
     metrics: str = "basic"  # "extensive" adds grpc_server_handling_seconds
-    force_new_cluster: bool = False  # form a single-member cluster from this member's data
+    force_new_cluster: bool = False  # remove all other members, once (``net.startup.force_flag``)
     unsafe_no_fsync: bool = False  # a power failure may lose data
     auth_token: str = "simple"  # or jwt,sign-method=...,...
     auth_token_ttl: float = 300.0  # idle seconds until a simple token expires

@@ -20,7 +20,7 @@ from typing import Final
 
 import trio
 
-from tercet.core.errors import Corruption
+from tercet.core.errors import Corruption, InconsistentData
 from tercet.core.raft.types import MemberDown, Unreachable
 from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
@@ -51,9 +51,19 @@ from .server.node_metrics import node_samples
 from .server.services import Services
 from .server.v2.router import V2Router
 from .startup.auto_promote import AutoPromoter
-from .startup.bootstrap import BootstrapResult, plan_start
+from .startup.bootstrap import AlreadyStarted, BootstrapResult, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
+from .startup.exclusion import (
+    REMOVED,
+    Cause,
+    Exclusion,
+    check_not_excluded,
+    clear_exclusion,
+    read_exclusion,
+    record_exclusion,
+)
+from .startup.force_flag import force_once, mark_flag_absent
 from .startup.migrate import adopt_etcd_directory
 from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import RecoveredState, recover
@@ -109,6 +119,7 @@ async def run_member(
         OSError: An address cannot be bound.
         Rejected: The data directory is locked, belongs to another member or was lost
             (``net.startup.bootstrap``).
+        MemberRemoved: An earlier start has learned that the member was removed.
         Corruption: The WAL is corrupt or the disk failed.
         UnsupportedFormat: The data directory has another format version; nothing was modified.
         CannotApply: This member lacks the cluster's apply version or a command.
@@ -138,15 +149,52 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         check_restored(world, config.data_dir)
         wal_dir, force_new_cluster = config.wal_directory, config.force_new_cluster
         await adopt_etcd_directory(world, config.data_dir, wal_dir, force_new_cluster=force_new_cluster)
-        start = await plan_start(world, config)  # before listening, or new members would deadlock
+        start = await _plan_start(world, config)  # before listening, or new members would deadlock
+        if force_new_cluster:
+            await force_once(world, config)
         await listeners.open(config)
         recovered = await recover(world, config, start, resources)
+        clear_exclusion(world, config.data_dir)  # any record that is left does not apply to this data
+        if not force_new_cluster:
+            mark_flag_absent(world.disk, config.data_dir)
         tracing: AbstractAsyncContextManager[None] = nullcontext()
         if config.trace_file:
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
             world, tracing = tracer.world, tracer.writing()
         async with tracing:
-            await _Member(world, config, start, recovered).run(listeners, task_status)
+            member = _Member(world, config, start, recovered)
+            try:
+                await member.run(listeners, task_status)
+            except BaseException as error:
+                _record_diagnosis(world, config, member.node, error)
+                raise
+            _record_diagnosis(world, config, member.node, None)
+
+
+async def _plan_start(world: World, config: MemberConfig) -> BootstrapResult:
+    """Like ``plan_start``, but store the diagnosis of missing data, and repeat a stored diagnosis."""
+    try:
+        start = await plan_start(world, config)
+    except AlreadyStarted as error:
+        # A record from the time when the member had its WAL is stricter: it still holds if that returns.
+        earlier = read_exclusion(world, config.data_dir)
+        if earlier is None or earlier.member_id != error.own_id:
+            exclusion = Exclusion(error.own_id, Cause.MISSING_DATA, str(error), error.members)
+            record_exclusion(world, config.data_dir, exclusion)
+        raise
+    check_not_excluded(world, config, start.identity.member_id)
+    return start
+
+
+def _record_diagnosis(world: World, config: MemberConfig, node: Node, error: BaseException | None) -> None:
+    """Store the reason for which a member has stopped, if it must not start again. ``error`` stopped it."""
+    errors = _leaves(error) if isinstance(error, BaseExceptionGroup) else [error]
+    inconsistencies = [leaf for leaf in errors if isinstance(leaf, InconsistentData)]
+    if inconsistencies:
+        exclusion = Exclusion(node.member_id, Cause.INCONSISTENT_DATA, str(inconsistencies[0]))
+        record_exclusion(world, config.data_dir, exclusion)
+    elif node.removal_confirmed.is_set():  # until then, the last voter may need this member's vote
+        record_exclusion(world, config.data_dir, Exclusion(node.member_id, Cause.REMOVED, REMOVED))
 
 
 class _Member:
@@ -315,6 +363,7 @@ class _Member:
         node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
+        peers.has_leader = lambda: bool(node.leader_id)
         peers.on_refused = self._on_refused
 
     def _on_refused(self, member_id: int) -> None:
@@ -360,7 +409,7 @@ class _Member:
         could otherwise crash, forget that the removal is committed, and need this member's vote forever.
         """
         log = self._world.probe.log
-        log("warn", "server error", error="the member has been permanently removed from the cluster")
+        log("warn", "server error", error=REMOVED)
         seconds = self._config.peer_timeout  # peers may still need responses
         if self.node.led_when_removed:
             seconds += 2 * self._config.election_timeout_ms / 1000

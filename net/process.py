@@ -41,6 +41,7 @@ from .real.member_world import member_world
 from .real.world import RealProbe, default_host
 from .server.console.live_trace import Player
 from .startup.discovery import ClusterFull
+from .startup.exclusion import REMOVED, MemberRemoved
 from .startup.recovery_hints import describe, recovery_steps
 from .telemetry.log_queue import flush_logs
 from .telemetry.metrics import Metrics
@@ -132,6 +133,11 @@ def _run(
         return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
         return 130
+    except MemberRemoved as problem:
+        world.probe.log("warn", "server error", error=REMOVED)
+        flush_logs()
+        sys.stderr.write(f"tercet: {problem}\n")
+        return 0  # as at the removal itself, so that a service manager does not restart the member
     except (OSError, TercetError, ValueError) as problem:
         world.probe.log("error", "member failed", error=describe(problem))
         steps = recovery_steps(problem, world.disk, config, command, arguments, environment)

@@ -26,6 +26,7 @@ from tercet.net.parts import MemberParts
 from tercet.net.server.mux import ClientServer
 from tercet.net.server.services import Services
 from tercet.net.startup.bootstrap import BootstrapError
+from tercet.net.startup.exclusion import MemberRemoved
 from tercet.net.world import World
 
 from .engine.seeds import stream
@@ -257,6 +258,8 @@ class Cluster:
                 try:
                     placed = replace(config, **self._peer_url_fields(name))  # peer URLs may have changed
                     return await run_member(world, placed, task_status=_Started(self, name))
+                except MemberRemoved:
+                    return  # a real process exits with status 0
                 except BootstrapError:
                     if config.initial_cluster_state == "new":
                         raise

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ..errors import Corruption
+from ..errors import InconsistentData
 from . import leader_lease
 from .log import Log
 from .state import EffectsBuilder, RaftState
@@ -97,7 +97,7 @@ def on_append_request(state: RaftState, request: AppendRequest, out: EffectsBuil
     if new_entries:
         first = new_entries[0].index
         if first <= state.commit_index:
-            raise Corruption(
+            raise InconsistentData(
                 f"leader {request.sender:x} of term {request.term} tried to replace entry {first}, but "
                 f"this node has committed up to {state.commit_index}"
             )
@@ -186,7 +186,7 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, out: Effec
     # Learner 4 loses entries and is removed, wiped and added again. A delayed confirmation of that loss must
     # not stop the new incarnation, so only the response to this node's own report counts.
     if lacks and request.lost and state.reported_missing == (request.session, commit):
-        raise Corruption(
+        raise InconsistentData(
             f"this node acknowledged entry {commit} of term {request.commit_term} to leader "
             f"{request.sender:x} of term {request.term}, but "
             f"{_describe_mismatch(state.log, commit)}: durable "

@@ -132,7 +132,6 @@ net/server/machines/router.py:
 net/server/services/state_machines.py:
   MachineService._request: A request above --max-request-bytes costs too much CPU time on the simulated network.
 net/startup/recovery.py:
-  recover: No fault uses --force-new-cluster, which may lose committed entries by design.
   _defragment: No backend has a free megabyte.
   is_obsolete: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:

@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from tercet.core import rpc_errors
-from tercet.core.errors import Corruption
+from tercet.core.errors import InconsistentData
 from tercet.core.machine import Alarm, Command, Machine
 from tercet.core.mvcc.hashing import hash_in_pages
 from tercet.core.mvcc.incremental import Steps
@@ -126,7 +126,7 @@ class CorruptionCheck:
         other components are compared only if a quorum is available, because that needs a log entry.
 
         Raises:
-            Corruption: This member differs from the majority. Its data is unchanged.
+            InconsistentData: This member differs from the majority. Its data is unchanged.
         """
         clock, member = self._world.clock, self._member
         voters = self._voters()
@@ -160,7 +160,7 @@ class CorruptionCheck:
         own = self._member.member_id
         for one in comparisons:
             if own in (dissenters(one.hashes, self._voters()) or ()):
-                raise Corruption(
+                raise InconsistentData(
                     f"{own:x} found data inconsistency with peers: the majority has a different hash of "
                     f"{one.component} at {one.position} ({_format_hashes(one.hashes)})"
                 )

@@ -424,7 +424,7 @@ _OTHER = (
         "false",
         "Unsafe",
         _USED,
-        "Form a single-member cluster from this member's data, removing all other members.",
+        "Remove all other members, like 'tercetutl recover'. Ignored if the previous start also had it.",
     ),
     Flag(
         "unsafe-no-fsync",

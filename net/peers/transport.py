@@ -56,6 +56,7 @@ from tercet.core.wire.peer import (
 
 from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
 from ..common.fairness import Slots
+from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..dial import Dialer
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
@@ -230,6 +231,8 @@ class Peers:
         self.on_refused: Callable[[int], None] = _ignore_lost
         #: Called when a peer reports that this member was removed.
         self.on_removed: Callable[[], None] = _ignore_removed
+        #: Returns whether this member knows a leader. It only decides what is logged.
+        self.has_leader: Callable[[], bool] = lambda: True
         #: Serves a reverse connection that this member has dialed, like one that it has accepted.
         self.serve: Callable[[Connection], Awaitable[None]] = _ignore_connection
         self._member_urls: tuple[str, ...] = ()  # of all members, including this one
@@ -413,6 +416,8 @@ class Peers:
 
     async def _back_off(self, peer: Peer, backoff: Backoff, *, refused: bool, **fields: str) -> None:
         level = "warn" if backoff.should_warn() else "debug"
+        if not self.has_leader():
+            fields["hint"] = f"this member has no leader; {LOST_QUORUM_ADVICE}"
         self._log(level, "cannot reach peer", peer, **fields)
         jitter = 0.5 + self._world.rng.stream("peers").random() / 2
         await self._world.clock.sleep(backoff.next_delay(refused=refused) * jitter)

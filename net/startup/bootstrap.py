@@ -9,7 +9,8 @@ entry per initial member, identical on all members. A member that lost its data 
 way: it has forgotten its votes and acknowledged entries but would count toward quorums under its old ID.
 Before binding or writing anything, it therefore fetches ``/members`` from its peers; a member listed with
 client URLs has started before. The check is best effort: unreachable or slow peers are ignored (otherwise no
-cluster could bootstrap), and a peer that just restarted may not have replayed the entry yet.
+cluster could bootstrap), and a peer that just restarted may not have replayed the entry yet. Once the check
+has failed, ``net.startup.exclusion`` keeps the member from starting without a peer's help.
 
 *existing*: The member was added with a random ID. It fetches ``/members`` from its peers, verifies that the
 flags list the same peer URLs, and finds its ID by its own URLs. It starts with an empty log and waits for the
@@ -27,7 +28,7 @@ import msgspec
 import trio
 
 from tercet.core.errors import Rejected
-from tercet.core.members import bootstrap_entries
+from tercet.core.members import MemberView, bootstrap_entries
 from tercet.core.raft.types import Entry
 from tercet.core.wal import HEADER_BYTES, Identity
 from tercet.core.wal.format import decode_header
@@ -40,7 +41,14 @@ from ..world import World
 from .peer_members import FETCH_SECONDS, MemberRow, fetch_members, http_only_peer
 from .url_compare import resolve_urls, same_urls
 
-__all__ = ["AlreadyStarted", "BootstrapError", "BootstrapResult", "plan_start", "save_token"]
+__all__ = [
+    "AlreadyStarted",
+    "BootstrapError",
+    "BootstrapResult",
+    "identity_on_disk",
+    "plan_start",
+    "save_token",
+]
 
 _NO_PEER_RESPONDED: Final = (
     "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
@@ -54,10 +62,10 @@ class BootstrapError(Rejected):
 class AlreadyStarted(BootstrapError):
     """The member has started before, so its data is lost or elsewhere. ``members`` is the peers' view."""
 
-    def __init__(self, own_id: int, rows: Iterable[MemberRow]) -> None:
+    def __init__(self, own_id: int, members: Iterable[MemberView]) -> None:
         super().__init__(f"member {own_id:x} has already been bootstrapped")
         self.own_id = own_id
-        self.members = tuple(row.view() for row in rows)
+        self.members = tuple(members)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +90,7 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
         Corruption: The WAL cannot be read.
         ValueError: The flags are inconsistent.
     """
-    identity = _identity_on_disk(world, config.wal_directory)
+    identity = identity_on_disk(world, config.wal_directory)
     first = _initial_members(config)
     if identity is not None:
         _check_token(world, config)
@@ -128,7 +136,7 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
         )
 
 
-def _identity_on_disk(world: World, wal_dir: str) -> Identity | None:
+def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
     """Return the identity in the WAL header, or None if there is no WAL."""
     disk = world.disk
     names = [name for name in disk.list(wal_dir) if name.endswith(".wal")] if disk.exists(wal_dir) else []
@@ -185,7 +193,7 @@ async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: in
             if other != own_id:
                 nursery.start_soon(query, urls)
     if known:
-        raise AlreadyStarted(own_id, known[0])
+        raise AlreadyStarted(own_id, [row.view() for row in known[0]])
 
 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
@@ -208,7 +216,7 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     ours = by_urls.get(local.get(config.name, ()))
     # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
     if ours is not None and ours.clientURLs:
-        raise AlreadyStarted(ours.id, rows)
+        raise AlreadyStarted(ours.id, [row.view() for row in rows])
     reason = _difference(rows, list(local.values()))
     if reason:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))

@@ -2,8 +2,7 @@
 
 The WAL holds the persisted Raft state and the backend the applied state; ``match_log`` reconciles them. Raft
 starts with the newest entries, and ``net.startup.replay`` applies earlier ones. A new member's log starts
-with the bootstrap entries. ``--force-new-cluster`` appends entries that remove all other members. The
-incarnation number is incremented last, before anything uses it.
+with the bootstrap entries. The incarnation number is incremented last, before anything uses it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ import msgspec
 from tercet.core import raft
 from tercet.core.backend_schema import Meta
 from tercet.core.errors import Corruption
-from tercet.core.force_new_cluster import force_new_cluster
 from tercet.core.members import initial_voters
 from tercet.core.raft import leader_lease
 from tercet.core.raft.types import Entry, HardState
@@ -33,7 +31,7 @@ from .bootstrap import BootstrapResult, save_token
 from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
 
-__all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
+__all__ = ["RecoveredState", "committer_config", "is_obsolete", "load_log", "match_log", "recover"]
 
 ELECTION_TICKS_MIN: Final = 2  # Fixed: a lower bound of the timers themselves.
 
@@ -70,24 +68,15 @@ async def recover(
     mark_directory(world.disk, config.data_dir)
     log = await _with_bootstrap_entries(storage, recovered, start.entries)
 
-    committer = Committer(world, config.data_dir, storage, _committer_config(config))
+    committer = Committer(world, config.data_dir, storage, committer_config(config))
     resources.callback(committer.close)
     await committer.space.measure()
     committer.space.warn_if_too_small()
     await _defragment(world, committer, config.bootstrap_defrag_threshold_megabytes)
 
-    hard_state, entries, base_term = await match_log(storage, log, committer.meta)
-    world.probe.point("start.matched")
-    if entries and entries[0].index > committer.meta.index + 1:
-        world.probe.log("info", "replaying the WAL", entries=entries[0].index - committer.meta.index - 1)
-        await replay_omitted(storage, committer)
+    hard_state, entries, base_term = await load_log(world, storage, log, committer)
     # The membership in the backend, or None if it has applied no entry yet.
     applied = committer.meta.configuration if committer.meta.index else None
-    if config.force_new_cluster and not recovered.fresh:
-        hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)
-        await storage.append(hard_state, added)
-        entries += added
-        world.probe.log("warn", "forced a new single-member cluster", changes=len(added))
     world.probe.log(
         "info",
         "recovered the log",
@@ -109,6 +98,18 @@ async def recover(
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
     return RecoveredState(storage, committer, state, incarnation)
+
+
+async def load_log(
+    world: World, storage: Storage, log: Recovered, committer: Committer
+) -> tuple[HardState, tuple[Entry, ...], int]:
+    """Return the result of ``match_log``, once the backend has every entry before the returned ones."""
+    hard_state, entries, base_term = await match_log(storage, log, committer.meta)
+    world.probe.point("start.matched")
+    if entries and entries[0].index > committer.meta.index + 1:
+        world.probe.log("info", "replaying the WAL", entries=entries[0].index - committer.meta.index - 1)
+        await replay_omitted(storage, committer)
+    return hard_state, entries, base_term
 
 
 async def _with_bootstrap_entries(
@@ -158,7 +159,8 @@ def _raft_config(
     )
 
 
-def _committer_config(config: MemberConfig) -> CommitterConfig:
+def committer_config(config: MemberConfig) -> CommitterConfig:
+    """Return the settings of a member that concern its backend."""
     return CommitterConfig(
         snapshot_count=config.snapshot_count,
         catchup_entries=config.snapshot_catchup_entries,

@@ -18,6 +18,7 @@ from tercet.core.data_format import UnsupportedFormat
 from tercet.core.errors import Corruption
 from tercet.core.members import MemberView
 
+from ..common.quorum_advice import LOST_QUORUM_ADVICE
 from ..config import MemberConfig
 from ..flags.command_line import FlagError, settings_of
 from ..storage.wal import StorageFailed
@@ -30,6 +31,7 @@ __all__ = ["Command", "describe", "explain", "recovery_steps"]
 Command = Callable[..., str]
 
 _NOT_A_DIRECTORY: Final = "--data-dir={path} must be a directory, but a file is in the way."
+_NEEDS_QUORUM: Final = f"These steps need a quorum of the other members; {LOST_QUORUM_ADVICE}."
 _DISK: Final = {
     errno.ENOSPC: "There is no space left on the disk of {path}. Free some space and restart the member; no "
         "acknowledged write is lost.",
@@ -100,7 +102,8 @@ def recovery_steps(
         return (
             "The other members have all the data. Remove this member and add it again (member remove, "
             f"member add), move {config.data_dir} aside, and start it with "
-            "the initial-cluster that member add prints and with initial-cluster-state existing."
+            "the initial-cluster that member add prints and with initial-cluster-state existing.\n"
+            f"{_NEEDS_QUORUM}"
         )
     if own is None or not _voters(others):
         return _restore_steps(disk, config, state, command, command("tercet", *arguments))
@@ -127,14 +130,14 @@ def _replacement_steps(
     """Return the steps to replace this member with one that replicates from the others."""
     voters = _voters(others)
     no_quorum = len(voters) == 1 and not own.is_learner
-    # --force-new-cluster removes all other members, including learners.
+    # The recovery removes all other members, including learners.
     steps = _replace(disk, config, own, voters if no_quorum else others, launch, remove=not no_quorum)
     if no_quorum:
         return (
-            f"{voters[0].name} has all the data but no quorum. Start it once with --force-new-cluster "
-            f"(force-new-cluster: true in a configuration file), then replace this member:\n{steps}"
+            f"{voters[0].name} has all the data but no quorum. Stop it, run 'tercetutl recover' on its data "
+            f"directory, and start it again. Then replace this member:\n{steps}"
         )
-    return f"The other members have all the data. Replace this member:\n{steps}"
+    return f"The other members have all the data. Replace this member:\n{steps}\n{_NEEDS_QUORUM}"
 
 
 def _inspect_backend(disk: Disk, path: str) -> _State | None:

@@ -27,6 +27,7 @@ from tercet.core.members import MemberView
 from ..config import MemberConfig, cluster_id, member_id
 from ..storage.data_format import mark_directory
 from ..world import Change, DiskFile, World
+from .force_flag import mark_flag_used
 from .url_compare import same_urls
 
 __all__ = ["RestoreError", "RestoreOptions", "check_restored", "restore", "write_backend"]
@@ -187,6 +188,9 @@ async def _write(
     disk.make_dirs(posixpath.dirname(mark))
     disk.write_atomic(mark, b"")
     mark_directory(disk, config.data_dir)
+    # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
+    if len(members) > 1:
+        mark_flag_used(disk, config.data_dir)
     disk.make_dirs(snap)
     disk.make_dirs(config.wal_directory)
     v2 = source.v2_store()

@@ -26,7 +26,8 @@ def help_text(program: Program, path: tuple[Command, ...]) -> str:
 def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = True) -> str:
     """Return the usage line, subcommands and flags of the last command in ``path``."""
     command, is_root = path[-1], len(path) == 1
-    names = ["tercetctl" if command.is_ours else path[0].name, *(one.name for one in path[1:])]
+    program_name = path[0].name.replace("etcd", "tercet") if command.is_ours else path[0].name
+    names = [program_name, *(one.name for one in path[1:])]
     if command.children:
         use = [*names, "[command]"]
     else:
@@ -34,13 +35,12 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
     width = max([_NAME_WIDTH, *(len(one.name) for one in command.visible())])
     listed = {one.name: f"  {one.name:{width}} {one.short}\n" for one in command.visible()}
     sections = {"Usage:": f"  {' '.join(use)}\n"}
+    extensions = "".join(f"  {one.name:{width}} {one.short}\n" for one in command.children if one.is_ours)
     if is_root and program.groups:
         sections |= {
             title: "".join(map(listed.__getitem__, group.split())) for title, group in program.groups
         }
-        sections["Tercet commands"] = "".join(
-            f"  {one.name:{width}} {one.short}\n" for one in command.children if one.is_ours
-        )
+        sections["Tercet commands"] = extensions
     else:
         shared = () if program.groups else program.flags
         own = [*command.flags, *command.inherited, *(shared if is_root else ())]
@@ -48,6 +48,8 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
             own.append(Flag("help", "bool", False, f"help for {command.name}", "h"))
         above = [*(() if is_root else shared), *(flag for one in path[:-1] for flag in one.inherited)]
         sections["Available Commands:"] = "".join(listed.values())
+        if is_root:
+            sections["Tercet commands"] = extensions
         sections |= {"Flags:": flag_lines(own), "Global Flags:": flag_lines(above)}
     text = "\n".join(f"{title}\n{lines}" for title, lines in sections.items() if lines)
     if command.children:

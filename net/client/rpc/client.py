@@ -25,6 +25,7 @@ from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from tercet.net.common.tasks import ShieldedTasks
 from tercet.net.dial import Address, Dialer, read_url
 from tercet.net.tls.settings import ClientTls
@@ -534,7 +535,9 @@ class RpcClient(LeaseCalls):
         self.rotate()
         if self._dial_errors:
             raise self._unreachable()
-        raise Unreachable(f"timed out opening {stream}; the cluster may have no quorum")
+        raise Unreachable(
+            f"timed out opening {stream}; the cluster may have no quorum ({LOST_QUORUM_ADVICE})"
+        )
 
     def _unreachable(self) -> Unreachable:
         """Return the error for a timeout while connecting, with the cause for each endpoint."""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import LEADER_CHANGED, NOT_SUPPORTED_FOR_LEARNER, RpcError
 from tercet.core.rpc_errors import Status as Code
+from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 
 from .errors import NotProcessed, RequestTimedOut
 
@@ -30,7 +31,8 @@ _WRITES: Final = ("/Put", "/DeleteRange", "/Txn", "/LeaseGrant")
 
 def timeout_error(path: str) -> RequestTimedOut:
     """Return the error for a call that timed out."""
-    return RequestTimedOut(f"{path.rpartition('/')[2]} timed out; the cluster may have no quorum")
+    method = path.rpartition("/")[2]
+    return RequestTimedOut(f"{method} timed out; the cluster may have no quorum ({LOST_QUORUM_ADVICE})")
 
 
 def wants_token(message: str) -> bool:

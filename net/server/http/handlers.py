@@ -10,10 +10,12 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import parse_qs, unquote
 
+import msgspec
 from google.protobuf.json_format import MessageToJson
 
 from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.node.node import Node
+from tercet.net.peers.log_position import LOG_POSITION_PATH, log_position
 from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
 from tercet.net.world import World
@@ -196,6 +198,8 @@ class Handlers:
             if request.method != "GET":
                 return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
             return Response(200, [JSON], MessageToJson(self._health_monitor.own_report()).encode())
+        if request.path == LOG_POSITION_PATH:
+            return Response(200, [JSON], msgspec.json.encode(log_position(self._node)))
         if request.path == "/members":
             if request.method != "GET":
                 return plain_error(405, "Method Not Allowed", [("Allow", "GET")])

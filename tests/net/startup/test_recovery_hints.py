@@ -80,9 +80,9 @@ def test_restore_steps_move_wal_dir_and_overwrite_nothing(tmp_path: Path) -> Non
     assert found.endswith("tercet --name n1")
 
 
-def test_two_member_cluster_needs_force_new_cluster_first(tmp_path: Path) -> None:
+def test_two_member_cluster_needs_a_recovery_first(tmp_path: Path) -> None:
     found = advice(tmp_path, Corruption("damage"), "n1", "n2")
-    assert "n2 has all the data but no quorum. Start it once with --force-new-cluster" in found
+    assert "n2 has all the data but no quorum. Stop it, run 'tercetutl recover'" in found
     assert "member remove" not in found and "--endpoints http://n2:2379 member add n1" in found
 
 
@@ -90,6 +90,7 @@ def test_member_of_three_is_replaced(tmp_path: Path) -> None:
     found = advice(tmp_path, Corruption("damage"), "n1", "n2", "n3")
     assert "--endpoints http://n2:2379,http://n3:2379 member remove 0" in found
     assert "--initial-cluster-state=existing\n" in found
+    assert "need a quorum" in found and "tercetutl recover" in found
 
 
 def test_missing_database_suggests_snapshot_restore(tmp_path: Path) -> None:

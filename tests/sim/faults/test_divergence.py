@@ -238,6 +238,12 @@ def test_restart_with_diverged_backend_is_detected_early(
             assert isinstance(error, Corruption)
             assert "different hash of state machine tally" in str(error)
             members.sim.failures.clear()
+            # The diagnosis is stored, so the member does not start without the check either.
+            members.cluster.reconfigure(name, initial_corrupt_check=False)
+            members.cluster.start_one(name)
+            await members.sim.sleep(1)
+            _, _, error = members.sim.failures.pop()
+            assert "different hash of state machine tally" in str(error)
         else:
             assert members.alarms() == [member_id]
 

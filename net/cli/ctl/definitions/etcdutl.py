@@ -12,6 +12,18 @@ from .etcdctl import SNAPSHOT_FILES, WRITE_OUT, common_commands
 __all__ = ["ETCDUTL"]
 
 _WAL_DIR: Final = text_flag("wal-dir", "WAL directory, if it is not inside the data directory", hidden=True)
+_RECOVER_HELP: Final = """\
+Recovers a cluster that has permanently lost a majority of its voters. If the
+lost members can be started again, do that instead: it loses no write.
+
+Stop one surviving member, and pass its data directory. Run the command as the
+owner of that directory. It compares the data with that of the members that
+still run, and of any further directories, and shows what may be lost. It then
+removes all other members from the newest directory. It changes nothing if the
+cluster still has a quorum, or if a running member has newer data.
+
+Afterward, start the member with its usual settings, and add new members.
+See the runbook "Recover from a lost quorum"."""
 _COMMANDS: Final = (
     Command(
         "defrag",
@@ -44,6 +56,23 @@ _COMMANDS: Final = (
             ),
         ),
         required=("data-dir", "target-version"),
+    ),
+    Command(
+        "recover <data-dir>...",
+        "Recovers a cluster that has permanently lost its quorum from one surviving member",
+        "commands.recover:recover",
+        long=_RECOVER_HELP,
+        flags=(
+            bool_flag("dry-run", "Only compare the survivors, and show what may be lost"),
+            text_flag("wal-dir", "WAL directory, if it is not inside the data directory"),
+            text_flag("cacert", "CA of the peer certificates, to query members that use TLS"),
+            text_flag("cert", "This member's peer certificate"),
+            text_flag("key", "The key of that certificate"),
+            bool_flag("insecure-skip-tls-verify", "Do not verify the peer certificates. Weakens security."),
+            bool_flag("skip-peer-check", "Do not query the other members. May split a working cluster."),
+        ),
+        hidden=True,
+        is_ours=True,
     ),
     *common_commands("etcdutl"),
 )

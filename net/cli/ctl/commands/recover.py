@@ -1,0 +1,72 @@
+"""``tercetutl recover``: make the survivor of a cluster that has lost its quorum the only member."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+
+from tercet.net.config import MemberConfig
+from tercet.net.dial import Dialer
+from tercet.net.startup.recovery_hints import describe
+from tercet.net.startup.survivors import RecoveryRejected, open_survivors
+from tercet.net.storage.wal import DirectoryLocked, StorageFailed
+from tercet.net.tls.settings import ClientTls
+
+from ..connect import world
+from ..context import Context
+from ..errors import ERROR, Failure
+from ..output import write
+from ..tls import check_tls
+
+__all__ = ["recover"]
+
+
+def recover(context: Context) -> None:
+    """Run ``recover`` on the data directories of stopped members."""
+    context.require(bool(context.arguments), "recover requires the data directory of a stopped member")
+    wal_dir = context.text("wal-dir")
+    context.require(not wal_dir or len(context.arguments) == 1, "--wal-dir requires a single data directory")
+    directories = {os.path.realpath(path): path for path in context.arguments}  # each one only once
+    configs = [MemberConfig(data_dir=path, wal_dir=wal_dir) for path in directories.values()]
+    tls = ClientTls(
+        ca_file=context.text("cacert"),
+        cert_file=context.text("cert"),
+        key_file=context.text("key"),
+        insecure_skip_verify=context.flag("insecure-skip-tls-verify"),
+    )
+    check_tls(tls)
+    context.run(_recover, context, configs, tls)
+
+
+async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls) -> None:
+    host = world()
+    try:
+        with ExitStack() as resources:
+            survey = await open_survivors(host, configs, resources)
+            newest = survey.newest
+            if not newest.members:
+                raise RecoveryRejected("the data lists no members; start the member with --force-new-cluster")
+            if not context.flag("skip-peer-check"):
+                await survey.ask_peers(host, Dialer(host, tls), configs[0].request_timeout)
+            _write_lines(survey.table())
+            survey.check()
+            _write_lines(survey.consequences())
+            if context.flag("dry-run"):
+                write("This was a dry run. Repeat it without --dry-run to remove the other members.\n")
+                return
+            await survey.recover(host)
+    except DirectoryLocked as error:
+        raise Failure(ERROR, f"{error}: stop the member first") from None
+    except (OSError, StorageFailed) as error:
+        raise Failure(ERROR, f"{describe(error)}. Correct this and repeat the command") from None
+    except RecoveryRejected as error:
+        raise Failure(ERROR, str(error)) from None
+    name = survey.name_of(newest.identity.member_id)
+    write(
+        f"Recovered: {name} is now the only member. Start it on {newest.data_dir} with its usual settings, "
+        "and add new members. Never start the other members on their old data.\n"
+    )
+
+
+def _write_lines(lines: list[str]) -> None:
+    write("".join(f"{line}\n" for line in lines))

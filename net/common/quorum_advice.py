@@ -1,0 +1,8 @@
+"""The next step that every message about a lost quorum gives."""
+
+from typing import Final
+
+__all__ = ["LOST_QUORUM_ADVICE"]
+
+#: A clause without a final period. The runbook "Recover from a lost quorum" describes the command.
+LOST_QUORUM_ADVICE: Final = "if a majority of the voters is permanently lost, see 'tercetutl recover --help'"

@@ -1,0 +1,288 @@
+"""Recover from a permanent loss of quorum: compare the survivors, and make the newest the only member.
+
+``tercetutl recover``, ``tercet cluster recover`` and ``--force-new-cluster`` all use this module. It reads
+the data directories of stopped members, and queries the other members at their peer URLs. As in an election,
+the newest log is the one whose last entry has the highest term, and then the highest index.
+
+The recovery is one WAL record (``core.force_new_cluster``), so a crash leaves it either complete or undone.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import ssl
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core.errors import Corruption, Rejected
+from tercet.core.force_new_cluster import ForceNewClusterError, force_new_cluster
+from tercet.core.members import MemberView
+from tercet.core.raft.types import Entry, HardState
+from tercet.core.wal import Identity
+
+from ..config import MemberConfig
+from ..dial import Dialer, read_url
+from ..http_client import http_request
+from ..peers.log_position import LOG_POSITION_PATH, LogPosition
+from ..storage.committer import Committer
+from ..storage.data_format import check_directory
+from ..storage.wal import Storage
+from ..world import World
+from .bootstrap import identity_on_disk
+from .exclusion import Cause, clear_exclusion, read_exclusion
+from .recovery import committer_config, load_log
+from .replay import REPLAY_BYTES
+
+__all__ = ["RecoveryRejected", "Survey", "Survivor", "open_survivor", "open_survivors"]
+
+#: With TLS, these errors mean that a server listens, but that one side does not accept the other.
+_HANDSHAKE_ERRORS: Final = (ssl.SSLError, ConnectionAbortedError, ConnectionResetError, BrokenPipeError)
+_RETRY_SECONDS: Final = 0.25  # Fixed: only the interval of a poll.
+
+
+class RecoveryRejected(Rejected):
+    """The recovery is impossible, unnecessary, or would lose more than it must. It has changed nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """The data of a stopped member, as it will be once its whole log is applied."""
+
+    data_dir: str
+    identity: Identity
+    last_term: int
+    last_index: int
+    revision: int
+    members: tuple[MemberView, ...]
+    exclusion: str  # the reason for which the member does not start, or ""
+    storage: Storage  # open, so that the member cannot start meanwhile
+    forced_state: HardState  # with ``forced_entries``, the WAL record that removes the other members
+    forced_entries: tuple[Entry, ...]
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The key by which logs are ordered from oldest to newest."""
+        return self.last_term, self.last_index
+
+
+async def open_survivor(world: World, config: MemberConfig, resources: ExitStack) -> Survivor:
+    """Read the data directory of a stopped member, and keep it locked until ``resources`` is closed.
+
+    Like a start, this removes a torn tail from the WAL and may bring the backend up to date.
+
+    Raises:
+        ForceNewClusterError: The directory has no data, or its own log has removed the member.
+        DirectoryLocked: The member is running.
+        Corruption, OSError: The data is damaged or unreadable.
+        UnsupportedFormat, CannotApply: The data needs another build.
+    """
+    data_dir = config.data_dir
+    disk = world.disk
+    check_directory(disk, data_dir, config.wal_directory)
+    member_dir = posixpath.join(data_dir, "member")
+    if disk.exists(f"{member_dir}/snap/db") and not disk.exists(f"{member_dir}/backend"):
+        raise ForceNewClusterError("the data has etcd's format; start the member with --force-new-cluster")
+    identity = identity_on_disk(world, config.wal_directory)
+    if identity is None:
+        raise ForceNewClusterError(f"there is no WAL in {config.wal_directory}")
+    storage, log = await Storage.open(
+        world,
+        data_dir,
+        identity,
+        directory=config.wal_directory,
+        segment_bytes=config.wal_segment_bytes,
+        window_bytes=REPLAY_BYTES,
+    )
+    resources.callback(storage.close)
+    with closing(Committer(world, data_dir, storage, committer_config(config))) as committer:
+        hard_state, entries, _ = await load_log(world, storage, log, committer)
+        applied = committer.meta.configuration if committer.meta.index else None
+        machine = committer.machine
+        for entry in entries:  # only in memory, because nothing commits the backend afterward
+            if entry.index > machine.applied_index:
+                machine.apply(entry)
+    if not machine.applied_index:
+        raise ForceNewClusterError("the member has not received any data from its cluster")
+    forced_state, forced_entries = force_new_cluster(
+        identity.member_id, hard_state, entries, applied, config.own_peer_urls
+    )
+    exclusion = read_exclusion(world, data_dir)
+    is_excluded = exclusion is not None and exclusion.cause != Cause.MISSING_DATA
+    return Survivor(
+        data_dir=data_dir,
+        identity=identity,
+        last_term=machine.applied_term,
+        last_index=machine.applied_index,
+        revision=machine.store.revision,
+        members=machine.members.all(),
+        exclusion=exclusion.message if exclusion and is_excluded else "",
+        storage=storage,
+        forced_state=forced_state,
+        forced_entries=forced_entries,
+    )
+
+
+async def open_survivors(world: World, configs: Sequence[MemberConfig], resources: ExitStack) -> Survey:
+    """Open several data directories with ``open_survivor``, and skip those that are damaged or empty.
+
+    Raises:
+        RecoveryRejected: No directory is usable, or they belong to different clusters.
+        DirectoryLocked, OSError, UnsupportedFormat, CannotApply: As for ``open_survivor``.
+    """
+    survivors: list[Survivor] = []
+    skipped: list[str] = []
+    for config in configs:
+        try:
+            survivors.append(await open_survivor(world, config, resources))
+        except (ForceNewClusterError, Corruption) as error:
+            skipped.append(f"{config.data_dir} cannot be used: {error}.")
+    if not survivors:
+        advice = 'If no other member has data, restore a snapshot (runbook "Restore after a disaster").'
+        raise RecoveryRejected("\n".join([*skipped, advice]))
+    if len({survivor.identity.cluster_id for survivor in survivors}) > 1:
+        clusters = [f"{survivor.data_dir}: {survivor.identity.cluster_id:x}" for survivor in survivors]
+        raise RecoveryRejected(f"the directories belong to different clusters ({', '.join(clusters)})")
+    return Survey(survivors, skipped)
+
+
+@dataclass(slots=True)
+class Survey:
+    """The survivors of one cluster. Call ``ask_peers`` and ``check`` before ``recover``."""
+
+    survivors: Sequence[Survivor]  # at least one
+    skipped: Sequence[str] = ()  # a sentence for each unusable directory
+    #: The responses of the members that run, by member ID.
+    running: dict[int, LogPosition] = field(default_factory=dict)
+    #: The TLS errors of the members that may be running, by member ID.
+    unverified: dict[int, str] = field(default_factory=dict)
+
+    @property
+    def newest(self) -> Survivor:
+        """The stopped member with the newest log. Of equal logs, one that can still start is preferred."""
+        return max(self.survivors, key=lambda survivor: (survivor.position, not survivor.exclusion))
+
+    def name_of(self, member_id: int) -> str:
+        """Return a member's name, or its ID if it has never started."""
+        names = {member.id: member.name for member in self.newest.members}
+        return names.get(member_id) or f"{member_id:x}"
+
+    async def ask_peers(self, world: World, dialer: Dialer, seconds: float, *, retry: bool = False) -> None:
+        """Query all members concurrently. One that has not responded after ``seconds`` counts as stopped.
+
+        With ``retry``, a member that refuses the connection is queried again until that time is over.
+        """
+
+        async def ask(member_id: int, url: str) -> None:
+            await self._ask(dialer, member_id, url)
+            while retry and member_id not in self.running:
+                await world.clock.sleep(_RETRY_SECONDS)
+                await self._ask(dialer, member_id, url)
+
+        with world.clock.timeout(seconds):
+            async with trio.open_nursery() as nursery:
+                for member in self.newest.members:
+                    for url in member.peer_urls:
+                        nursery.start_soon(ask, member.id, url)
+
+    async def _ask(self, dialer: Dialer, member_id: int, url: str) -> None:
+        try:
+            response = await http_request(dialer, url, LOG_POSITION_PATH)
+            position = msgspec.json.decode(response.body, type=LogPosition)
+        except _HANDSHAKE_ERRORS as error:
+            if read_url(url).secure:
+                self.unverified[member_id] = f"{url}: {error}"
+        except (OSError, ValueError, msgspec.MsgspecError, trio.ClosedResourceError):
+            pass  # the member is down, or another program has its address
+        else:
+            if position.cluster_id == self.newest.identity.cluster_id:
+                self.running[position.member_id] = position
+
+    def table(self) -> list[str]:
+        """Return the lines that show the data of each member."""
+        rows: list[tuple[str, object, object, object, str]] = []
+        reached_ids = set(self.running)
+        for survivor in self.survivors:
+            name = self.name_of(survivor.identity.member_id)
+            rows.append((name, survivor.last_term, survivor.last_index, survivor.revision, survivor.data_dir))
+            reached_ids.add(survivor.identity.member_id)
+        for member_id, peer in self.running.items():
+            rows.append((self.name_of(member_id), peer.last_term, peer.last_index, peer.revision, "running"))
+        for member in self.newest.members:
+            if member.id not in reached_ids:
+                rows.append((self.name_of(member.id), "?", "?", "?", "not reached"))
+        rows.sort(key=lambda row: row[0])
+        rows.insert(0, ("member", "term", "index", "revision", "data"))
+        width = max(len(row[0]) for row in rows)
+        lines = [
+            f"{name:<{width}}  {term!s:>4}  {index!s:>10}  {revision!s:>10}  {data}"
+            for name, term, index, revision, data in rows
+        ]
+        return [*lines, *self.skipped]
+
+    def check(self) -> None:
+        """Raise ``RecoveryRejected`` unless the quorum is lost and no running member has newer data."""
+        own_id = self.newest.identity.member_id
+        own_name = self.name_of(own_id)
+        for member_id, peer in sorted(self.running.items()):
+            name = self.name_of(member_id)
+            if peer.has_leader:
+                raise RecoveryRejected(
+                    f"the cluster still has a quorum: {name} is running and has a leader. Start {own_name} "
+                    'as usual, or follow the runbook "Replace a dead member"'
+                )
+            if own_id in peer.removed_ids:
+                raise RecoveryRejected(f"{name} reports that {own_name} was removed. Recover {name} instead")
+        self._check_quorum_is_lost()
+        if self.running:
+            peer = max(self.running.values(), key=lambda peer: (peer.last_term, peer.last_index))
+            if (peer.last_term, peer.last_index) > self.newest.position:
+                name = self.name_of(peer.member_id)
+                raise RecoveryRejected(
+                    f"{name} has the newest data. Stop {name}, and recover it instead of {own_name}"
+                )
+        for member_id, error in sorted(self.unverified.items()):
+            if member_id not in self.running:
+                raise RecoveryRejected(
+                    f"{self.name_of(member_id)} may be running, but the TLS connection failed ({error}). "
+                    "Pass the peer certificates to 'tercetutl recover' with --cacert, --cert and --key"
+                )
+
+    def _check_quorum_is_lost(self) -> None:
+        voter_ids = {member.id for member in self.newest.members if not member.is_learner}
+        if voter_ids == {self.newest.identity.member_id}:
+            return  # an interrupted recovery may be repeated
+        startable_ids = {survivor.identity.member_id for survivor in self.survivors if not survivor.exclusion}
+        left_ids = voter_ids & (startable_ids | self.running.keys())
+        if len(left_ids) > len(voter_ids) // 2:
+            names = ", ".join(sorted(map(self.name_of, left_ids)))
+            raise RecoveryRejected(
+                f"the cluster still has a quorum: {len(left_ids)} of {len(voter_ids)} voters have their data "
+                f"({names}). Start them as usual, which loses no write"
+            )
+
+    def consequences(self) -> list[str]:
+        """Return the sentences that name the newest survivor, and what a recovery from it may lose."""
+        newest = self.newest
+        name = self.name_of(newest.identity.member_id)
+        lines = [
+            f"{name} has the newest data of the survivors: revision {newest.revision}.",
+            f"May be lost: any change that only the other members had, such as writes after revision "
+            f"{newest.revision}. Those revisions will be used again, so restart the programs that watch keys "
+            "or hold locks.",
+        ]
+        if newest.exclusion:
+            lines.append(
+                f"Warning: a snapshot may be better, because {name} stopped with: {newest.exclusion}."
+            )
+        return lines
+
+    async def recover(self, world: World) -> None:
+        """Make the newest survivor the only member. After ``StorageFailed`` or ``OSError``, repeat it."""
+        newest = self.newest
+        await newest.storage.append(newest.forced_state, newest.forced_entries)
+        clear_exclusion(world, newest.data_dir)
