@@ -18,6 +18,8 @@ from enum import StrEnum
 
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 
+from .quorum_advice import LOST_QUORUM_ADVICE
+
 __all__ = ["Health", "State", "assess"]
 
 
@@ -55,6 +57,7 @@ def assess(
     voters: Collection[int],
     reports: Iterable[MemberReport],
     stopped: Collection[int] = (),
+    advice: str = LOST_QUORUM_ADVICE,
 ) -> Health:
     """Return the health of a cluster.
 
@@ -63,8 +66,9 @@ def assess(
         voters: The IDs of the voters, as far as the observer knows. A report's list takes precedence.
         reports: Those that the observer has just fetched. If a member has several, the last one is used.
         stopped: The members that the observer knows not to be running.
+        advice: The clause that ends the summary if the quorum is lost.
     """
-    return _Assessment(names, voters, reports, stopped).health()
+    return _Assessment(names, voters, reports, stopped, advice).health()
 
 
 class _Assessment:
@@ -76,9 +80,11 @@ class _Assessment:
         voters: Collection[int],
         reports: Iterable[MemberReport],
         stopped: Collection[int],
+        advice: str,
     ) -> None:
         self._names = names
         self._stopped = stopped
+        self._advice = advice
         by_member = {report.member_id: report for report in reports}
         # An isolated member has an old membership and old alarms.
         self._newest = max(by_member.values(), key=lambda r: r.applied_index, default=MemberReport())
@@ -192,6 +198,8 @@ class _Assessment:
                 summary = f"Quorum lost: {shortage}. Writes are unavailable."
         if absent:
             summary += f" {self._enumerate(absent)} {'does' if len(absent) == 1 else 'do'} not respond."
+        if state != State.NO_LEADER:
+            summary += f" Restart or reconnect the voters; {self._advice}."
         return Health(state, -1, summary, 0, problems)
 
     def _may_elect(self, voters: Collection[int]) -> bool:

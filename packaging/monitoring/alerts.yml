@@ -14,8 +14,8 @@ groups:
           summary: "No member sees a working quorum; writes are unavailable."
           description: >-
             `tercet top` shows the cause. Restart the failed members, and check their logs, disks and network.
-            Acknowledged writes are safe. Restore a snapshot only if a majority is permanently lost (runbook "Restore
-            after a disaster").
+            Acknowledged writes are safe. Only if a majority is permanently lost, run `tercetutl recover` on a
+            survivor (runbook "Recover from a lost quorum").
 
       - alert: TercetNoLeader
         expr: etcd_server_has_leader{job="tercet"} == 0
@@ -35,7 +35,8 @@ groups:
           summary: "{{ $labels.instance }} is down."
           description: >-
             Fault tolerance is reduced; check it with `tercet top`. If the process is running, check its log.
-            Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member".
+            Otherwise restart it. If its host or disk is lost, follow the runbook "Replace a dead member", or
+            "Recover from a lost quorum" if a majority is lost.
 
       - alert: TercetVoterDoesNotCount
         expr: max by (job, member) (tercet_cluster_voter_counts{job="tercet"}) == 0

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -230,6 +231,39 @@ def try_remove(port: int, body: bytes) -> bool:
     except urllib.error.HTTPError as error:
         error.close()
         return False
+
+
+def test_suggested_commands_recover_from_the_loss_of_two_data_directories(tmp_path: Path, port: int) -> None:
+    launcher = Launcher(tmp_path, port)
+
+    def run(command: str) -> tuple[int, str]:
+        done = subprocess.run(command.split(), capture_output=True, text=True, timeout=TIMEOUT)
+        return done.returncode, done.stdout
+
+    try:
+        template = wait_for_output(launcher, r"  (.* kill n3 .*)").replace("kill n3", "{}")
+        status, output = run(template.format("recover"))
+        assert status == 1 and "still has a quorum" in output
+        members = members_of(port)
+        for name in ("n2", "n3"):
+            assert run(template.format(f"kill {name}"))[0] == 0
+        status, output = run(template.format("recover"))
+        assert status == 1 and "3 of 3 voters have their data" in output
+
+        for name in ("n2", "n3"):
+            shutil.rmtree(tmp_path / "tercet-data" / name)
+        status, advice = run(template.format("start n2"))
+        assert status == 1 and "replace" not in advice.replace(str(tmp_path), "")
+        status, output = run(advice.partition("Recover from the newest data: ")[2])
+        assert status == 0 and "n1 has the newest data" in output and "May be lost" in output
+        assert members_of(port) == {"n1": members["n1"]}
+        assert run(re.findall("Add a new n2: (.*)", output)[0])[0] == 0
+
+        assert run(template.format("kill n2"))[0] == 0
+        status, output = run(template.format("replace n2"))
+        assert status == 1 and "cannot be replaced without a quorum" in output and " recover " in output
+    finally:
+        assert launcher.stop() == 0
 
 
 def test_subcommand_fails_when_no_cluster_is_running(tmp_path: Path) -> None:

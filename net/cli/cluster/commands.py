@@ -1,7 +1,7 @@
 """``tercet cluster``: run a local cluster with one process per member.
 
 All data lives in one directory and survives restarts. Ctrl-C shuts the members down gracefully. The ``kill``,
-``pause``, ``start`` and ``replace`` subcommands inject and repair failures from another shell.
+``pause``, ``start``, ``replace`` and ``recover`` subcommands inject and repair failures from another shell.
 """
 
 from __future__ import annotations
@@ -235,7 +235,7 @@ def _send_command(context: click.Context, action: str, name: str, data_dir: Path
 
 
 def _add_command(action: str, text: str) -> None:
-    """Register a subcommand. All except ``status`` take a member name."""
+    """Register a subcommand. All except ``status`` and ``recover`` take a member name."""
 
     @click.option("--data-dir", default=None, type=click.Path(path_type=Path),
                   help="Data directory of the cluster.")  # fmt: skip
@@ -245,7 +245,7 @@ def _add_command(action: str, text: str) -> None:
             user += ":" + read_password(user)
         _send_command(context, action, name, data_dir, user)
 
-    if action != "status":
+    if action not in ("status", "recover"):
         call = click.argument("name")(call)
     if action == "replace":
         call = click.option("--user", default="", metavar="NAME[:PASSWORD]",
@@ -258,6 +258,7 @@ for _action, _text in {
     "pause": "Pause member NAME with SIGSTOP; its connections stay open.",
     "start": "Restart member NAME, or resume it if it is paused.",
     "replace": "Replace member NAME with a new member; deletes its data.",
+    "recover": "After the loss of most members' data, make the newest survivor the only member.",
     "status": "Show the members, the leader and the fault tolerance; exit with 1 if writes are unavailable.",
 }.items():
     _add_command(_action, _text)

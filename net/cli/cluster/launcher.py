@@ -10,15 +10,21 @@ import math
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
 import trio
 from google.protobuf.json_format import ParseDict
 
+from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport
 from tercet.net.common.cluster_health import Health, State, assess
+from tercet.net.config import MemberConfig
+from tercet.net.dial import Dialer
+from tercet.net.real.client_world import client_world
+from tercet.net.startup.survivors import open_survivors
 
 from .layout import ClusterLayout, command_line
 from .member_process import Json, MemberProcess, request_json
@@ -87,10 +93,25 @@ class Launcher:
                 self._echo(self._missing_data_message(member))
 
     def _missing_data_message(self, member: MemberProcess) -> str:
-        name = member.plan.name
         return (
-            f"{name} was not started, because its data is not in {member.plan.data_dir}. Unless it is "
-            f"running elsewhere, replace it: {self._format_command(f'replace {name}')}"
+            f"{member.plan.name} was not started, because its data is not in {member.plan.data_dir}. Unless "
+            f"it is running elsewhere, {self._repair_advice(member)}"
+        )
+
+    def _repair_advice(self, lost: MemberProcess) -> str:
+        """Return the clause that names the next step if a member's data is unusable."""
+        voters = [row.get("name", "") for row in self._listed if not row.get("isLearner")]
+        voters = voters or list(self.members)
+        usable = [
+            name
+            for name, member in self.members.items()
+            if name in voters and member is not lost and member.plan.has_data and (member.status or 0) <= 0
+        ]
+        if len(usable) > len(voters) // 2:
+            return f"replace it: {self._format_command(f'replace {lost.plan.name}')}"
+        return (
+            f"the quorum is lost, because at most {len(usable)} of {len(voters)} voters can run. Recover "
+            f"from the newest data: {self._format_command('recover')}"
         )
 
     def stop_all(self) -> None:
@@ -198,12 +219,13 @@ class Launcher:
             names = dict(enumerate(self.members, start=1))
             voters = list(names)
             stopped = [voter for voter in voters if not self.members[names[voter]].is_running()]
-        return assess(names, voters, reports, stopped)
+        advice = f"if a majority has lost its data, run `{self._format_command('recover')}`"
+        return assess(names, voters, reports, stopped, advice)
 
     # ---- one member
 
     async def execute(self, action: str, name: str, report: Report, user: str = "") -> None:
-        """Kill, pause, start or replace a member, reporting to ``report``. Raises ``LauncherError``.
+        """Execute a subcommand on the member ``name``, reporting to ``report``. Raises ``LauncherError``.
 
         ``user`` is the NAME:PASSWORD of a user allowed to change the membership, or "" if auth is disabled.
         """
@@ -213,6 +235,10 @@ class Launcher:
             if not health.accepts_writes:
                 raise LauncherError(health.summary)
             report(health.summary)
+            return
+        if action == "recover":
+            async with self._changing:
+                await self._recover(report)
             return
         if action == "replace" and name in self._vacant:
             self.members[name] = MemberProcess(self._vacant.pop(name))
@@ -255,6 +281,7 @@ class Launcher:
             await self._require_free_port(member)
             member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
+            self._listed = await self._list() or self._listed
             raise LauncherError(self._missing_data_message(member))
         await self._wait_started(member)
         await self._broadcast(f"{name} is running again. {await self._quorum_status(name)}", report)
@@ -273,11 +300,11 @@ class Launcher:
         # A member that was removed while it was down exits only when it contacts the others.
         await _poll_while_running(member, _knows_leader, LEADER_SECONDS)
         if member.status is not None:
-            replace = self._format_command(f"replace {name}")
+            self._listed = await self._list() or self._listed
             raise LauncherError(
                 f"{name} failed to start. {describe_exit(name, member.status, member.exit_reason())}\n"
                 f"  Its log is {member.log_path}\n"
-                f"  If its data is damaged or it was removed, replace it: {replace}"
+                f"  If its data is damaged or it was removed, {self._repair_advice(member)}"
             )
         if not in_time:
             raise LauncherError(f"{name} has not responded in {CHANGE_SECONDS:.0f} s; see {member.log_path}")
@@ -288,6 +315,9 @@ class Launcher:
         listed = await self._list()
         if listed is None:
             raise LauncherError("no member is responding; start one before replacing a member")
+        health = await self._settled_health()
+        if health.state in (State.QUORUM_LOST, State.OUT_OF_REACH):
+            raise LauncherError(f"{name} cannot be replaced without a quorum. {health.summary}")
         change = partial(self._change, member, report, await self._login(user))
         # After a failed replacement, the learner has a peer URL but no name.
         known = next(
@@ -308,6 +338,45 @@ class Launcher:
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
         message = f"{name} was replaced by a new member."
         await self._broadcast(f"{message} {await self._quorum_status(name)}", report)
+
+    async def _recover(self, report: Report) -> None:
+        """Stop all members, make the one with the newest data the only member, and start it."""
+        health = await self._settled_health()
+        if health.leader:
+            raise LauncherError(f"the cluster still has a quorum, so it needs no recovery. {health.summary}")
+        stopped = [member for member in self.members.values() if member.has_process()]
+        for member in stopped:
+            member.exit_reported = True
+            member.stop()
+            await trio.to_thread.run_sync(member.wait)
+        try:
+            survivor = await self._recover_newest(report)
+        except (TercetError, OSError) as error:
+            for member in stopped:
+                member.start([*command_line(member.plan, self._urls()), *self._flags])
+            raise LauncherError(str(error)) from None
+        survivor.start([*command_line(survivor.plan, self._urls()), *self._flags])
+        await self._wait_started(survivor)
+        name = survivor.plan.name
+        lines = [f"Recovered: {name} is now the only member. {await self._quorum_status(name)}"]
+        for other in self.members:
+            if other != name:
+                lines.append(f"  Add a new {other}: {self._format_command(f'replace {other}')}")
+        await self._broadcast("\n".join(lines), report)
+
+    async def _recover_newest(self, report: Report) -> MemberProcess:
+        """Do what ``tercetutl recover`` does with all data directories, and return the chosen member."""
+        world = client_world("cluster")
+        by_directory = {str(member.plan.data_dir): member for member in self.members.values()}
+        with ExitStack() as resources:
+            configs = [MemberConfig(data_dir=directory) for directory in by_directory]
+            survey = await open_survivors(world, configs, resources)
+            await survey.ask_peers(world, Dialer(world), LIST_SECONDS)  # one may run elsewhere
+            report("\n".join(survey.table()))
+            survey.check()
+            report("\n".join(survey.consequences()))
+            await survey.recover(world)
+        return by_directory[survey.newest.data_dir]
 
     def _require_process(self, member: MemberProcess) -> None:
         if not member.has_process():
@@ -373,7 +442,8 @@ class Launcher:
                     report(f"waiting: {reason}")
             if trio.current_time() > deadline:
                 raise LauncherError(
-                    f"membership change timed out after {CHANGE_SECONDS:.0f} s: {last_reason}"
+                    f"membership change timed out after {CHANGE_SECONDS:.0f} s: {last_reason}. "
+                    f"{await self._quorum_status()}"
                 )
             await trio.sleep(POLL_SECONDS)
 

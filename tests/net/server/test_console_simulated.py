@@ -60,6 +60,7 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
         sim.kill(leader)
         view = await cluster_status(sim, first)
         assert view["summary"].startswith("Quorum lost: 1 of 3 voters up")
+        assert "tercetutl recover" in view["summary"]
 
     in_cluster(test, enable_ui=True)
 

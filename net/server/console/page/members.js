@@ -98,7 +98,9 @@ function memberCard(member, status) {
   const role = roleOf(member, status);
   const badge = h("span", { class: `badge ${role}` }, role === "leader" ? "♛ leader" : role);
   const here = member.id === status.responder && h("span", { class: "here" }, "serves this page");
-  const advice = "This member is unreachable. If it does not recover, check its log and replace it.";
+  const advice = status.leader
+    ? "This member is unreachable. If it does not recover, check its log and replace it."
+    : "This member is unreachable. Check its log and restart it. Without a quorum, it cannot be replaced.";
   const problem = status.leader && member.problem && `This voter does not count: it ${member.problem}.`;
   const alarms = member.alarms.map((alarm) =>
     h("p", { class: "alarm" }, h("b", {}, alarm), " ", ALARMS[alarm]),
