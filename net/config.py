@@ -118,6 +118,7 @@ class MemberConfig:
     auto_defrag: bool = True  # defragment when much of the backend is reclaimable
     stop_grpc_service_on_defrag: bool = False  # report it in gRPC health checks
     bootstrap_defrag_threshold_megabytes: int = 0  # reclaimable MB that trigger it; 0: never
+    clock_check_time: float = 30.0  # seconds between comparisons of the wall clocks; 0: none. It has no flag
     downgrade_check_time: float = 5.0  # seconds between member version checks; > 0
     max_learners: int = 1  # enforced when this member adds a learner
     auto_promote: bool = False  # as a learner, request the promotion after a period of good health

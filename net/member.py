@@ -26,6 +26,7 @@ from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
 
 from .background.apply_version import ApplyVersionMonitor
+from .background.clock_check import ClockCheck
 from .background.compactor import Compactor
 from .background.corruption_check import CorruptionCheck
 from .background.version_monitor import VersionMonitor
@@ -286,6 +287,7 @@ class _Member:
         self._versions = VersionMonitor(
             world, node, peer_calls, config.reported_version, config.downgrade_check_time
         )
+        self._clock_check = ClockCheck(world, node, peer_calls, config.clock_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, peer_calls, config.max_apply_version)
         self._promoter = AutoPromoter(world, node, peer_calls, config.election_timeout_ms / 1000)
         self._corruption = CorruptionCheck(
@@ -469,6 +471,8 @@ class _Member:
                     nursery.start_soon(self._v2.run)
                     nursery.start_soon(self._versions.run)
                     nursery.start_soon(self._apply_version.run)
+                    if self._config.clock_check_time:
+                        nursery.start_soon(self._clock_check.run)
                     nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
                     peers, evict = self._peer_server.serve, self._peer_server.drop_unadmitted
                     for listener in listeners.peer:

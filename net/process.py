@@ -10,8 +10,10 @@ from __future__ import annotations
 import gc
 import os
 import platform
+import shlex
 import signal
 import socket
+import stat
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -129,6 +131,7 @@ def _run(
     for warning in startup.warnings:
         world.probe.log("warn", warning)
     _warn_about_pure_python(world.probe)
+    _warn_about_permissions(world.probe, config)
     try:
         return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
@@ -147,6 +150,20 @@ def _run(
     except BaseException:
         flush_logs()  # so that the traceback comes last
         raise
+
+
+def _warn_about_permissions(probe: Probe, config: MemberConfig) -> None:
+    """Warn about a directory that other users may access. The member creates a missing one with mode 700."""
+    for directory in filter(None, (config.data_dir, config.wal_dir)):
+        try:
+            mode = os.stat(directory).st_mode
+        except OSError:
+            continue
+        if stat.S_ISDIR(mode) and mode & (stat.S_IRWXG | stat.S_IRWXO):
+            probe.log(
+                "warn", "check file permission: other users have access to a directory of this member",
+                mode=stat.filemode(mode), remedy=f"chmod 700 {shlex.quote(directory)}",
+            )  # fmt: skip
 
 
 def _warn_about_pure_python(probe: Probe) -> None:

@@ -170,6 +170,7 @@ class Cluster:
             log_level="warn",
             seed=stream(self.sim.seed, "member", name).getrandbits(63),
             **{
+                "clock_check_time": 0.0,  # it only logs, and the clock faults are known
                 **self._options,
                 **(self._upgrade if self.upgrading else {}),
                 **self.options_of.get(name, {}),

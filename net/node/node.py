@@ -72,6 +72,7 @@ from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalB
 from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
 from .read_index import ReadIndexQueue
+from .warnings import NodeWarnings
 
 __all__ = ["Limits", "MemberView", "Node"]
 
@@ -189,6 +190,7 @@ class Node:
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, limits.peer_timeout)
         self.backlog = Backlog(state, limits.peer_timeout)
         self.pace = PaceMonitor(state, limits.peer_timeout)
+        self._warnings = NodeWarnings(world)
         self._installer = SnapshotInstaller(world.clock, self._persister)
 
         self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock
@@ -740,6 +742,8 @@ class Node:
             lag.observe(max(0.0, now - due))
             if now - due > self._tick_seconds and self.role == Role.LEADER:
                 self._world.probe.count("etcd_server_heartbeat_send_failures_total")
+                if len(self._state.configuration.members) > 1:
+                    self._warnings.on_late_heartbeat(now - due, self._tick_seconds)
             due += self._tick_seconds
             if due <= now:  # more than one tick late: drop the missed ticks
                 due = now + self._tick_seconds
@@ -782,6 +786,7 @@ class Node:
             )
         self.failed_proposals += self._pending.expire(now, error)
         self._reads.sweep(now, error)
+        self._warnings.check_reads(self._reads, self.leader_id)
         proposals.sweep(now)
 
     def _timeout_error(self, began: float) -> RpcError:
@@ -813,6 +818,11 @@ class Node:
                 self.leader_changes += 1
             self._reads.leader_changed()
             self._proposals.held = False
+        # A leader steps down within its term for only two reasons: CheckQuorum, and its own removal.
+        has_stepped_down = self.role == Role.LEADER and soft_state.role != Role.LEADER
+        is_same_term = soft_state.current_term == self.term
+        if has_stepped_down and is_same_term and self.member_id in self._state.configuration.voters:
+            self._warnings.on_lost_quorum(self.term)
         self.role = soft_state.role
         self.leader_id = soft_state.leader_id
         self.term = soft_state.current_term

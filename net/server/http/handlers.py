@@ -18,6 +18,7 @@ from tercet.net.node.node import Node
 from tercet.net.peers.log_position import LOG_POSITION_PATH, log_position
 from tercet.net.response_memory import Account, Reservation
 from tercet.net.telemetry.metrics import CONTENT_TYPE, Metrics
+from tercet.net.telemetry.repeated_warning import RepeatedWarning
 from tercet.net.world import World
 
 from ...call import Methods
@@ -147,6 +148,7 @@ class Handlers:
         self._v2 = v2
         self.config = config
         self._health = HealthChecks(node, gate)
+        self._failed_checks = {name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)}
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.handle
         self._scrapes = 0  # in flight
@@ -231,6 +233,7 @@ class Handlers:
         reason = await self._health.health(world, serializable=serializable, exclude=exclude)
         world.probe.count("etcd_server_health_failures" if reason else "etcd_server_health_success")
         if reason:
+            self._failed_checks["health"].log(world, path="/health", reason=reason)
             return plain_error(503, health_body(self.config, reason, is_healthy=False))
         warning = "" if "MACHINES" in exclude else self._health.warning()
         body = health_body(self.config, warning, is_healthy=True)
@@ -245,13 +248,15 @@ class Handlers:
                 return plain_error(404, "404 page not found")
             names = [only]
         lines: list[str] = []
-        failed = False
+        failures: list[str] = []
         for name in names:
             reason = await self._health.run(world, endpoint, name)
-            failed = failed or bool(reason)
+            if reason:
+                failures.append(f"{name}: {reason}")
             self._count_check(world, endpoint, name, healthy=not reason)
             lines.append(f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok")
-        if failed:
+        if failures:
+            self._failed_checks[endpoint].log(world, path=f"/{endpoint}", reason="; ".join(failures))
             return plain_error(503, "\n".join([*lines, ""]))
         if "verbose" in request.query:
             lines.append("ok")

@@ -1,0 +1,72 @@
+"""Warn if a member's wall clock differs from the leader's, as etcd's prober does.
+
+Raft and leases do not use the wall clock. The expiry of JWTs and certificates does, and so do the times in
+the logs, by which an operator orders the events of several members.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.node.node import Node
+from tercet.net.node.peer_calls import PeerCalls
+
+from ..world import World
+
+__all__ = ["DIFFERENCE_SECONDS_MAX", "ClockCheck"]
+
+_METHOD: Final = "wall_clock"
+#: A larger difference between two wall clocks is logged.
+DIFFERENCE_SECONDS_MAX: Final = 1.0  # Fixed: as in etcd. The round trip does not count toward it.
+
+
+class ClockCheck:
+    """Reports this member's wall clock, and polls those of the others while this member is the leader.
+
+    Args:
+        seconds: The polling interval, which also limits the rate of the warnings.
+    """
+
+    def __init__(self, world: World, node: Node, peer_calls: PeerCalls, seconds: float) -> None:
+        self._world = world
+        self._node = node
+        self._peer_calls = peer_calls
+        self._seconds = seconds
+        peer_calls.register(_METHOD, self._serve_time)
+
+    async def run(self) -> None:
+        """Compare the clocks periodically until cancelled."""
+        while True:
+            await self._world.clock.sleep(self._seconds)
+            if not self._node.is_leader:
+                continue
+            async with trio.open_nursery() as nursery:
+                for member in self._node.members():
+                    if member.id != self._node.member_id:
+                        nursery.start_soon(self._compare, member.id)
+
+    async def _serve_time(self, payload: bytes) -> bytes:
+        return msgspec.msgpack.encode(self._world.clock.wall())
+
+    async def _compare(self, member_id: int) -> None:
+        clock = self._world.clock
+        sent_at = clock.wall()
+        try:
+            response = await self._peer_calls.call_member(
+                member_id, _METHOD, b"", self._node.limits.peer_timeout
+            )
+            theirs = msgspec.msgpack.decode(response, type=float)
+        except (RpcError, msgspec.MsgspecError):
+            return  # the transport logs an unreachable member
+        # The member read its clock at some time during the call, so a slow link proves no difference.
+        closest = min(max(theirs, sent_at), clock.wall())
+        difference = theirs - closest
+        if abs(difference) > DIFFERENCE_SECONDS_MAX:
+            self._world.probe.log(
+                "warn", "found high clock drift between this member and a peer; synchronize the clocks",
+                peer=f"{member_id:x}", offset_seconds=round(difference, 1),
+            )  # fmt: skip
