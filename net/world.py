@@ -529,6 +529,10 @@ class InlineCompute:
 class UserCall(Protocol):
     """A call of user code. It changes nothing that the member uses, so it can be abandoned at any point."""
 
+    #: If set, it receives each bug that no caller gets, such as that of a timer, after a description of its
+    #: source. A real member only logs these, and leaves this None.
+    on_unawaited_error: Callable[[str, BaseException], None] | None
+
     @property
     def name(self) -> str: ...
 

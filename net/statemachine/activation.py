@@ -45,6 +45,10 @@ class Activation(Transaction):
         """The schema that has become active. This is valid only after a successful run."""
         return self.scope.definition.active
 
+    def unawaited_source(self) -> str:
+        """As in ``Transaction``."""
+        return self.name
+
     def execute(self) -> Outcome:
         """Return the writes that make the new class active. An error of its ``upgrade`` propagates."""
         definition = self.scope.definition

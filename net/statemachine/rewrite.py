@@ -29,7 +29,7 @@ from .attempts import GIVEN_UP, Attempts, CrashSuspect, code_identity, identify_
 from .codec import encode
 from .conversion import StampedCodec, convert_json, needs_conversion
 from .definition import Definition, Function
-from .errors import MESSAGE_CHARACTERS_MAX
+from .errors import MESSAGE_CHARACTERS_MAX, is_deliberate_rejection
 from .layout import (
     EVENT_BYTES_MAX,
     EVENTS,
@@ -392,6 +392,8 @@ class RewriteBatch(Transaction):
                     error = self._describe_failure(key, data, problem)
                     position = replace(position, first_failed=(key, rows_before), error=error)
                 failure_count += 1
+                if not is_deliberate_rejection(problem):
+                    self.report_bug(problem)
             scanned += 1
 
         position = replace(
@@ -401,6 +403,10 @@ class RewriteBatch(Transaction):
             failed=position.failed + failure_count,
         )
         return Outcome(result=encode(position), writes=writes, size=written_bytes)
+
+    def unawaited_source(self) -> str:
+        """As in ``Transaction``."""
+        return f"the background conversion {self.name}"
 
     def _remaining_rows(self) -> tuple[str, Iterator[tuple[bytes, bytes]]]:
         """Return the name of the target's group, and the keys and values that the pass has yet to visit."""
@@ -498,6 +504,11 @@ class TimerCall(Transaction):
     """The command of a due timer. The leader removes the timer's row after the call."""
 
     timer: Timer | None = None
+
+    def unawaited_source(self) -> str:
+        """As in ``Transaction``."""
+        assert self.timer is not None
+        return f"the timer {self.timer.name!r} of {self.name}"
 
     def _read_arguments(self, function: Function) -> msgspec.Struct:
         """Decode the stored arguments of the timer. Convert them first if an earlier class wrote them."""

@@ -85,6 +85,7 @@ class Transaction(msgspec.Struct):
     stored_models: StoredModels = msgspec.field(default_factory=StoredModels)
     timers: dict[str, Timer | None] = {}  # those that the call has set, by name; None: cancelled
     events: list[tuple[str, str]] = []  # those that the call has emitted: the name of the class, and the JSON
+    on_unawaited_error: Callable[[str, BaseException], None] | None = None  # see ``net.world.UserCall``
 
     @property
     def name(self) -> str:
@@ -114,7 +115,19 @@ class Transaction(msgspec.Struct):
                 # Describing an exception runs user code too, such as its ``__str__``.
                 trace = f"{self.name} raised an exception that cannot be formatted"
                 failure = unexpected_failure(trace)
+            if trace:  # only a bug has a traceback
+                self.report_bug(problem)
             return Outcome(failure=failure, trace=trace)
+
+    def report_bug(self, error: BaseException) -> None:
+        """Pass an unexpected exception to ``on_unawaited_error``, unless a caller receives it."""
+        source = self.unawaited_source()
+        if source is not None and self.on_unawaited_error is not None:
+            self.on_unawaited_error(source, error)
+
+    def unawaited_source(self) -> str | None:
+        """Describe the call for a message if the member has started it. Return None if a client has."""
+        return None
 
     def execute(self) -> Outcome:
         """Run the call and return its result and its writes. Unlike ``run``, this propagates an exception."""

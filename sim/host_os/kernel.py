@@ -189,6 +189,8 @@ class Kernel(ThreadTable):
         self.due_faults: dict[str, list[Callable[[], object]]] = {}
         #: Called with the host and each record that a program logs at an enabled level.
         self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
+        #: Returns whether a frame runs the user's own code, as opposed to a library.
+        self.is_own_frame: Callable[[FrameType], bool] = lambda frame: False
         #: Called with the host and the arguments of ``report_io``.
         self.on_file_io: Callable[[str, str, str, str, tuple[str, ...]], None] = lambda *_: None
         #: The hosts on which the fault schedule has injected disk errors. Errors that the test injects
@@ -253,6 +255,10 @@ class Kernel(ThreadTable):
             return False
         if not isinstance(error, Exception | SystemExit):  # such as the exception of ``pytest.fail``
             return False
+        return self.has_had_fault()
+
+    def has_had_fault(self) -> bool:
+        """Return whether any fault has taken effect so far."""
         if self.fired_faults:
             return True
         # A stall is a preemption of up to many seconds. It acts like a pause, but is not in ``fired_faults``.

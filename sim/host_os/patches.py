@@ -41,6 +41,7 @@ from .process import (
     environment,
     finalizers,
     hashes,
+    ignored_errors,
     thread_locks,
 )
 from .stand_ins import (
@@ -619,6 +620,7 @@ def _report_unless_dead(report: Callable[[Any], object], unraisable: Any) -> Non
     """Pass the error of a finalizer to ``report``, unless it only results from the end of its process."""
     if not finalizers.is_silenced(unraisable.exc_value):
         report(unraisable)
+        ignored_errors.report("a finalizer", unraisable.exc_value)
 
 
 def _free_objects_of_run(kernel: Kernel, gc_stats_before: list[dict[str, Any]]) -> None:

@@ -39,6 +39,7 @@ from .process import (
     family,
     finalizers,
     hashes,
+    ignored_errors,
     queries,
     shutdown,
     signals,
@@ -373,6 +374,14 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "asyncio.tasks.Task": FreshValue(lambda: hashes.Task),
     "asyncio.BaseEventLoop.create_future": lambda loop: hashes.Future(loop=loop),
     "asyncio.as_completed": hashes.as_completed,
+    # The exceptions that Python only logs or stores
+    "asyncio.BaseEventLoop.default_exception_handler": ignored_errors.handle_asyncio_error,
+    "socketserver.BaseServer.handle_error": ignored_errors.handle_server_error,
+    "concurrent.futures._base.LOGGER.exception": ignored_errors.log_callback_error,
+    "concurrent.futures.Future.set_exception": ignored_errors.set_future_exception,
+    "concurrent.futures.Future._Future__get_result": ignored_errors.future_result,
+    "concurrent.futures.Future.exception": ignored_errors.future_exception,
+    "concurrent.futures.Future.cancel": ignored_errors.cancel_future,
     # Sockets
     "socket.socket.__new__": sockets.new_socket,
     "socket.socketpair": sockets.socketpair,

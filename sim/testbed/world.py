@@ -35,7 +35,7 @@ from ..host_os.fs.file_system import FileSystem, SavedFiles
 from ..host_os.isolation.watchdog import ProgramHung, RunStopped, blocked_threads
 from ..host_os.kernel import Kernel, current_process
 from ..host_os.preemption import Preempt, Preemption
-from ..host_os.process import signals
+from ..host_os.process import ignored_errors, signals
 from ..host_os.scheduler_hook import HostScheduler, Priorities
 from ..host_os.servers.programs import require_valid_servers
 from ..host_os.servers.relay import Relay, running_servers
@@ -53,7 +53,7 @@ from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_handle import FaultHandle
 from .host import CommandLine, Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
-from .own_code import own_frame, responsible_line
+from .own_code import is_own, own_frame, responsible_line
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -163,6 +163,8 @@ class SimulatedWorld:
         self._kernel = self._nemesis.kernel
 
         self._kernel.on_log = self._on_log
+        self._kernel.is_own_frame = is_own
+        self._sim.on_unawaited_error = self._fail
         self._kernel.shared_packages = tuple(shared_packages)
         self._sim.engine.describe = blocked_tasks
         seed_has_jitter = seed % 3 != 0  # two of three seeds
@@ -389,7 +391,7 @@ class SimulatedWorld:
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated. Any other error becomes its cause.
             ServerError: A real server is not installed, cannot be started, or has exited.
-            Exception: Raised by the test, or by a program that had no waiter.
+            Exception: Raised by the test, or by a program or a state machine when nobody was waiting for it.
         """
         if not self._is_generated:
             require_valid_schedule(self._schedule, seconds=self._limit)
@@ -473,6 +475,7 @@ class SimulatedWorld:
             with self._scope, self._timeline.attached_to(self._sim.engine):
                 result.append(await self._run_test(test))
         finally:
+            ignored_errors.report_unretrieved()
             self._on_test_end()
             if self._simulation.recording is not None:
                 self._simulation.recording.freeze_conditions()

@@ -78,9 +78,16 @@ def simulate_harm(harm: str, number: int) -> bool:
 
 
 class SimUserCode:
-    """The ``UserCode`` of a simulated process."""
+    """The ``UserCode`` of a simulated process. For ``on_unawaited_error``, see ``SimWorld``."""
 
-    def __init__(self, process: Process, rng: random.Random, harmful_calls: HarmfulCalls) -> None:
+    def __init__(
+        self,
+        process: Process,
+        rng: random.Random,
+        harmful_calls: HarmfulCalls,
+        on_unawaited_error: Callable[[str, BaseException], None] | None,
+    ) -> None:
+        self._on_unawaited_error = on_unawaited_error
         self.harmful_calls = harmful_calls
         self.harm: tuple[str, int] | None = None  # what the running call has passed to ``simulate_harm``
         self._process = process
@@ -96,6 +103,7 @@ class SimUserCode:
                 if is_slow and self._rng.random() < 0.5:
                     close()
                     await clock.sleep(self._rng.choice(_STOP_SECONDS))
+                call.on_unawaited_error = self._report
                 _running = call
                 outcome = call.run()
                 if _running is None:
@@ -110,6 +118,12 @@ class SimUserCode:
                     outcome = Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
         if is_slow:  # a real member polls for the end of a slow job
             await clock.sleep(_STOP_SECONDS[0])
+
+    def _report(self, source: str, error: BaseException) -> None:
+        # A killed member still unwinds, but nothing that it does takes effect. ``RunawayCall`` ends the run.
+        is_bug = self._process.alive and not isinstance(error, RunawayCall)
+        if is_bug and self._on_unawaited_error is not None:
+            self._on_unawaited_error(f"{source} on {self._process.host.name}", error)
 
     def _exit_in(self, call: UserCall, number: int) -> None:
         """End the process, and raise ``ProcessDied``."""

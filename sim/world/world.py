@@ -79,6 +79,8 @@ class SimWorld:
         self.step_recorder: Callable[[str], StepRecorder | None] | None = None
         #: Called with the host and the exception when a program fails.
         self.on_failure: Callable[[str, BaseException], None] | None = None
+        #: Receives each bug of a state machine that no caller gets, after a description of its source.
+        self.on_unawaited_error: Callable[[str, BaseException], None] | None = None
         #: Called with the host and the operation when an armed crash point fires.
         self.on_crash_point: Callable[[str, str], None] | None = None
         #: Called with the host when it starts, is killed or loses power.
@@ -153,7 +155,9 @@ class SimWorld:
             probe=SimProbe(process, step, self.failures),
             environment=self.environment,
             compute=SimCompute(clock, rng.stream("compute")),
-            user_code=SimUserCode(process, rng.stream("user code"), self.harmful_calls),
+            user_code=SimUserCode(
+                process, rng.stream("user code"), self.harmful_calls, self.on_unawaited_error
+            ),
             budget=WorkBudget(clock.monotonic),
         )
         return process

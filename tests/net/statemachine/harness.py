@@ -20,6 +20,7 @@ from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
 from tercet.net.statemachine.layout import Time
 from tercet.net.statemachine.requests import Action, Calls, Request
+from tercet.sim.testbed.world import SimulatedWorld
 
 
 class Harness:
@@ -112,3 +113,10 @@ class Harness:
     def state(self) -> dict[str, dict[bytes, bytes]]:
         """Return a copy of the rows of the fields, timers and events."""
         return {name: dict(rows) for name, rows in self.member.custom.groups.items() if name[0] != "*"}
+
+
+def world_for_broken_class(members: int, machine: type[Any]) -> SimulatedWorld:
+    """Return a world in which a member only logs the exception of an upgrade, as a real one does."""
+    world = SimulatedWorld(1, members=members, machines=[machine])
+    world._sim.on_unawaited_error = None
+    return world

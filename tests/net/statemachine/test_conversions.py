@@ -28,7 +28,7 @@ from tercet.net.statemachine.inspection import inspect
 from tercet.net.statemachine.layout import SCHEMAS
 from tercet.net.statemachine.schema import stored_schemas
 
-from .harness import Harness
+from .harness import Harness, world_for_broken_class
 
 Table: Any = tercet.Table
 
@@ -435,7 +435,7 @@ def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails(functi
             await trio.sleep(5)
             assert [await anext(events) for _ in range(2)] == [(2, paid(new(0))), (3, paid(new(7)))]
 
-    tercet.SimulatedWorld(1, members=1, machines=[first]).run(test)
+    world_for_broken_class(1, first).run(test)
 
 
 @pytest.mark.costly
@@ -458,7 +458,7 @@ def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
                 for endpoint, names in CHECKS.items():
                     assert not any([await checks.run(own, endpoint, name) for name in names])
 
-    tercet.SimulatedWorld(1, members=3, machines=[working]).run(test)
+    world_for_broken_class(3, working).run(test)
 
 
 def test_conversion_that_stops_its_members_is_given_up_until_it_changes() -> None:
@@ -513,7 +513,7 @@ def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
         await trio.sleep(25)
         assert stored_schemas(nodes["n1"].machine.custom.groups)["shop"].version == 2
 
-    tercet.SimulatedWorld(1, members=2, machines=[first]).run(test)
+    world_for_broken_class(2, first).run(test)
 
 
 def test_item_whose_conversion_fails_is_reported_without_a_nested_error() -> None:

@@ -18,6 +18,8 @@ import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.definition import definition_of
 
+from .harness import world_for_broken_class
+
 GUIDE = Path(__file__).parents[3] / "docs" / "state-machines.md"
 HOURS_8 = 8 * 3600
 
@@ -129,7 +131,7 @@ def test_version_becomes_active_with_a_majority_and_not_if_its_upgrade_fails() -
                 assert await db.call(Votes.add, str(number)) == number
                 assert (await versions(db)).active_version == active
 
-    tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
+    world_for_broken_class(3, Votes).run(test)
 
 
 def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
@@ -143,7 +145,7 @@ def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
             await world.deploy(Votes)
             assert await db.call(Votes.add, "bob") == 2
 
-    tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
+    world_for_broken_class(3, Votes).run(test)
 
 
 def test_class_that_cannot_read_the_state_fails_only_its_calls() -> None:

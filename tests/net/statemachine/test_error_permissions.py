@@ -12,6 +12,8 @@ import trio
 import tercet
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 
+from .harness import world_for_broken_class
+
 SECRET = "987654"
 
 
@@ -120,4 +122,4 @@ def test_failed_upgrade_shows_its_details_only_to_a_reader_of_the_state() -> Non
                     assert (SECRET in text) == (user == "auditor"), text
                     assert ("its activation has failed" in text) == (user == "clerk"), text
 
-    tercet.SimulatedWorld(1, members=1, machines=[Staff]).run(test)
+    world_for_broken_class(1, Staff).run(test)
