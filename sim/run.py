@@ -39,6 +39,7 @@ from .engine.stalls import interrupt_stalls
 from .faults.catalog import Schedule, generate_schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
+from .faults.health_drill import health_drill
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
 from .faults.mixed_settings import generate_settings
 from .simulation import Simulation
@@ -220,6 +221,7 @@ def run_simulation(
     knobs: Knobs | None = None,
     mixed_settings: bool = False,
     drill: bool = False,
+    checks_health: bool = False,
     until: float | None = None,
     has_failed: Callable[[], bool] | None = None,
     hypothetical: bool = True,
@@ -242,6 +244,8 @@ def run_simulation(
             for the fields in ``options``.
         drill: End a run that has no violations with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
+        checks_health: End the fault phase with ``faults.health_drill``. The schedule may have only faults
+            that begin early and last until healing, and that leave the membership unchanged.
         until: Stop at this virtual time in seconds, and skip the remaining phases. None runs them all.
         has_failed: Returns whether a client has seen an anomaly. With it, the run stops soon after its first
             anomaly or violation. With None, the faults continue, so that clients can see the consequences.
@@ -274,7 +278,7 @@ def run_simulation(
         simulation.cluster.vary = partial(generate_settings, fixed=options or {})
     if schedule is None:
         schedule = generate_schedule(seed, simulation.cluster.names, seconds, kinds)
-    run = _Run(simulation, experiment, schedule, seconds, clients)
+    run = _Run(simulation, experiment, schedule, seconds, clients, checks_health=checks_health)
 
     started = time.process_time()
     # The watchdog reports a step that does not end, and then aborts the run by raising ``_Stalled`` in it.
@@ -332,7 +336,14 @@ class _Run:
     """The phases of one run. They report their violations to the simulation."""
 
     def __init__(
-        self, simulation: Simulation, experiment: Experiment, plan: Schedule, seconds: float, clients: int
+        self,
+        simulation: Simulation,
+        experiment: Experiment,
+        plan: Schedule,
+        seconds: float,
+        clients: int,
+        *,
+        checks_health: bool,
     ) -> None:
         self.simulation = simulation
         self.sim = simulation.sim
@@ -343,6 +354,7 @@ class _Run:
         self.experiment = experiment
         self.plan = plan
         self.seconds = seconds
+        self._checks_health = checks_health
         self._contexts = [_SimClientContext(self.sim, self.cluster, n, clients) for n in range(clients)]
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
@@ -407,6 +419,8 @@ class _Run:
         self.nemesis.play(self.plan)
         await sim.sleep(self.seconds)
         self.simulation.report_crashes()
+        if self._checks_health and not self.simulation.has_failed:
+            await self._check_health()
         self.nemesis.heal()
         self._disks_done = max(sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
         failed = self.simulation.has_failed
@@ -421,6 +435,16 @@ class _Run:
         has_passed = not self.simulation.has_failed and not self.operator.atlas.violations
         if drill and has_passed and _voters(self.cluster) >= 3 and self.checkers.freeze():
             await self._drill()
+
+    async def _check_health(self) -> None:
+        """Run the health drill. The clients are paused, because their bounds do not allow for its faults."""
+        for context in self._contexts:
+            self.sim.pause(context.host)
+        if violation := await health_drill(self.cluster, self.nemesis):
+            self.simulation.report(violation)
+        self.simulation.report_crashes()
+        for context in self._contexts:
+            self.sim.resume(context.host)
 
     async def _drill(self) -> None:
         self._logs_before_drill = _logs(self.cluster)  # the errors that it provokes would mislead the reader

@@ -3,6 +3,7 @@
 Other runs check progress only after healing, so they pass if slowness stops a cluster. Here the fault leaves
 a quorum that can communicate. Requests must complete within bounds that follow from the fault
 (``workloads.progress``), and the members' buffers must stay within their limits (``sim.checkers.buffers``).
+Before the fault heals, the reported health is compared with the truth (``sim.faults.health_drill``).
 
 A bound holds only for the timers, knobs and load for which it was derived. A plan therefore stores only the
 name of its lasting fault, and the seed determines the rest, so that shrinking cannot separate them.
@@ -34,6 +35,8 @@ _BASE_SECONDS: Final = 0.5
 _ELECTION_SECONDS: Final = 1.0  # the default election timeout
 #: A leader notices the loss of its quorum within 2 timeouts, and each of 3 elections may take 2 more.
 _FAILOVER_SECONDS: Final = 8 * _ELECTION_SECONDS
+#: Longer than the fault phase of any run, including the health drill at its end.
+_UNTIL_HEALING_MS: Final = 600_000
 #: With these knobs, a few hundred kB reach the limits on a member's buffers.
 _SMALL_BUFFERS: Final[Mapping[str, int]] = MappingProxyType({
     "max_inflight_bytes": 16_000,
@@ -59,8 +62,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     """A lasting fault with everything that its bounds assume.
 
     Attributes:
-        faults: They start with the clients. ``conditions_of`` sets their durations.
-        seconds: How long they last: enough for several rounds, and for one that exceeds its bound.
+        faults: They start with the clients. ``conditions_of`` makes them last until healing.
+        seconds: How long the bounds apply: enough for several rounds, and for one that exceeds its bound.
         load: The bulk writer, or None.
         knobs: Override those of the plan.
         options: ``MemberConfig`` fields for all members.
@@ -247,8 +250,7 @@ def conditions_of(name: str, seed: int, nodes: int) -> Conditions:
     if nodes < MEMBERS_MIN:
         raise ValueError(f"a lasting fault needs at least {MEMBERS_MIN} members, got {nodes}")
     conditions = LASTING_FAULTS[name](stream(seed, "lasting/conditions"), member_names(nodes))
-    duration = round(conditions.seconds * 1000)
-    faults = tuple(msgspec.structs.replace(fault, duration=duration) for fault in conditions.faults)
+    faults = tuple(msgspec.structs.replace(fault, duration=_UNTIL_HEALING_MS) for fault in conditions.faults)
     return msgspec.structs.replace(conditions, faults=faults)
 
 

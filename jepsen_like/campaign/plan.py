@@ -246,6 +246,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
             hypothetical=plan.hypothetical_checks,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
+            checks_health=conditions is not None and not plan.all_faults,
             entry_bytes=None if conditions is None else conditions.entry_bytes,
         )
     outcome, record = check_run(plan, workload, result)

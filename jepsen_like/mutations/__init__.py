@@ -14,6 +14,7 @@ from . import (
     corruption_check,
     deferred_work,
     drivers,
+    health,
     lease_auth,
     liveness,
     locks,
@@ -39,7 +40,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness, shared_limits, slowness, bridges,
+        deferred_work, liveness, shared_limits, slowness, bridges, health,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

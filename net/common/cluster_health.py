@@ -1,7 +1,7 @@
 """Decide a cluster's health from its members' reports. ``assess`` is a pure function.
 
 ``tercet top``, ``tercet cluster``, the console and the metrics behind the alerts all show its result, and
-``sim.checkers.health`` compares that result with the truth.
+``sim.faults.health_drill`` compares that result with the truth.
 
 A voter *counts* if it responds, is in contact with the current leader, keeps up, and is connected to all
 other voters that count. The cluster tolerates as many failures as it has such voters beyond a quorum. The
@@ -32,7 +32,7 @@ class State(StrEnum):
     STALLED = "stalled"  # the leader is in contact with a quorum, but commits nothing
     NO_LEADER = "no_leader"  # a quorum may be connected, but follows no leader
     QUORUM_LOST = "quorum_lost"  # no quorum is connected
-    OUT_OF_REACH = "out_of_reach"  # like QUORUM_LOST, unless the voters that did not respond have a quorum
+    OUT_OF_REACH = "out_of_reach"  # writes are unavailable, unless voters that did not respond form a quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class _Assessment:
         current = max(with_leader, key=lambda report: report.term, default=MemberReport())
         in_contact = [voter for voter in self._reports if self._is_in_contact(voter, current)]
         if len(in_contact) < self._quorum:
-            return self._without_leader()
+            return self._without_leader(current.leader)
         leader = current.leader
         leader_report = self._reports.get(leader, MemberReport())
         problems = {voter: self._problem(voter, in_contact, leader_report) for voter in self._voters}
@@ -176,15 +176,20 @@ class _Assessment:
                 return
             problems[worst] = f"is not connected to {self._enumerate(missing[worst])}"
 
-    def _without_leader(self) -> Health:
-        """Return the health of a cluster in which no quorum is known to follow a leader."""
+    def _without_leader(self, named_leader: int) -> Health:
+        """Return the health if no quorum is known to follow a leader. A minority may name one (0: none)."""
         responding = list(self._reports)
         absent = [voter for voter in self._voters if voter not in self._reports]
         problems = dict.fromkeys(responding, "has no leader") | dict.fromkeys(absent, "does not respond")
         up = f"{len(responding)} of {len(self._voters)} voters up"
-        if self._may_elect(responding):
+        has_quorum = self._may_elect(responding)
+        if has_quorum:
             state = State.NO_LEADER
             summary = f"No leader: {up}. Writes are unavailable until they elect one."
+            # In a chain of five voters, an observer at one end does not reach the quorum at the other.
+            if named_leader and absent:
+                state = State.OUT_OF_REACH
+                summary = f"No leader: {up}. Writes are unavailable, unless a quorum is out of reach."
         else:
             shortage = f"{up}, {self._quorum} needed"
             if len(responding) >= self._quorum:
@@ -198,7 +203,7 @@ class _Assessment:
                 summary = f"Quorum lost: {shortage}. Writes are unavailable."
         if absent:
             summary += f" {self._enumerate(absent)} {'does' if len(absent) == 1 else 'do'} not respond."
-        if state != State.NO_LEADER:
+        if not has_quorum:
             summary += f" Restart or reconnect the voters; {self._advice}."
         return Health(state, -1, summary, 0, problems)
 

@@ -26,7 +26,7 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     assert outcome.verdict == "valid", outcome.reason
     conditions = outcome.plan.conditions
     assert conditions is not None
-    assert outcome.faults_fired.keys() == {fault.kind for fault in conditions.faults}
+    assert outcome.faults_fired.keys() >= {fault.kind for fault in conditions.faults}
     completed = {operation.f for operation in record.history.operations if operation.outcome == "ok"}
     assert completed >= {"progress.get", "progress.put", "progress.renew", "progress.event"}
 
@@ -41,6 +41,7 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
         ("members-defragment-together", "slow-copy", "no quorum defragments"),
         ("backlog-unlimited", "slow-backend", "bounded buffers"),
         ("quota-ignores-disk", "small-disk", "uncaught StorageFailed"),
+        ("health-counts-responding-voters", "blocked-direction", "true health"),
     ],
 )
 def test_planted_bug_is_found(mutation: str, name: str, violated: str) -> None:

@@ -82,6 +82,15 @@ def test_quorum_is_certainly_lost_only_if_the_absent_voters_cannot_form_one() ->
     assert health_of(survivor, report(2, leader=0, peers=[])).state is State.QUORUM_LOST
 
 
+def test_observer_at_the_end_of_a_chain_does_not_deny_a_quorum_at_the_other_end() -> None:
+    chain = (
+        report(5, 5, leader=0, peers=[4]),
+        report(4, 5, leader=0, peers=[3, 5]),
+        report(3, 5, peers=[1, 4]),
+    )
+    assert health_of(*chain).state is State.OUT_OF_REACH
+
+
 def test_alarms_and_membership_are_those_of_the_newest_state() -> None:
     alarms = ["NOSPACE", "CORRUPT", "NOSPACE"]
     blocked = health_of(*(report(member, alarms=alarms) for member in (1, 2, 3)))
