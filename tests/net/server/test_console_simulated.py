@@ -65,6 +65,22 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
     in_cluster(test, enable_ui=True)
 
 
+def test_cluster_status_of_a_follower_without_the_leader_blames_that_follower() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        follower = next(name for name in cluster.names if name != leader)
+        for link in sim.network.links([leader], [follower]):
+            link.cut += 1
+        await sim.sleep(4)
+        view = await cluster_status(sim, follower)
+        members = view["members"]
+        assert [member["name"] for member in members if member["state"] is None] == [leader]
+        assert [member["name"] for member in members if member["problem"]] == [follower]
+        assert view["tolerated_failures"] == 0
+
+    in_cluster(test, enable_ui=True)
+
+
 def test_read_status_is_current_only_with_a_quorum() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)

@@ -94,14 +94,22 @@ function memberActions(member, status, role) {
   );
 }
 
+/** Return the next step for a member that the serving member cannot reach. */
+function adviceFor(member, status) {
+  if (!status.leader) {
+    return "This member is unreachable. Check its log and restart it. Without a quorum, it cannot be replaced.";
+  }
+  if (!member.learner && !member.problem) {
+    return "This voter works, but the member that serves this page cannot reach it. Check the network between them.";
+  }
+  return "This member is unreachable. If it does not recover, check its log and replace it.";
+}
+
 function memberCard(member, status) {
   const role = roleOf(member, status);
   const badge = h("span", { class: `badge ${role}` }, role === "leader" ? "♛ leader" : role);
   const here = member.id === status.responder && h("span", { class: "here" }, "serves this page");
-  const advice = status.leader
-    ? "This member is unreachable. If it does not recover, check its log and replace it."
-    : "This member is unreachable. Check its log and restart it. Without a quorum, it cannot be replaced.";
-  const problem = status.leader && member.problem && `This voter does not count: it ${member.problem}.`;
+  const problem = status.leader && member.problem ? `This voter does not count: it ${member.problem}.` : null;
   const alarms = member.alarms.map((alarm) =>
     h("p", { class: "alarm" }, h("b", {}, alarm), " ", ALARMS[alarm]),
   );
@@ -115,8 +123,8 @@ function memberCard(member, status) {
     },
     h("header", {}, h("h3", {}, member.name || "not started yet"), badge),
     h("p", { class: "mono quiet" }, member.client_urls[0] ?? member.peer_urls[0], here),
-    member.state ? stateFacts(member, status) : h("p", {}, advice),
-    member.state && problem && h("p", { class: "alarm" }, problem),
+    member.state ? stateFacts(member, status) : h("p", {}, adviceFor(member, status)),
+    problem && h("p", { class: "alarm" }, problem),
     alarms,
     session.allowsChanges && memberActions(member, status, role),
   );
