@@ -41,6 +41,7 @@ from ..world.world import SimWorld
 from .ownership import Owner
 from .preemption import Preemptor
 from .process_state import ProcessState
+from .thread_locals import freeing_thread_locals
 from .waiting import NEVER_READY, WaitQueue, until
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -388,7 +389,7 @@ class HostThread:
         context = self._context_of_program()
 
         result = None
-        with self.kernel.hypothesis_context():
+        with self.kernel.hypothesis_context(), freeing_thread_locals():
             if self.has_preemption_enabled:
                 self.kernel.preemptor.start_preempting_in_code(self)
             # A thread that was killed before its first turn never runs the program's code.
