@@ -31,7 +31,7 @@ from .disk_errors import ERROR_OF_FAULT, FAULTS_OF_CALL, is_caused_by_disk_error
 from .durations import Durations
 from .host_thread import HostThread, ThreadTable
 from .ownership import Owner
-from .process_state import ProcessState
+from .process_state import RLIMIT_NOFILE, ProcessState
 from .waiting import WaitQueue, until
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -270,6 +270,14 @@ class Kernel(ThreadTable):
             self._singletons[kind] = kind()
         instance: T = self._singletons[kind]
         return instance
+
+    def require_free_descriptors(self, count: int = 1) -> None:
+        """Raise EMFILE if the caller has set ``RLIMIT_NOFILE``, and may not open ``count`` more."""
+        limits = self.state().limits
+        if RLIMIT_NOFILE in limits:
+            soft_limit, _ = limits[RLIMIT_NOFILE]
+            if len(self.descriptors_of(current_process())) + count > soft_limit:
+                raise os_error(errno.EMFILE)
 
     def add_descriptor(self, description: Description) -> int:
         """Return a new descriptor for ``description``."""

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ..world.host import Process
 from .nodes import Directory
@@ -18,7 +18,9 @@ from .waiting import WaitQueue
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["ExitHandler", "ProcessState"]
+__all__ = ["RLIMIT_NOFILE", "ExitHandler", "ProcessState"]
+
+RLIMIT_NOFILE: Final = 7  # the value of Linux
 
 
 class ExitHandler(NamedTuple):
@@ -46,6 +48,9 @@ class ProcessState:
         self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
         self.directory: Directory | None = None  # the working directory; None: the initial one
         self.umask = 0o022  # the permission bits that new files do not get
+        self.limits: dict[int, tuple[int, int]] = {}  # the soft and hard resource limits that it has set
+        self.niceness = 0  # from -20 to 19
+        self.affinity: frozenset[int] | None = None  # the CPUs that it may use; None: all
         self.threads: dict[threading.Thread, None] = {}  # its unfinished threads, oldest first
         self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
         self.main_has_ended = False  # the main function has ended, and its thread only shuts down
@@ -61,6 +66,8 @@ class ProcessState:
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1  # from ``signal.set_wakeup_fd``; -1 for none
         self.has_disk_error = False  # a fault has failed one of its file calls
+        self.has_lost_output = False  # it could not flush a standard stream at its exit
+        self.has_killed_itself = False  # it has sent itself the signal that has ended it
         self.runs_command = False  # it has its own modules
         self.is_starting = False  # it prepares to run the main module of a command
         self.is_logging = False  # one of its threads is in the handlers of a log record

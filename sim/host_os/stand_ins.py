@@ -40,6 +40,7 @@ from .process import (
     finalizers,
     hashes,
     ignored_errors,
+    limits,
     queries,
     shutdown,
     signals,
@@ -249,7 +250,10 @@ ADAPTERS: Final = multiprocess.ADAPTERS | gunicorn_workers.ADAPTERS
 _REASON_NEEDS_COMMAND: Final = (
     "a function shares its modules with the test; run this program as a command, such as 'python -m app'"
 )
-_REASON_REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
+_REASON_REAL_SYSTEM: Final = (
+    "it is not simulated, and would act on the real system; turn off the feature that calls it, or replace it"
+    " in a sitecustomize module on the host's PYTHONPATH"
+)
 _REASON_OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
 
 #: The stand-ins, by qualified name. Several names in one key share the stand-in. A name is skipped if the
@@ -290,18 +294,36 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "ctypes.util._findSoname_ldconfig": queries.find_shared_library,
     "ctypes.util._findLib_gcc ctypes.util._findLib_ld": _returns(None),  # as without a compiler
     "mimetypes.init": _initialize_mime_types,
-    "os.cpu_count os.process_cpu_count": _returns(queries.CPU_COUNT),
-    "os.sched_getaffinity": queries.of_process(lambda: set(range(queries.CPU_COUNT))),
-    "psutil._pslinux.Process.cpu_affinity_get": lambda process: list(range(queries.CPU_COUNT)),
+    "os.cpu_count": _returns(queries.CPU_COUNT),
     "os.sched_getscheduler": queries.of_process(lambda: 0),  # SCHED_OTHER
     "os.sched_getparam": queries.of_process(lambda: SYSTEM_MODULE.sched_param(0)),
-    "os.getpriority": queries.priority,
     "os.getloadavg": _returns((0.0, 0.0, 0.0)),
     "os.sysconf": queries.configuration,
     "resource.getrusage": queries.resource_usage,
     "socket.if_nameindex": lambda: list(queries.INTERFACES),
     "socket.if_nametoindex": queries.interface_index,
     "socket.if_indextoname": queries.interface_name,
+    # Limits, priorities and the user. psutil would make the system calls in C, for a real process.
+    "resource.getrlimit": limits.get_limit,
+    "resource.setrlimit": limits.set_limit,
+    "resource.prlimit": limits.process_limit,
+    "os.nice": limits.add_niceness,
+    "os.getpriority": limits.priority,
+    "os.setpriority": limits.set_priority,
+    "os.sched_getaffinity": limits.affinity,
+    "os.sched_setaffinity": limits.set_affinity,
+    "os.process_cpu_count": lambda: len(current_kernel().state().affinity or range(queries.CPU_COUNT)),
+    "psutil._pslinux.Process.nice_get": lambda process: os.getpriority(os.PRIO_PROCESS, process.pid),
+    "psutil._pslinux.Process.nice_set": lambda process, value: os.setpriority(
+        os.PRIO_PROCESS, process.pid, value
+    ),
+    "psutil._pslinux.Process.cpu_affinity_get": lambda process: sorted(limits.affinity(process.pid)),
+    "psutil._pslinux.Process.cpu_affinity_set": lambda process, cpus: limits.set_affinity(process.pid, cpus),
+    **{
+        f"os.set{scope}{kind}": limits.keeping_identity(f"os.set{scope}{kind}")
+        for scope in ("", "e", "re", "res")
+        for kind in ("uid", "gid")
+    },
     # The tools with which a test replaces functions
     **{
         f"_pytest.monkeypatch.MonkeyPatch.{method}": mocking.undone_after_run(method)
@@ -428,7 +450,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "fcntl.ioctl": _if_simulated_descriptor(descriptors.ioctl),
     **_rejecting_each(
         "os.splice os.eventfd os.memfd_create os.timerfd_create os.pidfd_open os.openpty os.posix_openpt",
-        "this kind of descriptor is not simulated",
+        "this kind of descriptor is not simulated; use a pipe, a socket or a temporary file",
     ),
     # Files
     "builtins.open io.open _io.open": _if_program_calls(file_objects.open_file),
@@ -514,23 +536,22 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_rejecting_each("os.abort", "it would end the test; use sys.exit"),
     **_rejecting_each("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
     **_rejecting_each("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
-    **_rejecting_each(
-        "os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"
-    ),
     **_rejecting_each("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
     **_rejecting_each("multiprocessing.process.BaseProcess.start", _REASON_NEEDS_COMMAND),
     **_rejecting_each("concurrent.futures.process.ProcessPoolExecutor.__init__", _REASON_NEEDS_COMMAND),
     **_rejecting_each("dbm.ndbm.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
     **_rejecting_each("dbm.gnu.open", f"{_REASON_OWN_IO}; use dbm.dumb"),
     **_rejecting_each("uvloop.Loop.__init__", f"{_REASON_OWN_IO}; use asyncio's own event loop"),
-    **_rejecting_each("grpc._channel.Channel.__init__", _REASON_OWN_IO),
-    **_rejecting_each("grpc._server._Server.__init__", _REASON_OWN_IO),
+    **_rejecting_each(
+        "grpc._channel.Channel.__init__ grpc._server._Server.__init__",
+        f"{_REASON_OWN_IO}; select a transport that uses Python's sockets, such as HTTP",
+    ),
     **_rejecting_each(
         "gevent.monkey.patch_all gevent.socket.socket.__init__ eventlet.monkey_patch",
         "gevent and eventlet are not simulated; run the program with threads or asyncio",
     ),
-    **_rejecting_each("zmq.Context.__init__", _REASON_OWN_IO),
-    **_rejecting_each("lmdb.open", _REASON_OWN_IO),
+    **_rejecting_each("zmq.Context.__init__", f"{_REASON_OWN_IO}; use Python's sockets"),
+    **_rejecting_each("lmdb.open", f"{_REASON_OWN_IO}; use sqlite3"),
 }
 #: Classes of the standard library whose instances programs keep in sets; see ``hashes``.
 STABLY_HASHED_CLASSES: Final = (

@@ -453,6 +453,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with filename_in_errors(path):
         file_system = begin_disk_call()
+        current_kernel().require_free_descriptors()
         permissions = mode & 0o7777 & ~current_kernel().state().umask
         node = _find_or_create_node(file_system, decoded_path, flags, permissions, dir_fd)
     return current_kernel().add_descriptor(OpenFile(file_system, node, flags))

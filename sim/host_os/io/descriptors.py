@@ -382,7 +382,9 @@ def close_range(low: int, high: int) -> None:
 
 def dup(descriptor: int) -> int:
     """Stand in for ``os.dup``."""
-    return current_kernel().add_descriptor(find(descriptor))
+    description = find(descriptor)
+    current_kernel().require_free_descriptors()
+    return current_kernel().add_descriptor(description)
 
 
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
@@ -440,6 +442,7 @@ def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
     if has_unknown_flags:
         raise os_error(errno.EINVAL)
 
+    current_kernel().require_free_descriptors(2)
     new_pipe = Pipe()
     is_blocking = not flags & _O_NONBLOCK
     new_pipe.reader.blocking = is_blocking

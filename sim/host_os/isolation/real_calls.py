@@ -30,7 +30,7 @@ _HARMLESS_FUNCTIONS_BY_MODULE: Final = {
         inet_aton inet_ntoa inet_ntop inet_pton ntohl ntohs
         setdefaulttimeout
     """,
-    "resource": "getpagesize getrlimit",
+    "resource": "getpagesize",
     "syslog": "LOG_MASK LOG_UPTO",
     "termios": "tcgetattr tcgetwinsize",
     "fcntl": "",

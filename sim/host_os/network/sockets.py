@@ -109,6 +109,7 @@ class Socket(socket.socket):
         self._proto = max(proto, 0)  # the default is 0
 
         if fileno is None:
+            self._kernel.require_free_descriptors()
             fileno = self._kernel.add_descriptor(_new_transport(family, type))
         elif index(fileno) < 0:
             raise ValueError("negative file descriptor")
@@ -296,6 +297,7 @@ class Socket(socket.socket):
         """Wait for a connection, and return a new socket for it with the peer's address."""
         listener = self.begin_call()
         self._wait_until("socket.accept", listener.readable)
+        self._kernel.require_free_descriptors()
         descriptor = self._kernel.add_descriptor(self._transport.accept())
         accepted = Socket(proto=self._proto, fileno=descriptor)
         return accepted, accepted.getpeername()

@@ -81,6 +81,9 @@ def _inherit_settings(child: ProcessState, parent: ProcessState) -> None:
     child.group = parent.group
     child.session = parent.session
     child.umask = parent.umask
+    child.limits = dict(parent.limits)
+    child.niceness = parent.niceness
+    child.affinity = parent.affinity
     child.blocked_signals = set(parent.blocked_signals)
     # As across ``execve``, an ignored signal stays ignored, and all other handlers are reset.
     for number, handler in parent.signal_handlers.items():

@@ -13,20 +13,20 @@ from typing import Any, Final
 from ...engine.escape_guard import harness
 from ..fs.procfs import CPU_COUNT, RESIDENT_KIB
 from ..kernel import os_error
+from .limits import open_files_max
 from .signals import group_of
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "CPU_COUNT", "INTERFACES", "configuration", "describe_executable", "find_shared_library",
-    "interface_index", "interface_name", "of_process", "priority", "resource_usage",
+    "interface_index", "interface_name", "of_process", "resource_usage",
 ]  # fmt: skip
 
 #: The indexes and names of a host's network interfaces.
 INTERFACES: Final = ((1, "lo"), (2, "eth0"))
 _RUSAGE_CHILDREN: Final = -1
 _RUSAGE_COUNTERS: Final = 13  # the fields of ``struct rusage`` after the two times and the resident size
-_PRIO_PROCESS: Final = 0
 _real_sysconf: Final[Any] = getattr(os, "sysconf", None)
 
 
@@ -38,6 +38,8 @@ def configuration(name: str | int, /) -> Any:
         return CPU_COUNT
     if number == numbers_by_name.get("SC_AVPHYS_PAGES"):
         return _real_sysconf("SC_PHYS_PAGES") // 2  # half of the memory is always free
+    if number == numbers_by_name.get("SC_OPEN_MAX"):
+        return open_files_max()
     return _real_sysconf(name)
 
 
@@ -55,7 +57,7 @@ def resource_usage(who: int, /) -> Any:
 
 
 def of_process(result: Callable[[], object]) -> Callable[[int], object]:
-    """Return a stand-in for a query whose argument is a PID, such as ``os.sched_getaffinity``.
+    """Return a stand-in for a query whose argument is a PID, such as ``os.sched_getscheduler``.
 
     The stand-in returns ``result()`` for every process, and raises ``OSError`` for an unknown PID.
     """
@@ -70,13 +72,6 @@ def of_process(result: Callable[[], object]) -> Callable[[int], object]:
 def _require_process(pid: int) -> None:
     """Raise ``ProcessLookupError`` unless the caller's host has a process with this PID."""
     group_of(pid)  # called only for its error
-
-
-def priority(which: int, who: int) -> int:
-    """Stand in for ``os.getpriority``. Every process has the default priority."""
-    if which == _PRIO_PROCESS:
-        _require_process(who)
-    return 0
 
 
 def interface_index(name: str | bytes, /) -> int:

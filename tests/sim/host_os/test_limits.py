@@ -48,9 +48,9 @@ REFUSED: dict[str, Callable[[], object]] = {
     "SharedMemory": lambda: SharedMemory("absent"),
     "signal.setitimer": lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 1e6),
     "time.clock_settime": lambda: time.clock_settime(time.CLOCK_MONOTONIC, 0),  # Linux rejects this clock
-    "os.nice": lambda: os.nice(0),
-    "os.nice (posix)": lambda: posix.nice(0),
-    "os.setuid": lambda: os.setuid(os.getuid()),
+    "os.chroot": lambda: os.chroot("/absent"),
+    "os.chroot (posix)": lambda: posix.chroot("/absent"),
+    "os.setuid": lambda: os.setuid(os.getuid() + 1),
     "os.dup2": lambda: os.dup2(os.pipe()[1], 1),
     "select": select_real_file,
     "open": lambda: open("/dev/urandom", "rb"),  # noqa: SIM115
