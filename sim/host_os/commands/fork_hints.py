@@ -8,6 +8,7 @@ from typing import Final, NoReturn
 
 from ...engine.escape_guard import refuse
 from ...engine.origins import is_internal
+from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -17,9 +18,12 @@ __all__ = ["FORKING_CALLS", "HINTS", "hint_for_caller", "reject_fork"]
 FORKING_CALLS: Final = ("os.fork", "os.forkpty", "billiard.pool.Pool.__init__")
 _DEFAULT_HINT: Final = (
     "keep the program in the foreground, without an option such as --daemon, and let it use threads,"
-    " subprocess or multiprocessing"
+    " subprocess or multiprocessing; the last of these works only in a command"
 )
-_USE_ANOTHER_SERVER: Final = "serve the application with gunicorn or uvicorn"
+_USE_ANOTHER_SERVER: Final = "serve the application with a command of gunicorn or uvicorn"
+_RUN_GUNICORN_AS_COMMAND: Final = (
+    "run gunicorn as a command, such as 'gunicorn app:app', whose workers start without it"
+)
 #: By the name of a module, a package or a program. The most specific name applies.
 HINTS: Final = {
     "celery": "start Celery's worker with -P threads or -P solo, and run celery beat separately, without -B",
@@ -55,6 +59,9 @@ def hint_for_caller() -> str | None:
         # server would then be misleading.
         if not is_direct_caller and module.startswith(_SERVER_PACKAGES):
             continue
+        # The hints for gunicorn assume the changes that only a command's copy of it has.
+        if module.startswith("gunicorn") and not current_kernel().state().runs_command:
+            return _RUN_GUNICORN_AS_COMMAND
         hint = _hint_for_module(module)
         if hint is not None:
             return hint

@@ -563,7 +563,10 @@ def _reason_for_blocking(call: str, subject: str) -> str:
     if call in _PROCESS_STARTING_CALLS:
         return "C code tried to start a real process; subprocesses are not simulated"
     if call == "connect" and subject.endswith(_DNS_PORT_SUFFIX):
-        return "C code tried to look up a name in the real DNS; use a library that is written in Python"
+        return (
+            "C code tried to look up a name in the real DNS; for PostgreSQL, declare the host with"
+            ' servers={"db": "postgresql"}, and otherwise use a client that is written in Python'
+        )
     if call == "connect" and subject.endswith(_POSTGRESQL_ADDRESS_SUFFIXES):
         return 'it would reach a real database; declare a private one with servers={"db": "postgresql"}'
     if call in _SOCKET_CALLS or subject.startswith("socket:"):

@@ -89,3 +89,16 @@ def test_failed_start_names_its_cause(
     write(tmp_path, app="1 / 0")
     with pytest.raises(error, match=message):
         run_side_by_side(tmp_path, f"gunicorn app:app {options}")
+
+
+@pytest.mark.costly
+def test_gunicorn_in_a_function_is_told_to_run_as_a_command() -> None:
+    base = pytest.importorskip("gunicorn.app.base")
+    methods = {"load_config": lambda self: self.cfg.set("bind", "0.0.0.0:80"), "load": lambda self: print}
+    server = type("Server", (base.BaseApplication,), methods)
+
+    async def test(world: SimulatedWorld) -> None:
+        await world.host("web").run(lambda: server().run())
+
+    with pytest.raises(Escape, match=r"os\.fork .* run gunicorn as a command"):
+        SimulatedWorld(1).run(test)
