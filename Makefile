@@ -44,6 +44,7 @@ APPLICATION_TESTS ?= web_applications task_queues django_bugs
 # What `make test-pythons` runs, and on which interpreters.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 QUICK_TESTS ?= tests/core tests/net
+HOST_TESTS ?= tests/sim/host_os
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 # The newest release, on which `make test-ecosystem` checks the client's blocks. asyncio's cancellation differs between releases.
 NEWEST_PYTHON := 3.15
@@ -64,7 +65,7 @@ help:
 	@echo "make simulate-current-servers  the same with the newest servers; needs micromamba"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make test-blocks    cancel every block of the client at every suspension point, in every way"
-	@echo "make test-pythons   run the quick tests, test-blocks and a cluster on each of Python 3.11 to 3.15 that is on the path"
+	@echo "make test-pythons   run the quick tests, test-blocks, the simulated hosts' tests and a cluster on Python 3.11 to 3.15"
 	@echo "make nightly        run a campaign with new seeds, the zoo, published applications, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
@@ -166,14 +167,20 @@ fast: $(VENV)/.dev-installed
 
 test-pythons:
 	@summary=; status=0; for python in $(PYTHONS); do \
-		venv=build/$$(basename $$python); \
-		if ! $$python -c '' 2>/dev/null; then result="skipped, not on the path"; \
-		elif $(MAKE) --no-print-directory PYTHON=$$python VENV=$$venv fast test-blocks && \
+		venv=build/$$(basename $$python); interpreter=$$python; \
+		if ! $$python -c 'import ensurepip' 2>/dev/null; then \
+			interpreter=$(TOOLS)/$$python/bin/python; $(MAKE) --no-print-directory $$interpreter; \
+		fi; \
+		if $(MAKE) --no-print-directory PYTHON=$$interpreter VENV=$$venv fast test-blocks && \
+			$$venv/bin/pytest -q $(PYTEST_OPTIONS) $(HOST_TESTS) && \
 			$$venv/bin/pytest -q --timeout $(TEST_TIMEOUT) $(CLUSTER_TESTS); then result=passed; \
 		else result=FAILED; status=1; fi; \
 		summary="$$summary$$python: $$result\n"; \
-	done; printf "$$summary"; \
-	case "$$summary" in *passed*) exit $$status;; *) exit 1;; esac
+	done; printf "$$summary"; exit $$status
+
+$(TOOLS)/python3.%/bin/python:
+	@command -v micromamba >/dev/null || { echo "install python3.$*, or micromamba, which fetches it from conda-forge" >&2; exit 1; }
+	micromamba create --quiet --yes --prefix $(abspath $(TOOLS))/python3.$* --channel conda-forge python=3.$*
 
 test-blocks: $(VENV)/.dev-installed
 	EVERY_POINT=1 $(BIN)/pytest -q -n 2 --timeout $(TEST_TIMEOUT) $(BLOCK_TESTS) $(PYTEST_ARGS)
