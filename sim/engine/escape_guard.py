@@ -203,7 +203,7 @@ def _replacement(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 def _hook(event: str, args: tuple[Any, ...]) -> None:
     if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not is_guarded_thread():
         return
-    if event == "open" and _reads_time_zone(*args[:2]):
+    if event == "open" and (_reads_time_zone(*args[:2]) or _reads_line_of_error(*args)):
         return
     walk: FrameType | None = sys._getframe(1)
     if event.startswith("sqlite3.connect") and sys._getframe(1).f_globals.get("__name__") == _SQLITE_STAND_IN:
@@ -222,6 +222,11 @@ def _reads_time_zone(path: object, mode: object) -> bool:
     """The C module of ``zoneinfo`` keeps the real ``io.open`` from its import."""
     directories = getattr(sys.modules.get("zoneinfo"), "TZPATH", ())
     return mode == "r" and isinstance(path, str) and path.startswith(directories)
+
+
+def _reads_line_of_error(path: object, mode: object, flags: object) -> bool:
+    """For a ``SyntaxError``, the compiler tries to read the line from the file, even from "<string>"."""
+    return mode == "rb" and flags == 0  # only CPython's own calls of ``fopen`` have no flags
 
 
 def _only_reads(event: str, args: tuple[Any, ...]) -> bool:

@@ -8,8 +8,9 @@ functions take the ``__name__`` in a frame's globals, which can be missing or an
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -18,8 +19,10 @@ __all__ = [
     "PROGRAM_CALLERS", "REAL_FILE_READERS", "SIMULATOR", "TESTED", "TRIO_LOOP_MODULE", "is_file_stand_in",
     "is_import_system", "is_infrastructure", "is_installed", "is_internal", "is_library",
     "is_simulator_or_trio", "is_standard_library", "is_tercet", "is_user_code", "keeps_real_functions",
-    "passes_calls_on", "tested_frame", "uses_real_disk",
+    "part_of_importlib", "passes_calls_on", "tested_frame", "uses_real_disk",
 ]  # fmt: skip
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 # The *origin* of a module says whose code it is. These are plain integers, because an enum would be slower.
 TESTED: Final = 0  # the code under test, including third-party packages
@@ -116,6 +119,16 @@ def tested_frame(frame: FrameType) -> FrameType:
             return candidate
         candidate = candidate.f_back
     return frame
+
+
+def part_of_importlib(function: F) -> F:
+    """Make Python treat the frames of a function that runs in the middle of an import like importlib's.
+
+    CPython recognizes those by their file name. It removes them from the traceback of a failed import, on
+    which Flask relies, and does not count them for the ``stacklevel`` of a warning.
+    """
+    function.__code__ = function.__code__.replace(co_filename="<frozen importlib._bootstrap>")
+    return function
 
 
 def is_file_stand_in(module: object) -> bool:

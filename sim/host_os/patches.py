@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from ..engine.escape_guard import harness, is_guarded_thread
+from ..engine.origins import part_of_importlib
 from . import trio_api
 from .commands.main import current_commands
 from .databases import sqlite
@@ -74,6 +75,7 @@ _ABSENT: Final = object()
 _real_load_module = vars(importlib._bootstrap)["_load_unlocked"]
 
 
+@part_of_importlib
 def _load_module(spec: Any) -> object:
     """Stand in for the function with which ``import`` executes a module, and return the module.
 
@@ -153,6 +155,8 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
         replacement = _replacement_for_some_calls(original, stand_in.stand_in, stand_in.applies)
     else:
         replacement = _replacement_for_all_calls(original, stand_in)
+    if original is _real_load_module:
+        part_of_importlib(replacement)
     update_wrapper(replacement, original, updated=())  # copies the name and docstring, but no ``__dict__``
     # Unlike a built-in function, a Python function becomes a method if a program stores it in a class. The
     # wrapper ``_BuiltinLikeFunction`` prevents that.

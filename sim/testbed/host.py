@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,7 +27,7 @@ from tercet.net.world import World
 
 from ..engine.escape_guard import harness
 from ..host_os.commands.command_line import default_environment, find_target, parse_command, reject_launcher
-from ..host_os.commands.main import run_command
+from ..host_os.commands.main import print_exit_message, print_uncaught_error, run_command
 from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
 from ..host_os.process import family, shutdown, signals
@@ -49,13 +50,14 @@ CommandLine: TypeAlias = str | Sequence[str]
 _RESTART_NS: Final = 100_000_000
 #: How long after its first failure a command restarts. The delay doubles with each further one.
 _BACKOFF_NS: Final = 1_000_000_000
+_SIGNAL_STATUS_OFFSET: Final = 128  # a shell adds the number of a fatal signal to this
 _ERROR_LINES: Final = 20  # of standard error, in the message of ``ProgramExited``
 
 
 class ProgramExited(Exception):
-    """A program called ``sys.exit`` with a status other than 0."""
+    """A program exited with a status other than 0, or a command sent itself a fatal signal."""
 
-    #: The exit status as a parent process would see it, from 1 to 255.
+    #: The exit status as a shell would report it, from 1 to 255.
     status = 1
 
 
@@ -253,13 +255,34 @@ class CommandProgram(Program[str]):
 
     def _main(self) -> str:
         current_kernel().state().exit_now = self._exit_now
-        run_command(self._command, self._target, partial(open_standard_streams, self._stdout, self._stderr))
+        open_streams = partial(open_standard_streams, self._stdout, self._stderr)
+        try:
+            run_command(self._command, self._target, open_streams)
+        except SystemExit as request:
+            print_exit_message(request)
+            raise
+        except Exception as error:
+            # The test receives the error, so only a hook of the program's own has anything to add.
+            if sys.excepthook is not sys.__excepthook__ and current_process().alive:
+                print_uncaught_error(error)
+            raise
         return self.stdout
 
     def _on_end(self, process: Process) -> None:
+        state = current_kernel().state(process)
+        # A program that has handled a signal often raises it again, to end as the sender has intended.
+        if self.awaited and state.has_killed_itself and not state.has_caught_signal:
+            self._fail_with_signal(process.fatal_signal)
         if self.exited and not self.awaited and not isinstance(self._result, outcome.Error):
             self.host.log(f"{self.name} exits with status 0, and is not restarted")
         super()._on_end(process)
+
+    def _fail_with_signal(self, name: str) -> None:
+        """Report a signal that the command has sent to itself. After a restart, it would send it again."""
+        failure = ProgramExited(f"{self.name} has sent itself {name}")
+        failure.status = _SIGNAL_STATUS_OFFSET + getattr(signal, name, 0)
+        self._result = outcome.Error(failure)
+        self.exited = True
 
     def _on_line(self, line: str) -> None:
         if line and not current_kernel().state().is_logging:  # the timeline already has the log record
@@ -276,7 +299,9 @@ class CommandProgram(Program[str]):
         return True
 
     def _describe_exit(self, status: object) -> str:
-        last_lines = self.stderr.splitlines()[-_ERROR_LINES:]
+        # The first line has the text of ``sys.exit("text")``, which also ends standard error.
+        errors = self.stderr.removesuffix(f"{status}\n") if isinstance(status, str) else self.stderr
+        last_lines = errors.splitlines()[-_ERROR_LINES:]
         return "\n  ".join([super()._describe_exit(status), *last_lines])
 
     def _on_lingering(self) -> None:
@@ -360,6 +385,7 @@ class SimulatedHost:
 
         Raises:
             FileNotFoundError: The program of the command is not installed.
+            Escape: The command has an option or a variable for Python that is not simulated.
             ValueError: The command needs a shell, or its program is not written in Python.
         """
         started: Program[Any]

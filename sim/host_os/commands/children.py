@@ -8,7 +8,6 @@ in a process that has been killed.
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -23,7 +22,7 @@ from ..kernel import current_kernel, current_process, machine_of, system_call
 from ..process import family, shutdown
 from ..process.threads import run_in_thread
 from .command_line import Command, Target
-from .main import run_command
+from .main import current_commands, print_exit_message, print_uncaught_error, run_command
 from .output import Output, open_standard_streams
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -33,6 +32,7 @@ __all__ = ["INHERITED", "exit_now", "log_event", "reporting_errors", "start_chil
 #: Instead of a descriptor: the child gets the parent's standard stream.
 INHERITED: Final = -1
 _STDERR: Final = 2
+_LOST_OUTPUT_STATUS: Final = 120  # Python exits with it if it cannot flush its standard streams
 
 
 def start_child(
@@ -64,6 +64,7 @@ def start_child(
     # A run that starts processes must take place in a fork of the test's real process. If this one does not,
     # the test runner raises here, and repeats the run in a fork.
     kernel.on_command()
+    current_commands().hide_patches_of_caller()
 
     # A parent that is a function, and not a command, has no standard streams to pass on.
     parent_streams = kernel.state(parent).standard_streams or (INHERITED, INHERITED, INHERITED)
@@ -190,6 +191,8 @@ class _Child:
             # dead, so the returned status is never used.
             current_kernel().sim.end_process(current_process(), "SIGINT")
             return 0
+        if current_kernel().state().has_lost_output:
+            return _LOST_OUTPUT_STATUS
         return status
 
     def _run_command(self) -> int | None:
@@ -204,11 +207,11 @@ class _Child:
             with reporting_errors(is_failure_expected=self._is_stderr_redirected):
                 run_command(self._command, self._target, self._open_streams)
         except SystemExit as request:
-            return _handle_system_exit(request)
+            print_exit_message(request)
+            return shutdown.exit_status(request)
         except BaseException as error:
             current_process().check()  # a killed process prints no traceback
-            with suppress(Exception):  # standard error can be a broken pipe
-                sys.excepthook(type(error), error, error.__traceback__)
+            print_uncaught_error(error)
             if isinstance(error, KeyboardInterrupt):
                 return None
             return 1
@@ -234,17 +237,6 @@ class _Child:
         # If a log handler is writing the line, the timeline already has it as a log record.
         if line and not current_kernel().state().is_logging:
             self._manager.on_output(line)
-
-
-def _handle_system_exit(request: SystemExit) -> int:
-    """Return the exit status for a ``SystemExit``. For ``sys.exit("text")``, also print the text."""
-    if request.code is None:
-        return 0
-    if isinstance(request.code, int):
-        return request.code
-    with suppress(Exception):  # standard error can be a broken pipe
-        print(request.code, file=sys.stderr)
-    return 1
 
 
 @contextmanager

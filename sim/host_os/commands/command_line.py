@@ -18,6 +18,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ...engine.escape_guard import harness
+from .host_files import own_file, read_own_file
+from .options import Options, parse_options
 
 __all__ = [
     "Command",
@@ -26,6 +28,7 @@ __all__ = [
     "TargetKind",
     "default_environment",
     "find_target",
+    "is_executable",
     "parse_command",
     "reject_launcher",
 ]
@@ -36,12 +39,10 @@ _VARIABLE: Final = re.compile(r"\$(?:(?P<bare>[A-Za-z_]\w*)|\{(?P<braced>\w+)(?:
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 _DOLLAR_PLACEHOLDER: Final = "\0"  # no argument can contain it
 _PYTHON_PROGRAM_NAME: Final = re.compile(r"python(3(\.\d+)?)?")
-#: Python's options that make no difference in the simulator, without and with a value.
-_IGNORED_FLAGS: Final = re.compile(r"-[bBdEIPqsSu]+|-[WX].+")
-_IGNORED_OPTIONS_WITH_VALUE: Final = ("-W", "-X")
 #: Their subcommand ``run`` only selects a virtual environment.
 _LAUNCHERS: Final = ("uv", "poetry", "pipenv", "pdm", "hatch")
 _TEST_ENVIRONMENT_BIN: Final = sysconfig.get_path("scripts")
+_VERSION_CODE: Final = "import platform; print('Python', platform.python_version())"
 _HEADER_BYTES: Final = 512  # pip writes a header of three lines if the interpreter's path is long
 
 
@@ -57,11 +58,12 @@ class Command(NamedTuple):
 
 
 class TargetKind(Enum):
-    """The three ways to give Python a program."""
+    """The ways to give Python a program."""
 
     MODULE = auto()  # ``python -m``
     CODE = auto()  # ``python -c``
     SCRIPT = auto()  # a file, such as an installed console script
+    STANDARD_INPUT = auto()  # ``python -``
 
 
 class Target(NamedTuple):
@@ -72,11 +74,16 @@ class Target(NamedTuple):
     source: str
     #: ``sys.argv[1:]``
     arguments: tuple[str, ...]
+    options: Options
+    #: ``sys.orig_argv[1:]``
+    python_arguments: tuple[str, ...]
 
     @property
     def name(self) -> str:
         """A short name for reports, such as "gunicorn", "shop.worker" or "manage.py"."""
-        return "python" if self.kind is TargetKind.CODE else os.path.basename(self.source)
+        if self.kind in (TargetKind.CODE, TargetKind.STANDARD_INPUT):
+            return "python"
+        return os.path.basename(self.source)
 
 
 class NotPython(ValueError):
@@ -189,27 +196,47 @@ def reject_launcher(command: Command) -> None:
 
 
 def find_target(command: Command) -> Target:
-    """Return the code that a command runs. A program other than Python must be a real file.
+    """Return the code that a command runs.
 
     Raises:
         FileNotFoundError: The program is not on the command's ``PATH``.
         NotPython: The program is not a Python script.
-        ValueError: The program is ``python``, and its arguments name no code to run, or include an option
-            that is not simulated.
+        ValueError: The program is ``python``, and its arguments name no code to run.
+        Escape: An option or a variable for Python is not simulated.
     """
     program, *arguments = command.arguments
     if program == sys.executable or _PYTHON_PROGRAM_NAME.fullmatch(os.path.basename(program)):
-        return _parse_python_arguments(arguments)
-    with harness():
-        # Programs are installed on the real disk, which ``harness`` gives access to.
-        path = _find_program(program, command)
-        with open(path, "rb") as file:
+        return _parse_python_arguments(arguments, command.environment)
+    path = _find_program(program, command)
+    header = read_own_file(os.path.normpath(path))
+    if header is None:
+        with harness(), open(path, "rb") as file:  # programs are installed on the real disk
             header = file.read(_HEADER_BYTES)
     if not _is_python_script(header):
         raise NotPython(f"{program} is not a Python program, and only those are simulated")
     # This becomes ``sys.argv[0]``: a path as the command has it, or else the result of the search in PATH.
     script = program if os.sep in program else path
-    return Target(TargetKind.SCRIPT, script, tuple(arguments))
+    return _parse_python_arguments([*_options_in_shebang(header), script, *arguments], command.environment)
+
+
+def is_executable(command: Command) -> bool:
+    """Return whether the file of a command's program has a permission to execute. Raise if it is missing."""
+    path = _find_program(command.arguments[0], command)
+    node = own_file(os.path.normpath(path))
+    if node is not None:
+        return bool(node.attributes.mode & 0o111)
+    with harness():
+        return os.access(path, os.X_OK)
+
+
+def _options_in_shebang(header: bytes) -> list[str]:
+    """Return the words after the name of Python in a script's first line, as in ``#!/usr/bin/python -s``."""
+    first_line, _, _ = header.partition(b"\n")
+    words = os.fsdecode(first_line).split()
+    for position, word in enumerate(words):
+        if "python" in word:
+            return words[position + 1 :]
+    return []
 
 
 def _is_python_script(header: bytes) -> bool:
@@ -229,35 +256,25 @@ def _find_program(program: str, command: Command) -> str:
     for directory in directories:
         # A relative path starts at the working directory. ``join`` drops that before an absolute one.
         path = os.path.join(command.directory, directory, program)
-        if os.path.isfile(path):
+        if own_file(os.path.normpath(path)) is not None:
             return path
+        with harness():  # look at the real disk
+            if os.path.isfile(path):
+                return path
     raise FileNotFoundError(
         errno.ENOENT, "No such program; install its package in the environment of the test", program
     )
 
 
-def _parse_python_arguments(arguments: list[str]) -> Target:
-    """Return the code that the ``python`` program would run with these arguments.
-
-    This removes Python's own options from the front of the list. The rest are the arguments of that code.
-
-    Raises:
-        ValueError: The arguments name no code, or have an option that is not simulated.
-    """
-    while arguments:
-        word = arguments.pop(0)
-        if not word.startswith("-"):
-            return Target(TargetKind.SCRIPT, word, tuple(arguments))
-        option = word[:2]
-        attached_value = word[2:]  # as in "-mhttp.server"
-        has_value = bool(attached_value or arguments)
-        if option in ("-m", "-c") and has_value:
-            kind = TargetKind.MODULE if option == "-m" else TargetKind.CODE
-            source = attached_value if attached_value else arguments.pop(0)
-            return Target(kind, source, tuple(arguments))
-        # Skip the options that make no difference in the simulator, such as "-W error" and "-u".
-        if word in _IGNORED_OPTIONS_WITH_VALUE:
-            del arguments[:1]  # skip the option's value, if there is one
-        elif not _IGNORED_FLAGS.fullmatch(word):
-            raise ValueError(f"Python's option {word} is not simulated; remove it from the command")
-    raise ValueError("python needs a script, -m MODULE or -c CODE")
+def _parse_python_arguments(arguments: Sequence[str], environment: Mapping[str, str]) -> Target:
+    """Return the code that the ``python`` program would run with these arguments. See ``find_target``."""
+    options, words = parse_options(arguments, environment)
+    if "V" in options.letters:
+        words = ["-c", _VERSION_CODE]
+    if not words:
+        raise ValueError("python needs a script, -m MODULE, -c CODE, or - to read its standard input")
+    kinds = {"-m": TargetKind.MODULE, "-c": TargetKind.CODE, "-": TargetKind.STANDARD_INPUT}
+    kind = kinds.get(words[0], TargetKind.SCRIPT)
+    if kind in (TargetKind.MODULE, TargetKind.CODE):
+        del words[0]
+    return Target(kind, words[0], tuple(words[1:]), options, tuple(arguments))

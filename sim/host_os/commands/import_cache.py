@@ -26,6 +26,7 @@ from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from ...engine.escape_guard import harness
+from ...engine.origins import part_of_importlib
 
 __all__ = ["ImportCache", "WarmUp"]
 
@@ -119,6 +120,7 @@ class ImportCache:
         # The import system changes a spec, and a package may change its path, so each caller gets new ones.
         return _new_spec(name, location)
 
+    @part_of_importlib
     def get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
         """Stand in for ``SourceFileLoader.get_code``, and cache the compiled code of each file."""
         if loader.path not in self._code:

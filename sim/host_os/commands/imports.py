@@ -24,12 +24,16 @@ from copy import copy
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.metadata import PathDistribution
+from importlib.util import spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any, Final
 
+from ...engine.escape_guard import harness, refuse
+from ...engine.origins import part_of_importlib
 from ..fs.paths import working_directory
 from ..host_thread import HostThread
 from ..kernel import block, current_kernel
+from .host_files import is_own_directory, own_file, read_own_file
 from .import_cache import ImportCache
 from .interpreter import Interpreter, Switcher
 from .sharing import MISSING, Attribute
@@ -49,6 +53,8 @@ _real_lock_unlock_module = _BOOTSTRAP._lock_unlock_module
 _real_find_spec = PathFinder.find_spec
 _real_read_metadata = PathDistribution.read_text
 _real_get_code = SourceFileLoader.get_code
+_real_get_data = SourceFileLoader.get_data
+_real_path_stats = SourceFileLoader.path_stats
 _real_create_dynamic = _imp.create_dynamic
 _real_exec_dynamic = _imp.exec_dynamic
 
@@ -59,6 +65,8 @@ class Importer:
     def __init__(self, switcher: Switcher, cache: ImportCache) -> None:
         self._switcher = switcher
         self._cache = cache
+        #: The hooks with which the cache finds modules.
+        self._usual_path_hooks = list(sys.path_hooks)
 
     def stand_ins(self) -> dict[Attribute, Any]:
         """Return the functions to replace while the run has commands, each with its replacement.
@@ -66,10 +74,23 @@ class Importer:
         The replacements also receive the calls of the test itself, for which they behave like the originals.
         """
 
-        # These two replace methods. Python passes the instance only to a plain function, and not to a bound
+        # These replace methods. Python passes the instance only to a plain function, and not to a bound
         # method such as ``self._get_code``.
+        @part_of_importlib
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
             return self._get_code(loader, name)
+
+        @part_of_importlib
+        def get_data(loader: SourceFileLoader, path: str) -> bytes:
+            if self._is_file_of_host(path):
+                return read_own_file(_absolute_path(path)) or b""
+            return _real_get_data(loader, self._real_path(path))
+
+        @part_of_importlib
+        def path_stats(loader: SourceFileLoader, path: str) -> Any:
+            if self._is_file_of_host(path):
+                raise OSError("the loader then neither reads nor writes a real file of bytecode")
+            return _real_path_stats(loader, self._real_path(path))
 
         def read_metadata(distribution: PathDistribution, name: str) -> str | None:
             return self._read_metadata(distribution, name)
@@ -82,6 +103,9 @@ class Importer:
             Attribute(PathFinder, "find_spec"): self._find_spec,
             Attribute(SourceFileLoader, "get_code"): get_code,
             Attribute(PathDistribution, "read_text"): read_metadata,
+            # These two let a command import the files that its host has written.
+            Attribute(SourceFileLoader, "get_data"): get_data,
+            Attribute(SourceFileLoader, "path_stats"): path_stats,
             # Each command loads its own copy of an extension module.
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
@@ -123,41 +147,44 @@ class Importer:
 
     # -- modules ----------------------------------------------------------------------------------
 
-    def _find_and_load(self, name: str, import_: Any) -> Any:
+    @part_of_importlib
+    def _find_and_load(self, name: str, import_: Any, **options: Any) -> Any:
         """Stand in for importlib's function that imports one module, and return the module.
 
         Args:
             name: The full name of the module.
             import_: importlib's function for importing the parent package.
+            options: Those of later versions of Python, which are passed on.
         """
         if not self._switcher.is_in_command:
-            return _real_find_and_load(name, import_)
-        if name in self._switcher.shared:  # the test and all commands use one copy of this module
-            return self._import_shared(name, import_)
+            return _real_find_and_load(name, import_, **options)
+        if self._switcher.is_shared(name):  # the test and all commands use one copy of this module
+            return self._import_shared(name, import_, **options)
         # The command gets its own copy. The rest follows importlib's function, but with a simulated lock.
         with _holding_import_lock(self._switcher.active, name):
             # Another thread may have imported the module while this one waited for the lock.
             module = sys.modules.get(name, MISSING)
             if module is MISSING:
-                return _BOOTSTRAP._find_and_load_unlocked(name, import_)
+                return _BOOTSTRAP._find_and_load_unlocked(name, import_, **options)
         if module is None:  # such an entry in ``sys.modules`` forbids the import
             raise ModuleNotFoundError(f"import of {name} halted; None in sys.modules", name=name)
         return module
 
-    def _import_shared(self, name: str, import_: Any) -> Any:
+    @part_of_importlib
+    def _import_shared(self, name: str, import_: Any, **options: Any) -> Any:
         """Import a module that all commands share with the test, on behalf of the running command.
 
         The arguments are those of ``_find_and_load``.
         """
         # If this command already has the module, importlib only returns it, so no switch is needed.
         if name in sys.modules:
-            return _real_find_and_load(name, import_)
+            return _real_find_and_load(name, import_, **options)
         # Load the module while the test's ``sys.modules`` is in place. Otherwise its own imports would find
         # the private modules of this command, and it would keep them and hand them to other processes.
         command_interpreter = self._switcher.active
         self._switcher.activate(self._switcher.test)
         try:
-            module = _real_find_and_load(name, import_)
+            module = _real_find_and_load(name, import_, **options)
         finally:
             self._switcher.activate(command_interpreter)
         # Note the name, so that the module can be imported in advance for later runs.
@@ -174,7 +201,7 @@ class Importer:
         """
         # A command (a program on a simulated host) imports its own copy of each module that it does not share
         # with the test. Those imports take simulated locks, and all others take importlib's real ones.
-        is_private_module = self._switcher.is_in_command and name not in self._switcher.shared
+        is_private_module = self._switcher.is_in_command and not self._switcher.is_shared(name)
         if is_private_module:
             _wait_for_import_lock(self._switcher.active, name)
         else:
@@ -191,8 +218,31 @@ class Importer:
         if path is None:  # a top-level module
             path = sys.path
         directories = [_absolute_path(entry) for entry in path if isinstance(entry, str)]
+        for position, directory in enumerate(directories):
+            own_spec = _find_own_source(name, directory)
+            if own_spec is not None:
+                # A real module in an earlier directory takes precedence, but a namespace package does not.
+                earlier_spec = self._find_real_spec(name, directories[:position])
+                return earlier_spec if earlier_spec is not None and earlier_spec.has_location else own_spec
+        return self._find_real_spec(name, directories) or _find_own_namespace(name, directories)
+
+    def _find_real_spec(self, name: str, directories: list[str]) -> ModuleSpec | None:
+        """Search these absolute directories of the real disk for a module."""
+        has_own_hook = sys.path_hooks[: len(self._usual_path_hooks)] != self._usual_path_hooks
+        if has_own_hook:  # as a type checker does, which changes modules while it loads them
+            with harness():
+                return _real_find_spec(name, directories)
         return self._cache.find_spec(name, directories)
 
+    def _is_file_of_host(self, path: str) -> bool:
+        """Return whether the caller is a command, and its host has written the file at ``path``."""
+        return self._switcher.is_in_command and own_file(_absolute_path(os.fspath(path))) is not None
+
+    def _real_path(self, path: str) -> str:
+        """Return the path under which the real disk has a file of the caller."""
+        return _absolute_path(os.fspath(path)) if self._switcher.is_in_command else path
+
+    @part_of_importlib
     def _get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
         """Stand in for ``SourceFileLoader.get_code``. A command gets the compiled code from the cache."""
         # A subclass of the loader may transform the source, so its code is not cached.
@@ -201,6 +251,8 @@ class Importer:
         # The module may patch the standard library, which all processes share. This flag makes the next
         # switch of processes look for such patches, and hide them from the other processes.
         self._switcher.active.may_have_new_patches = True
+        if self._is_file_of_host(loader.path):
+            return _real_get_code(loader, name)
         # The cache reads the real disk, where a relative path would start in the wrong directory.
         if not loader.path.startswith("/"):
             loader = SourceFileLoader(name, _absolute_path(loader.path))
@@ -214,6 +266,7 @@ class Importer:
 
     # -- extension modules ------------------------------------------------------------------------
 
+    @part_of_importlib
     def _create_extension(self, spec: ModuleSpec, *args: Any) -> ModuleType:
         """Stand in for ``_imp.create_dynamic``, which loads an extension module.
 
@@ -234,12 +287,42 @@ class Importer:
         module.__file__ = spec.origin
         return module
 
+    @part_of_importlib
     def _execute_extension(self, module: ModuleType) -> int:
         """Stand in for ``_imp.exec_dynamic``, which initializes a loaded extension module."""
         if not self._switcher.is_in_command:
             return _real_exec_dynamic(module)
         with _advising_to_share_on_error(module.__name__):
             return _real_exec_dynamic(module)
+
+
+def _find_own_source(name: str, directory: str) -> ModuleSpec | None:
+    """Return the spec of a module or package whose source the caller's host has written to a directory."""
+    stem = f"{directory}/{name.rpartition('.')[2]}"
+    for file in (f"{stem}/__init__.py", f"{stem}.py"):
+        if own_file(file) is not None:
+            return spec_from_file_location(name, file, loader=SourceFileLoader(name, file))
+    return None
+
+
+def _find_own_namespace(name: str, directories: list[str]) -> ModuleSpec | None:
+    """Return the spec of a namespace package whose directories the caller's host has created, or None.
+
+    Raises:
+        Escape: One of the entries of the path is an archive that the host has written.
+    """
+    portions = []
+    for directory in directories:
+        if own_file(directory) is not None:
+            refuse(f"import of {name!r}", f"{directory} is an archive on a simulated disk; extract it first")
+        portion = f"{directory}/{name.rpartition('.')[2]}"
+        if is_own_directory(portion):
+            portions.append(portion)
+    if not portions:
+        return None
+    spec = ModuleSpec(name, loader=None, is_package=True)
+    spec.submodule_search_locations = portions
+    return spec
 
 
 def _absolute_path(entry: str) -> str:

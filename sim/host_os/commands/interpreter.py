@@ -17,13 +17,17 @@ import operator
 import os
 import socket
 import sys
+import tempfile
 import threading
 import time
 import typing
 import urllib.request
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
+from importlib import import_module
+from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 from types import ModuleType
 from typing import Any, Final
 
@@ -33,7 +37,7 @@ from ...engine import escape_guard
 from ...world.host import CURRENT_PROCESS, Process
 from ..host_thread import HostThread
 from ..waiting import WaitQueue
-from .sharing import MISSING, Attribute, SharedNames, SharedNamespaces
+from .sharing import MISSING, Attribute, Setting, SharedNames, SharedNamespaces
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -43,12 +47,16 @@ _STREAMS: Final = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__st
 #: The attributes of shared objects for which each command has a value of its own.
 _PER_PROCESS_ATTRIBUTES: Final = (
     *(Attribute(sys, name) for name in ("argv", "orig_argv", "path", "meta_path", "path_hooks", *_STREAMS)),
-    Attribute(sys, "excepthook"),
+    *(Attribute(sys, name) for name in ("flags", "warnoptions", "_xoptions", "dont_write_bytecode")),
+    *(Attribute(sys, name) for name in ("excepthook", "unraisablehook", "breakpointhook")),
+    Attribute(sys, "path_importer_cache"),
+    Attribute(tempfile, "tempdir"),
     Attribute(threading, "excepthook"),
     Attribute(os.environ, "_data"),
     Attribute(getattr(os, "environb", os.environ), "_data"),
     Attribute(warnings, "filters"),
     Attribute(warnings, "showwarning"),
+    Attribute(warnings, "formatwarning"),
     Attribute(warnings, "_showwarnmsg_impl"),
     Attribute(asyncio.events, "_event_loop_policy"),
     Attribute(urllib.request, "_opener"),
@@ -64,6 +72,7 @@ _PER_PROCESS_NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS_A
 _IGNORED_WARNINGS: Final = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
 _UTC: Final = "UTC"
 
+_real_missing_attribute = vars(concurrent.futures).get("__getattr__")
 _real_putenv = os.putenv
 _real_unsetenv = os.unsetenv
 _real_tzset = getattr(time, "tzset", lambda: None)  # not on Windows
@@ -84,9 +93,17 @@ class Interpreter:
         #: The attributes of the standard library that this command has patched. Other processes must not see
         #: the patches, so their values are swapped with these whenever the command starts or stops running.
         #: This holds the original values while the command runs, and the command's own values otherwise.
-        self.overrides: dict[Attribute, Any] = {}
-        #: The command has imported a module since it became active, and so may have made new patches.
+        self.overrides: dict[Attribute | Setting, Any] = {}
+        #: Since the command became active, it has imported a module or reached another point at which the
+        #: switcher looks for new patches.
         self.may_have_new_patches = False
+        #: The names in the standard library for which the command's path has another module or package.
+        self.shadowed_names: frozenset[str] = frozenset()
+        #: What the command has set with the stand-ins in ``settings``, where the real state is another.
+        self.recursion_limit = 0
+        self.is_collector_enabled = True
+        self.has_fault_handler = False
+        self.handlers_before_fault_handler: dict[int, Any] = {}  # by signal
         #: The thread that is importing each module; None stands for a Trio task.
         self.importer_by_module: dict[str, HostThread | None] = {}
         #: The module for which each thread waits.
@@ -129,13 +146,30 @@ class Switcher(trio.abc.Instrument):
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
         _hide_shared_process_pool(interpreter)
+        interpreter.overrides[Attribute(sys, "tracebacklimit")] = MISSING
         self._interpreters[process] = interpreter
         self.activate(interpreter)
+
+    def is_shared(self, name: str) -> bool:
+        """Return whether the active command uses the test's copy of the module ``name``."""
+        return name in self.shared and name.partition(".")[0] not in self.active.shadowed_names
+
+    def shadow(self, names: frozenset[str]) -> None:
+        """Make the active command search its path for these top-level names of the standard library."""
+        self.active.shadowed_names = names
+        for name in [name for name in sys.modules if name.partition(".")[0] in names]:
+            del sys.modules[name]
+
+    def make_private(self, setting: Setting) -> None:
+        """Hide the changes that the active command makes to ``setting`` from now on from other processes."""
+        if setting not in self.active.overrides:
+            self.active.overrides[setting] = setting.get()
 
     def copy_new_shared_modules(self) -> None:
         """Let the active command see the shared modules that have been imported since it started."""
         for name, module in self._select_and_watch_shared(self.test.modules).items():
-            sys.modules.setdefault(name, module)
+            if name.partition(".")[0] not in self.active.shadowed_names:
+                sys.modules.setdefault(name, module)
 
     def _select_and_watch_shared(self, modules: Mapping[str, Any]) -> dict[str, Any]:
         """Return those of ``modules`` that a simulated Python process shares with the test.
@@ -196,7 +230,7 @@ class Switcher(trio.abc.Instrument):
         interpreter.may_have_new_patches = False
         # Every switch already swaps these attributes, so their changes need no attention.
         already_swapped = _PER_PROCESS_MODULE_ATTRIBUTES.union(interpreter.overrides)
-        interpreter.overrides |= self._namespaces.private_changes(ignored=already_swapped)
+        interpreter.overrides.update(self._namespaces.private_changes(ignored=already_swapped).items())
         _clear_typing_caches()  # the imports may also have left the command's own classes in these caches
 
     def update_zone(self) -> None:
@@ -238,10 +272,20 @@ def _hide_shared_process_pool(interpreter: Interpreter) -> None:
     """Make a new command import its own ``concurrent.futures.process`` when it first uses that.
 
     All commands share ``concurrent.futures``, but this submodule must use the command's own
-    ``multiprocessing``. The package imports the submodule whenever these attributes are missing.
+    ``multiprocessing``. So the command gets a package without these attributes, whose hook imports it.
     """
     for name in ("process", "ProcessPoolExecutor"):
         interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
+    interpreter.overrides[Attribute(concurrent.futures, "__getattr__")] = _missing_attribute_of_futures
+
+
+def _missing_attribute_of_futures(name: str) -> Any:
+    """Stand in for ``concurrent.futures.__getattr__``. Python 3.15 has a lazy import instead of that hook."""
+    if name == "ProcessPoolExecutor":
+        return import_module("concurrent.futures.process").ProcessPoolExecutor
+    if _real_missing_attribute is None:
+        raise AttributeError(f"module 'concurrent.futures' has no attribute {name!r}")
+    return _real_missing_attribute(name)
 
 
 def _clear_typing_caches() -> None:
@@ -263,13 +307,20 @@ def _initial_attribute_values(environment: Mapping[str, str]) -> list[Any]:
     # ``os.environ`` keeps its variables as bytes, in its attribute ``_data``.
     variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
     # A warning filter consists of action, message, category, module and line number.
-    warning_filters = [("ignore", None, category, None, 0) for category in _IGNORED_WARNINGS]
+    warning_filters: list[object] = [("default", None, DeprecationWarning, "__main__", 0)]
+    warning_filters += [("ignore", None, category, None, 0) for category in _IGNORED_WARNINGS]
     # These are the values of a fresh Python, without what pytest or the test has installed.
     defaults = {
         Attribute(sys, "path"): list(sys.path),
-        Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
+        Attribute(sys, "meta_path"): [BuiltinImporter, FrozenImporter, PathFinder],
         Attribute(sys, "path_hooks"): list(sys.path_hooks),
+        Attribute(sys, "path_importer_cache"): dict(sys.path_importer_cache),
+        Attribute(sys, "flags"): sys.flags,
         Attribute(sys, "excepthook"): sys.__excepthook__,
+        Attribute(sys, "unraisablehook"): sys.unraisablehook,  # the run's, which reports to the test
+        Attribute(sys, "breakpointhook"): sys.breakpointhook,
+        Attribute(tempfile, "tempdir"): tempfile.tempdir,
+        Attribute(warnings, "formatwarning"): vars(warnings)["_formatwarning_orig"],
         Attribute(threading, "excepthook"): threading.__excepthook__,
         Attribute(warnings, "filters"): warning_filters,
         Attribute(warnings, "showwarning"): vars(warnings)["_showwarning_orig"],
@@ -284,7 +335,7 @@ def _initial_attribute_values(environment: Mapping[str, str]) -> list[Any]:
     return values
 
 
-def _swap_values(overrides: dict[Attribute, Any]) -> None:
+def _swap_values(overrides: dict[Attribute | Setting, Any]) -> None:
     """Swap the current value of each attribute with the one in ``overrides``."""
     for attribute, value in overrides.items():
         overrides[attribute] = attribute.get()
@@ -309,23 +360,13 @@ def _set_real_time_zone(zone: str | None) -> None:
     _real_tzset()
 
 
-def _is_installed_at_startup(finder: object) -> bool:
-    """Return whether a fresh Python would have this finder in its ``sys.meta_path``.
-
-    That is true for the finders of Python itself and of ``.pth`` files, but not for those that the test has
-    installed. They are told apart by the name of their module.
-    """
-    module = getattr(finder, "__module__", MISSING)
-    if not isinstance(module, str):
-        return False
-    if "pytest" in module:  # ``_pytest`` would otherwise match the prefix below
-        return False
-    # Examples are _frozen_importlib, _distutils_hack and the finders of editable installs.
-    return module.startswith(("_", "editables."))
-
-
 def _print_warning(message: warnings.WarningMessage) -> None:
     """Write a warning to the running command's standard error, as Python does by default."""
-    if sys.stderr is not None:
-        text = warnings.formatwarning(message.message, message.category, message.filename, message.lineno)
-        sys.stderr.write(text)
+    # The compiler warns while the import cache uses the real system. Only the first run compiles a module, so
+    # the warning is dropped, as if its bytecode had been cached.
+    if not escape_guard.is_guarded_thread():
+        return
+    file = message.file or sys.stderr
+    if file is not None:
+        with suppress(OSError):
+            file.write(vars(warnings)["_formatwarnmsg"](message))

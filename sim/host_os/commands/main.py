@@ -7,30 +7,41 @@ those in place whenever the command gets to run.
 
 from __future__ import annotations
 
+import _imp
 import builtins
+import io
 import os
 import runpy
 import sys
+import traceback
+import zipfile
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from importlib.machinery import BuiltinImporter, SourceFileLoader
 from typing import Any, Final
 
 import trio
 
+from ...engine.escape_guard import harness
+from ...engine.origins import is_tercet
 from ...world.host import Process
 from ..kernel import current_kernel, current_process
+from . import startup
 from .command_line import Command, Target, TargetKind
 from .import_cache import ImportCache
 from .imports import Importer
 from .interpreter import Switcher
 from .seeded_hash import seeded_hashes
+from .settings import DEFAULT_RECURSION_LIMIT, Settings
 from .sharing import SharedNames
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Commands", "current_commands", "run_command"]
+__all__ = ["Commands", "current_commands", "print_exit_message", "print_uncaught_error", "run_command"]
 
-_STREAM_NAMES: Final = ("stdin", "stdout", "stderr")
+#: Python imports these from files before it looks at the directory of the program.
+_IMPORTED_AT_STARTUP: Final = ("encodings", "importlib")
+_CANNOT_OPEN_STATUS: Final = 2
 
 
 class Commands:
@@ -64,6 +75,20 @@ class Commands:
         state.arguments = command.arguments  # the simulated /proc shows them
         self.command_by_process[current_process()] = command
         self._switcher.add_and_activate(current_process(), command.environment)
+        sys.setrecursionlimit(DEFAULT_RECURSION_LIMIT)
+
+    def hide_patches_of_caller(self) -> None:
+        """Make the next switch look for the calling command's patches of the standard library."""
+        if self._switcher is not None and self._switcher.is_in_command:
+            self._switcher.active.may_have_new_patches = True
+
+    def prefer_to_standard_library(self, directories: list[str]) -> None:
+        """Let the modules in these real directories hide the shared ones, for the calling command."""
+        assert self._switcher is not None
+        with harness():
+            names = frozenset(name for directory in directories for name in _standard_names_in(directory))
+        if names:
+            self._switcher.shadow(names)
 
     def _patch_python(self) -> Switcher:
         """Patch Python so that each command can have its own modules. ``close`` undoes all of this.
@@ -77,16 +102,17 @@ class Commands:
         kernel.untested_assumptions.update(
             f"that commands can share {name}" for name in kernel.shared_packages
         )
-        self._replace_import_system(switcher)
+        self._install_stand_ins(switcher)
         # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
         self._undo_patches.enter_context(seeded_hashes(switcher))
         self._start_switching(switcher)
         return switcher
 
-    def _replace_import_system(self, switcher: Switcher) -> None:
-        """Replace the functions of the import system that differ for commands, until ``close``."""
+    def _install_stand_ins(self, switcher: Switcher) -> None:
+        """Replace the functions for imports and settings that differ for commands, until ``close``."""
         importer = Importer(switcher, self.lasting_cache or ImportCache())
-        for attribute, stand_in in importer.stand_ins().items():
+        stand_ins = importer.stand_ins() | Settings(switcher).stand_ins()
+        for attribute, stand_in in stand_ins.items():
             original = attribute.get()
             self._undo_patches.callback(attribute.set, original)
             attribute.set(stand_in)
@@ -107,6 +133,24 @@ class Commands:
         self._undo_patches.close()
 
 
+def _standard_names_in(directory: str) -> list[str]:
+    """Return the modules and packages in a directory that Python would import instead of standard ones."""
+    try:
+        entries = os.listdir(directory)
+    except OSError:
+        return []
+    names = []
+    for entry in entries:
+        name = entry.removesuffix(".py")
+        if name not in sys.stdlib_module_names or name in _IMPORTED_AT_STARTUP:
+            continue
+        is_in_interpreter = name in sys.builtin_module_names or _imp.is_frozen(name)
+        is_module = name != entry or os.path.exists(os.path.join(directory, entry, "__init__.py"))
+        if is_module and not is_in_interpreter:
+            names.append(name)
+    return names
+
+
 def current_commands() -> Commands:
     """Return the ``Commands`` of the run in progress."""
     return current_kernel().singleton(Commands)
@@ -123,95 +167,117 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     Raises:
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
-    # The command finds the same packages as the test. A relative entry would mean something else in the
-    # command's working directory.
-    path_of_test = [entry for entry in sys.path if os.path.isabs(entry)]
-    # Keep the system calls below out of a failure report, until ``_start_logging_calls``.
-    current_kernel().state().is_starting = True
+    kernel = current_kernel()
+    path_of_test = list(sys.path)  # the command finds the same packages as the test
+    # Keep the system calls below out of a failure report. They are not the program's own.
+    kernel.state().is_starting = True
     # From here on, ``sys`` and ``os.environ`` hold this command's own values, and can be changed freely.
     current_commands().begin(command)
     os.chdir(command.directory)
-    _set_standard_streams(open_streams())
-    sys.orig_argv = [sys.executable, *_python_arguments(target)]
-    sys.path = _python_path(command) + path_of_test
+    startup.open_streams(open_streams(), target.options)
+    startup.apply_options(target.options)
+    sys.orig_argv = [sys.executable, *target.python_arguments]
+    first_argument = {TargetKind.MODULE: "-m", TargetKind.CODE: "-c"}.get(target.kind, target.source)
+    sys.argv = [first_argument, *target.arguments]
+    sys.path = startup.module_search_path(target.options, path_of_test)
+    first_entry = _first_path_entry(target, command.directory)
+    source = _read_source(target)
+    namespace = _initialize_main_module()
+    kernel.state().is_starting = False
 
-    # ``begin`` has created an empty main module.
+    with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
+        startup.import_site(target.options)
+    is_application_archive = target.kind is TargetKind.SCRIPT and source is None
+    if is_application_archive:
+        sys.path.insert(0, os.path.abspath(target.source))
+    elif "P" not in target.options.letters:
+        sys.path.insert(0, first_entry)
+    own_entries = [entry for entry in sys.path if entry not in path_of_test or entry == first_entry]
+    current_commands().prefer_to_standard_library([entry or command.directory for entry in own_entries])
+    current_commands().hide_patches_of_caller()  # the main module is not imported, but can patch too
+
+    run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
+    if is_application_archive:
+        run_module_as_main("__main__", alter_argv=False)
+    elif source is None:
+        run_module_as_main(target.source)
+    else:
+        _run_source(target, source, namespace)
+
+
+def _first_path_entry(target: Target, working_directory: str) -> str:
+    """Return the entry that Python puts at the start of ``sys.path``."""
+    if target.kind is TargetKind.MODULE:
+        return working_directory
+    if target.kind is TargetKind.SCRIPT:
+        # Like Python, follow symbolic links to find the directory from which the script can import.
+        return os.path.dirname(os.path.realpath(os.path.abspath(target.source)))
+    return ""  # the working directory, even after it has changed
+
+
+def _read_source(target: Target) -> str | bytes | None:
+    """Return the code of the main module, or None if it must be imported, as from a directory or archive."""
+    if target.kind is TargetKind.MODULE:
+        return None
+    if target.kind is TargetKind.CODE:
+        return target.source
+    if target.kind is TargetKind.STANDARD_INPUT:
+        return sys.stdin.buffer.read()
+    path = os.path.abspath(target.source)
+    try:
+        with open(path, "rb") as file:
+            source = file.read()
+    except IsADirectoryError:
+        return None
+    except OSError as error:
+        reason = f"[Errno {error.errno}] {error.strerror}"
+        print(f"{sys.executable}: can't open file {path!r}: {reason}", file=sys.stderr)
+        raise SystemExit(_CANNOT_OPEN_STATUS) from None
+    return None if zipfile.is_zipfile(io.BytesIO(source)) else source
+
+
+def _initialize_main_module() -> dict[str, Any]:
+    """Give the empty main module of the calling command its first attributes, and return its namespace."""
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
-    if target.kind is TargetKind.MODULE:
-        _run_module(target, command.directory)
-    elif target.kind is TargetKind.CODE:
-        _run_code(target, namespace)
-    else:
-        _run_script(target, namespace)
+    namespace["__loader__"] = BuiltinImporter
+    if sys.version_info < (3, 14):
+        namespace["__annotations__"] = {}
+    return namespace
 
 
-def _python_path(command: Command) -> list[str]:
-    """Return the absolute paths of the directories in a command's variable PYTHONPATH."""
-    entries = command.environment.get("PYTHONPATH", "").split(os.pathsep)
-    return [os.path.abspath(entry) for entry in entries if entry]
-
-
-def _python_arguments(target: Target) -> list[str]:
-    """Return the arguments with which the ``python`` program would run a target."""
-    if target.kind is TargetKind.MODULE:
-        return ["-m", target.source, *target.arguments]
+def _run_source(target: Target, source: str | bytes, namespace: dict[str, Any]) -> None:
+    """Run a script, the code of ``-c`` or that from standard input in the main module's ``namespace``."""
     if target.kind is TargetKind.CODE:
-        return ["-c", target.source, *target.arguments]
-    return [target.source, *target.arguments]
+        file = "<string>"
+    else:
+        file = "<stdin>"
+        if target.kind is TargetKind.SCRIPT:
+            file = os.path.abspath(target.source)
+            namespace["__loader__"] = SourceFileLoader("__main__", file)
+        namespace["__file__"] = file
+        if sys.version_info < (3, 15):
+            namespace["__cached__"] = None  # a script has no file of cached bytecode
+    # ``dont_inherit`` keeps this module's ``__future__`` imports from applying to the program.
+    exec(compile(source, file, "exec", dont_inherit=True), namespace)
 
 
-def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
-    """Open ``sys.stdin``, ``sys.stdout`` and ``sys.stderr`` on these descriptors.
-
-    Output is line-buffered (``buffering=1``), so that a kill loses no complete line of the log.
-    """
-    # From now on, the simulator maps this process's uses of the numbers 0, 1 and 2 to these descriptors.
-    current_kernel().state().standard_streams = descriptors
-    for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
-        mode = "r" if name == "stdin" else "w"
-        # These are the error handlers that Python uses for its standard streams in the locale C.UTF-8.
-        errors = "backslashreplace" if name == "stderr" else "surrogateescape"
-        stream = open(  # noqa: SIM115 - never closed
-            descriptor, mode, buffering=1, encoding="utf-8", errors=errors, closefd=False
-        )
-        setattr(sys, name, stream)
-        setattr(sys, f"__{name}__", stream)
+def print_exit_message(request: SystemExit) -> None:
+    """Print the text of ``sys.exit("text")`` to the calling command's standard error, as Python does."""
+    if request.code is not None and not isinstance(request.code, int):
+        with suppress(Exception):  # standard error can be a broken pipe
+            print(request.code, file=sys.stderr)
 
 
-def _run_module(target: Target, working_directory: str) -> None:
-    """Run a module as the main module, as ``python -m NAME`` does."""
-    sys.argv = ["-m", *target.arguments]
-    sys.path.insert(0, working_directory)
-    _start_logging_calls()
-    run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
-    run_module_as_main(target.source)
-
-
-def _run_code(target: Target, namespace: dict[str, Any]) -> None:
-    """Run source code in the ``namespace`` of the main module, as ``python -c CODE`` does."""
-    sys.argv = ["-c", *target.arguments]
-    sys.path.insert(0, "")  # the empty entry stands for the working directory
-    _start_logging_calls()
-    code = compile(target.source, "<string>", "exec", dont_inherit=True)
-    exec(code, namespace)
-
-
-def _run_script(target: Target, namespace: dict[str, Any]) -> None:
-    """Run a file in the ``namespace`` of the main module, as ``python PATH`` does."""
-    sys.argv = [target.source, *target.arguments]
-    path = os.path.abspath(target.source)
-    # Like Python, follow symbolic links to find the directory from which the script can import.
-    sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
-    with open(path, "rb") as file:
-        # ``dont_inherit`` keeps this module's ``__future__`` imports from applying to the script.
-        code = compile(file.read(), path, "exec", dont_inherit=True)
-    namespace["__file__"] = path
-    namespace["__cached__"] = None  # a script has no file of cached bytecode
-    _start_logging_calls()
-    exec(code, namespace)
-
-
-def _start_logging_calls() -> None:
-    """Note that the caller's further system calls are the program's own, which a failure report lists."""
-    current_kernel().state().is_starting = False
+def print_uncaught_error(error: BaseException) -> None:
+    """Pass the error that has ended the calling command's main module to ``sys.excepthook``."""
+    # The traceback starts in the code that has started the program.
+    whole_traceback = error.__traceback__
+    entry = whole_traceback
+    while entry is not None and is_tercet(entry.tb_frame.f_globals.get("__name__")):
+        entry = entry.tb_next
+    # The built-in hook would read the source lines in C, without the simulator.
+    hook: Any = traceback.print_exception if sys.excepthook is sys.__excepthook__ else sys.excepthook
+    with suppress(Exception):  # standard error can be a broken pipe
+        hook(type(error), error.with_traceback(entry), entry)
+    error.with_traceback(whole_traceback)

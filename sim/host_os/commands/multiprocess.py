@@ -27,7 +27,7 @@ from ..network.sockets import Socket
 from ..process.thread_locks import Lock
 from ..waiting import WaitQueue
 from .children import reporting_errors, start_child
-from .command_line import Command, Target, TargetKind
+from .command_line import Command, find_target
 from .fork_hints import hint_for_caller
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -219,14 +219,12 @@ def _start_spawned_child(path: object, arguments: Sequence[Any], descriptors: Se
 
     Args:
         path: The path of Python. It is ignored, because the child runs in this interpreter.
-        arguments: The child's command line. Only the last three words matter, which are ``-c``, the code to
-            run, and ``--multiprocessing-fork``.
+        arguments: The child's command line, which starts with that path.
         descriptors: The descriptors that the child inherits. None stands for that of the resource tracker,
             which a simulation does not have.
     """
-    option, code, fork_flag = map(os.fsdecode, arguments[-3:])
-    command = Command((sys.executable, option, code, fork_flag), dict(os.environ), os.getcwd())
-    target = Target(TargetKind.CODE, source=code, arguments=(fork_flag,))
+    command = Command((sys.executable, *map(os.fsdecode, arguments[1:])), dict(os.environ), os.getcwd())
+    target = find_target(command)
     inherited = [number for number in descriptors if number is not None]
     # ``Process.start`` leaves the name of its process in this thread-local variable.
     name = getattr(_process_being_started, "name", target.name)

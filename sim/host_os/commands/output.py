@@ -10,7 +10,7 @@ from typing import Final
 
 from ..kernel import Description, current_kernel, os_error
 
-__all__ = ["Output", "open_standard_streams"]
+__all__ = ["Output", "is_read_by_test", "open_standard_streams"]
 
 _KEPT_BYTES_MAX: Final = 1 << 20  # of each stream; older output is discarded
 _LINE_BYTES_MAX: Final = 4096  # a longer line is reported in parts
@@ -70,6 +70,11 @@ class _OutputPipe(Description):
     def write(self, data: bytes) -> int:
         self._output.add(data)
         return len(data)
+
+
+def is_read_by_test(descriptor: int) -> bool:
+    """Return whether a descriptor of the caller leads to an ``Output``, and not to a file or a program."""
+    return isinstance(current_kernel().lookup(descriptor), _OutputPipe)
 
 
 def open_standard_streams(output: Output, errors: Output) -> tuple[int, int, int]:

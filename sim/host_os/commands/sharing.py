@@ -9,13 +9,14 @@ own copy is called *private*, and so is an object whose code is in such a module
 
 from __future__ import annotations
 
+import builtins
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-__all__ = ["MISSING", "Attribute", "SharedNames", "SharedNamespaces"]
+__all__ = ["MISSING", "Attribute", "Setting", "SharedNames", "SharedNamespaces"]
 
 #: The value of an attribute that does not exist.
 MISSING: Final[Any] = object()
@@ -79,6 +80,13 @@ class Attribute(NamedTuple):
             base.__delattr__(self.owner, self.name)
 
 
+class Setting(NamedTuple):
+    """State of the interpreter that only functions can reach, with the same two methods as ``Attribute``."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
 class _Snapshot(NamedTuple):
     """The attributes of a shared module or class."""
 
@@ -117,7 +125,7 @@ class SharedNamespaces:
                 for owner in (module, *_mutable_classes_of(module, name)):
                     self._snapshots.append(_Snapshot(owner, current=vars(owner), saved=dict(vars(owner))))
 
-    def private_changes(self, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
+    def private_changes(self, ignored: Collection[object]) -> dict[Attribute, Any]:
         """Find the changes to the standard library that only the running command may see.
 
         Those are the attributes that now hold an object of one of its private modules, and those that it has
@@ -135,7 +143,7 @@ class SharedNamespaces:
             old_values |= self._private_assignments(snapshot, ignored)
         return old_values
 
-    def _private_removals(self, snapshot: _Snapshot, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
+    def _private_removals(self, snapshot: _Snapshot, ignored: Collection[object]) -> dict[Attribute, Any]:
         """Return the old value of each attribute that the running command has deleted from a shared class.
 
         Other processes must keep seeing those values. An attribute that it has deleted from a module is not
@@ -158,9 +166,7 @@ class SharedNamespaces:
                 del snapshot.saved[name]
         return old_values
 
-    def _private_assignments(
-        self, snapshot: _Snapshot, ignored: Collection[Attribute]
-    ) -> dict[Attribute, Any]:
+    def _private_assignments(self, snapshot: _Snapshot, ignored: Collection[object]) -> dict[Attribute, Any]:
         """Return the old value of each attribute that the running command has set to a private object.
 
         An object is private if its class or function is defined in a module of which the command has its own
@@ -179,11 +185,22 @@ class SharedNamespaces:
             if attribute in ignored:
                 continue
             is_shared_object = _defining_module(value) in self._shared
-            if is_shared_object:
+            if is_shared_object and not _is_configuration(attribute, value):
                 snapshot.saved[name] = value
             else:
                 old_values[attribute] = old_value
         return old_values
+
+
+def _is_configuration(attribute: Attribute, value: object) -> bool:
+    """Return whether an assignment is a program's choice, and not a cache that the standard library fills.
+
+    Examples are the built-in ``_`` of ``gettext.install``, and ``TCPServer.allow_reuse_address = True``.
+    """
+    if attribute.owner is builtins:
+        return True
+    is_public_class_attribute = isinstance(attribute.owner, type) and not attribute.name.startswith("_")
+    return is_public_class_attribute and type(value) in (bool, int, float, str)
 
 
 def _mutable_classes_of(module: ModuleType, name: str) -> Iterator[type]:

@@ -11,6 +11,7 @@ import errno
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NoReturn
 
@@ -21,7 +22,7 @@ from ...world.host import Process
 from ..io import descriptors
 from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
 from .children import INHERITED, exit_now, log_event, start_child
-from .command_line import Command, NotPython, Target, TargetKind, find_target, parse_command
+from .command_line import Command, NotPython, Target, find_target, is_executable, parse_command
 from .fork_hints import HINTS
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -286,7 +287,7 @@ def _find_child_target(command: Command) -> Target:
     """Return the code that a command runs.
 
     Raises:
-        FileNotFoundError: The program is missing. The error has the same text as on Linux.
+        OSError: The program is missing or not executable. The error has the same text as on Linux.
         ValueError: The program cannot be simulated.
     """
     program = command.arguments[0]
@@ -297,6 +298,8 @@ def _find_child_target(command: Command) -> Target:
         log_event(f"{current_process().name} cannot start {name}, which a simulated host does not have")
         raise os_error(errno.ENOENT, program)
     try:
+        if os.sep in program and program != sys.executable and not is_executable(command):
+            raise os_error(errno.EACCES, program)
         return find_target(command)
     except FileNotFoundError:
         raise os_error(errno.ENOENT, program) from None
@@ -322,4 +325,5 @@ def _resolve_shell_line(shell_command: Command) -> tuple[Command, Target]:
     except FileNotFoundError:
         # A real shell would start nevertheless, print an error and exit. This code imitates that.
         program = command.arguments[0]
-        return command, Target(TargetKind.CODE, source=_COMMAND_NOT_FOUND_CODE, arguments=(program,))
+        imitation = command._replace(arguments=(sys.executable, "-Ic", _COMMAND_NOT_FOUND_CODE, program))
+        return command, find_target(imitation)

@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any, Final
 
 from ...engine.escape_guard import harness, is_guarded_thread, refuse
-from ...engine.origins import is_import_system
+from ...engine.origins import is_import_system, is_tercet
 from ...world.host import Process
 from ..io import descriptors
 from ..io.buffering import BUFFER_CLASSES, StandInType, add_layers
@@ -371,7 +371,18 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         state.description.is_finalizing = True
         # Warn only if the program is at fault: not if its process was killed or its run is over.
         if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
-            warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
+            level = _stack_level_of_program()
+            warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=level, source=source)
+
+
+def _stack_level_of_program() -> int:
+    """Return the ``stacklevel`` with which the caller's warning names the first line outside Tercet."""
+    level = 1
+    frame = sys._getframe(1)
+    while frame.f_back is not None and is_tercet(frame.f_globals.get("__name__")):
+        frame = frame.f_back
+        level += 1
+    return level
 
 
 def _init_simulated_file(raw: FileIO, file: Any, descriptor: int, binary_mode: str, closefd: bool) -> None:

@@ -9,7 +9,7 @@ when a process ends, this module leaves none of its objects with a finalizer tha
 | ``__del__``, and ``close`` of a file class | is called | is disabled |
 | ``weakref.finalize`` | is called | runs without access to any system |
 | the callback of a weak reference | | runs without access to any system |
-| ``finally`` in a generator or coroutine | | is not run when the object is freed |
+| ``finally`` in a generator or coroutine | a command's generator runs it | is not run when it is freed |
 | a log handler | is flushed and closed | is hidden from ``logging.shutdown`` |
 
 The owner of an object follows from its position in the collector's youngest generation, which is in order of
@@ -47,9 +47,10 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 from ...engine import escape_guard
-from ...engine.origins import is_infrastructure
+from ...engine.origins import ORIGINS, TESTED, is_infrastructure, part_of_importlib
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
+from ..process_state import ExitHandler
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -83,6 +84,7 @@ _CACHED_CLASSES_MAX: Final = 10_000
 _IS_FINALIZING_DEAD_PROCESS: ContextVar[bool] = ContextVar("after_death", default=False)
 
 _real_finalize_init = weakref.finalize.__init__
+_real_freeze = gc.freeze
 _real_atexit_register = atexit.register
 _real_load_module = importlib._bootstrap._load_unlocked  # type: ignore[attr-defined]
 _real_show_warning = warnings._showwarnmsg  # type: ignore[attr-defined]
@@ -530,7 +532,7 @@ class Owners(trio.abc.Instrument):
         """
         if Kernel.is_single_run_process:  # it exits after this run, so it need not free any garbage
             self._scan_youngest_generation()
-            gc.freeze()  # empties that generation without visiting its objects
+            _real_freeze()  # empties that generation without visiting its objects
             self._mark_empty_generation()
             return
         # A collection takes the same three steps: it empties the generation, and its callback
@@ -564,13 +566,18 @@ class Owners(trio.abc.Instrument):
             run_handler: Calls an exit handler, and reports its error.
         """
         process = current_process()
-        if not self.has_work_at_exit():  # this also records the process's newest objects
+        has_work = self.has_work_at_exit()  # this also records the process's newest objects
+        runs_command = current_kernel().state().runs_command
+        if not has_work and not runs_command:
             return
         owned = self._objects_of(process)
-        for finalizer in reversed(owned.finalizers):  # the newest first, as in CPython
+        # An exit handler has called these, unless that handler was registered too late or has failed.
+        for finalizer in reversed(owned.finalizers):
             run_handler(partial(_call_exit_finalizer, finalizer))
         # Flush and close only this process's log handlers. The function takes them as weak references.
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
+        if is_last_thread and runs_command:
+            _close_generators(owned.find("generator"))
         if is_last_thread:
             for item in owned.find("destructor"):
                 # A fault can kill the process during a destructor. The remaining ones must then not run.
@@ -603,6 +610,24 @@ class Owners(trio.abc.Instrument):
             # the warning would be noise. Without a kill, it points to a bug, so keep it.
             if was_killed or not _is_unstarted_coroutine(item):
                 _disable_implicit_close(item)
+
+
+def _close_generators(items: list[Any]) -> None:
+    """Run the ``finally`` blocks of an exiting command's suspended generators, but not of its coroutines."""
+    for item in items:
+        if type(item) is not GeneratorType or not item.gi_suspended:
+            continue
+        # The generator of a module that the command does not have is that of a real thread.
+        namespace = _frame_of(item).f_globals
+        name = namespace.get("__name__")
+        if ORIGINS[name] == TESTED and getattr(sys.modules.get(name), "__dict__", None) is namespace:
+            _call_finalizer(ctypes.py_object(item))
+
+
+def _call_exit_finalizers(finalizers: list[Any]) -> None:
+    """Do what the exit handler of ``weakref`` does, for these instances of ``weakref.finalize``."""
+    for finalizer in reversed(finalizers):
+        _call_exit_finalizer(finalizer)
 
 
 def _call_exit_finalizer(finalizer: Any) -> None:
@@ -646,6 +671,7 @@ def current_owners() -> Owners:
     return current_kernel().singleton(Owners)
 
 
+@part_of_importlib
 def load_module(spec: object) -> object:
     """Stand in for the function that executes a module. The module's objects belong to no process."""
     owners = current_owners()
@@ -661,7 +687,12 @@ def create_finalizer(finalizer: Any, item: object, function: Any, /, *args: Any,
     """Stand in for ``weakref.finalize.__init__``. The function will run on behalf of the calling process."""
     owners = current_owners()
     _real_finalize_init(finalizer, item, _OwnedCallback(function, owners._current_owner), *args, **options)
-    owners._objects_of(owners._current_owner).finalizers.append(finalizer)
+    finalizers = owners._objects_of(owners._current_owner).finalizers
+    if not finalizers and owners._current_owner is not None:
+        # As in CPython, the first finalizer determines the place of all among the exit handlers.
+        handler = ExitHandler(weakref.finalize, call=partial(_call_exit_finalizers, finalizers))
+        current_kernel().state(owners._current_owner).exit_handlers.append(handler)
+    finalizers.append(finalizer)
 
 
 def register_for_module(function: Callable[..., object], /, *args: Any, **options: Any) -> None:

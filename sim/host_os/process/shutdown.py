@@ -6,6 +6,7 @@ Source: the documentation of ``Py_FinalizeEx``, ``atexit`` and ``threading``.
 from __future__ import annotations
 
 import concurrent.futures.thread
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from contextvars import Context
@@ -85,9 +86,21 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     while handlers:
         _run_reporting_errors(handlers.pop().call)  # the newest first
 
+    if state.runs_command:
+        _flush_standard_streams()
     is_last_thread = len(state.threads) == 1  # any other thread is a daemon that is still running
     finalize = partial(current_owners().finalize_at_exit, is_last_thread, run_handler=_run_reporting_errors)
     _run_reporting_errors(finalize)
+
+
+def _flush_standard_streams() -> None:
+    """Flush whatever the calling command has in ``sys.stdout`` and ``sys.stderr``."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            if stream is not None and not getattr(stream, "closed", False):
+                stream.flush()
+        except Exception:
+            current_kernel().state().has_lost_output = True
 
 
 def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:

@@ -166,7 +166,10 @@ def _take_default_action(process: Process, number: int) -> None:
     is_test_function = process is process.host.process  # programs run in children of that process
     if is_test_function:
         refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
-    current_kernel().sim.end_process(process, fatal_signal=name)
+    kernel = current_kernel()
+    sender = kernel.running_thread
+    kernel.state(process).has_killed_itself = sender is not None and sender.process is process
+    kernel.sim.end_process(process, fatal_signal=name)
 
 
 def kill(pid: int, number: int, /) -> None:
@@ -175,7 +178,7 @@ def kill(pid: int, number: int, /) -> None:
     if not 0 <= index(number) < signal.NSIG:
         raise os_error(errno.EINVAL)
     if index(pid) == -1:
-        refuse("os.kill(-1)", "signals to all processes are not simulated")
+        refuse("os.kill(-1)", "signals to all processes are not simulated; use os.killpg")
     if pid == _INIT_PID:  # it exists, and ignores every signal
         return
     if pid > 0:

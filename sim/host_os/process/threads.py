@@ -79,9 +79,9 @@ def start(thread: threading.Thread) -> None:
     def on_exit(result: outcome.Outcome[Any]) -> None:
         # As in ``threading``, ``SystemExit`` ends a thread silently.
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
-            kernel.on_thread_error(f"{host_thread.name} on {host}", result.error)
+            kernel.on_thread_error(f"{name} on {host}", result.error)
 
-    host_thread = _start_host_thread(thread, on_exit=on_exit, main=main_thread())
+    name = _start_host_thread(thread, on_exit=on_exit, main=main_thread()).name
     system_call()  # allows a preemption, so that the new thread can run before ``start`` returns
 
 

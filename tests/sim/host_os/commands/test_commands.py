@@ -64,7 +64,7 @@ def test_line_has_the_words_that_the_shell_finds(line: str) -> None:
         ("python a.py $PORT", ValueError, r"\$PORT, which is not set"),
         ("A=1", ValueError, "names no program"),
         ("python", ValueError, "needs a script"),
-        ("python -O a.py", ValueError, "-O is not simulated"),
+        ("python -W", ValueError, "-W needs a value"),
         ("env", ValueError, "env is not a Python program"),
         ("uv run --no-sync uvicorn a:app", ValueError, "remove 'uv run' and its options"),
         ("poetry run python a.py", ValueError, "remove 'poetry run'"),

@@ -121,7 +121,9 @@ def run_on_linux(program: Program, command: str, parent: Path) -> Outcome:
         timeout=300,
         check=False,
     )
-    return outcome_of(result.stdout, result.stderr, result.returncode, directory)
+    # A shell that has not replaced itself with the program reports a fatal signal in this way.
+    status = result.returncode if result.returncode >= 0 else 128 - result.returncode
+    return outcome_of(result.stdout, result.stderr, status, directory)
 
 
 def run_in_simulator(program: Program, command: str, parent: Path) -> Outcome:
@@ -136,9 +138,10 @@ def run_in_simulator(program: Program, command: str, parent: Path) -> Outcome:
         except ProgramExited as error:
             return outcome_of(process.stdout, process.stderr, error.status, directory)
         except Exception as error:
-            # The test receives an uncaught exception, which Python prints.
+            # The test receives an uncaught exception, which only a hook of the program has printed.
             last_line = "".join(traceback.format_exception_only(error))
-            return outcome_of(process.stdout, process.stderr + last_line, 1, directory)
+            errors = process.stderr.removesuffix(last_line) + last_line
+            return outcome_of(process.stdout, errors, 1, directory)
         return outcome_of(process.stdout, process.stderr, 0, directory)
 
     before = settings_of_real_process()
@@ -160,7 +163,7 @@ def settings_of_real_process() -> list[object]:
         sys.dont_write_bytecode,
         sys.unraisablehook,
         getattr(sys, "tracebacklimit", None),
-        set(vars(builtins)),
+        sorted(vars(builtins)),
         gc.isenabled(),
         gc.get_threshold(),
         locale.setlocale(locale.LC_ALL),
@@ -209,4 +212,5 @@ def test_known_difference_is_documented(name: str, tmp_path: Path) -> None:
         simulated = f"the test fails with {error!r}"
     assert re.search(program.simulated, simulated)
     assert not re.search(program.simulated, on_linux.stdout)
-    assert program.differs in " ".join(REFERENCE.read_text(encoding="utf-8").split())
+    is_documented = program.differs in " ".join(REFERENCE.read_text(encoding="utf-8").split())
+    assert is_documented

@@ -1,0 +1,216 @@
+"""Stand-ins that keep a command's settings of the interpreter, such as its recursion limit, to that command.
+
+A setting that C code keeps has no attribute that ``Switcher`` could exchange. So the function that changes it
+first registers it with the switcher. A command pays at each switch only for the settings that it has changed.
+"""
+
+from __future__ import annotations
+
+import csv
+import faulthandler
+import gc
+import locale
+import os
+import random
+import signal
+import sqlite3
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from operator import index
+from typing import Any, Final
+
+from ...engine.escape_guard import refuse
+from .interpreter import Switcher
+from .sharing import Attribute, Setting
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["DEFAULT_RECURSION_LIMIT", "Settings"]
+
+DEFAULT_RECURSION_LIMIT: Final = 1000
+#: The real limit is higher by this, for the simulator's frames below the main module and in a system call.
+_SIMULATOR_FRAMES: Final = 50
+#: From Python 3.12, the real limit also applies to the test's thread, which waits deep inside pytest.
+_REAL_RECURSION_LIMIT_MIN: Final = 250
+_LOCALE_CATEGORIES: Final = ("LC_CTYPE", "LC_COLLATE", "LC_MESSAGES", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+
+_real_set_recursion_limit = sys.setrecursionlimit
+_real_set_locale = vars(locale)["_setlocale"]
+_real_set_threshold = gc.set_threshold
+_real_add_audit_hook = sys.addaudithook
+
+
+def _set_real_recursion_limit(limit: int) -> None:
+    # Python rejects a limit below the caller's depth. A command with a high limit can be deeper than the
+    # test's limit when it switches to the test's modules for an import.
+    with suppress(RecursionError):
+        _real_set_recursion_limit(limit)
+
+
+def _contents_of(table: dict[Any, Any]) -> Setting:
+    """Return the setting for the items of a dictionary that C code refers to."""
+
+    def replace_items(items: dict[Any, Any]) -> None:
+        table.clear()
+        table.update(items)
+
+    return Setting(table.copy, replace_items)
+
+
+_RECURSION_LIMIT: Final = Setting(sys.getrecursionlimit, _set_real_recursion_limit)
+_LOCALE: Final = Setting(partial(_real_set_locale, locale.LC_ALL), partial(_real_set_locale, locale.LC_ALL))
+_RANDOM_STATE: Final = Setting(random.getstate, random.setstate)
+_ADAPTERS: Final = _contents_of(sqlite3.adapters)
+_CONVERTERS: Final = _contents_of(sqlite3.converters)
+#: The functions that work as they are, once the setting that they change is private.
+_SETTING_BY_FUNCTION: Final = {
+    Attribute(sys, "set_int_max_str_digits"): Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits),
+    Attribute(sys, "setswitchinterval"): Setting(sys.getswitchinterval, sys.setswitchinterval),
+    Attribute(gc, "set_threshold"): Setting(gc.get_threshold, lambda values: _real_set_threshold(*values)),
+    Attribute(csv, "field_size_limit"): Setting(csv.field_size_limit, csv.field_size_limit),
+    Attribute(random, "seed"): _RANDOM_STATE,
+    Attribute(random, "setstate"): _RANDOM_STATE,
+    Attribute(sqlite3, "register_adapter"): _ADAPTERS,
+    Attribute(sqlite3, "register_converter"): _CONVERTERS,
+    Attribute(sqlite3.dbapi2, "register_adapter"): _ADAPTERS,
+    Attribute(sqlite3.dbapi2, "register_converter"): _CONVERTERS,
+}
+
+
+class Settings:
+    """The stand-ins for one run's commands."""
+
+    def __init__(self, switcher: Switcher) -> None:
+        self._switcher = switcher
+
+    def stand_ins(self) -> dict[Attribute, Any]:
+        """Return the functions to replace while the run has commands, each with its replacement."""
+        for_commands: dict[Attribute, Callable[..., Any]] = {
+            Attribute(sys, "getrecursionlimit"): lambda: self._switcher.active.recursion_limit,
+            Attribute(sys, "setrecursionlimit"): self._set_recursion_limit,
+            Attribute(sys, "addaudithook"): self._add_audit_hook,
+            Attribute(locale, "_setlocale"): self._set_locale,
+            # The simulator decides when to collect, and needs the generations to find the owners of objects.
+            Attribute(gc, "isenabled"): lambda: self._switcher.active.is_collector_enabled,
+            Attribute(gc, "enable"): partial(self._enable_collector, True),
+            Attribute(gc, "disable"): partial(self._enable_collector, False),
+            Attribute(gc, "freeze"): lambda: None,
+            Attribute(gc, "unfreeze"): lambda: None,
+            # The real handlers would replace those of the test, and write to a simulated descriptor.
+            Attribute(faulthandler, "is_enabled"): lambda: self._switcher.active.has_fault_handler,
+            Attribute(faulthandler, "enable"): self._enable_fault_handler,
+            Attribute(faulthandler, "disable"): self._disable_fault_handler,
+            Attribute(faulthandler, "register"): self._print_stack_on_signal,
+            Attribute(faulthandler, "unregister"): self._stop_printing_stack,
+            Attribute(faulthandler, "dump_traceback"): _print_stack,
+            Attribute(faulthandler, "dump_traceback_later"): _refuse_delayed_dump,
+            Attribute(faulthandler, "cancel_dump_traceback_later"): lambda: None,
+        }
+        for attribute, setting in _SETTING_BY_FUNCTION.items():
+            for_commands[attribute] = partial(self._change, setting, attribute.get())
+        return {
+            attribute: self._only_in_commands(stand_in, attribute.get())
+            for attribute, stand_in in for_commands.items()
+        }
+
+    def _only_in_commands(self, stand_in: Callable[..., Any], original: Callable[..., Any]) -> Any:
+        """Return a function that calls ``stand_in`` in a command, and ``original`` elsewhere."""
+
+        @wraps(original)
+        def choose(*args: Any, **options: Any) -> Any:
+            function = stand_in if self._switcher.is_in_command else original
+            return function(*args, **options)
+
+        return staticmethod(choose)  # like the original, it does not become a method in a class
+
+    def _change(self, setting: Setting, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a function that changes ``setting``, so that only the running command sees the change."""
+        self._switcher.make_private(setting)
+        return function(*args, **options)
+
+    def _set_recursion_limit(self, limit: int, /) -> None:
+        if index(limit) < 1:
+            raise ValueError("recursion limit must be greater or equal than 1")
+        self._switcher.make_private(_RECURSION_LIMIT)
+        # The addition must not take a valid limit beyond the range of an integer in C.
+        real_limit = min(limit + _SIMULATOR_FRAMES, 2**31 - 1)
+        _real_set_recursion_limit(max(real_limit, _REAL_RECURSION_LIMIT_MIN))
+        self._switcher.active.recursion_limit = limit
+
+    def _add_audit_hook(self, hook: Callable[[str, tuple[Any, ...]], object]) -> None:
+        """Stand in for ``sys.addaudithook``. A hook cannot be removed, so it gets a filter."""
+        interpreter = self._switcher.active
+
+        def filter_events(event: str, args: tuple[Any, ...]) -> None:
+            if self._switcher.active is interpreter and self._switcher.is_in_command:
+                hook(event, args)
+
+        _real_add_audit_hook(filter_events)
+
+    def _set_locale(self, category: int, name: str | None = None, /) -> Any:
+        """Stand in for the function in C behind ``locale.setlocale``."""
+        if name is None:  # a query
+            return _real_set_locale(category)
+        self._switcher.make_private(_LOCALE)
+        if name:
+            return _real_set_locale(category, name)
+        # The empty name selects the locale of the environment, for which C code would read the real one.
+        if category == locale.LC_ALL:
+            _real_set_locale(category, _locale_of_environment("LC_ALL"))
+        for variable in _LOCALE_CATEGORIES:
+            if category in (locale.LC_ALL, getattr(locale, variable)):
+                _real_set_locale(getattr(locale, variable), _locale_of_environment(variable))
+        return _real_set_locale(category)
+
+    def _enable_collector(self, is_enabled: bool) -> None:
+        self._switcher.active.is_collector_enabled = is_enabled
+
+    def _enable_fault_handler(self, *_: object, **__: object) -> None:
+        self._switcher.active.has_fault_handler = True
+
+    def _disable_fault_handler(self) -> bool:
+        was_enabled = self._switcher.active.has_fault_handler
+        self._switcher.active.has_fault_handler = False
+        return was_enabled
+
+    def _print_stack_on_signal(
+        self, signum: int, file: Any = None, all_threads: bool = True, chain: bool = False
+    ) -> None:
+        """Stand in for ``faulthandler.register``. Only the stack of the main thread is printed."""
+        previous = self._switcher.active.handlers_before_fault_handler
+        previous.setdefault(signum, signal.getsignal(signum))
+
+        def handle(number: int, frame: object) -> None:
+            _print_stack(file)
+            if chain and callable(previous[signum]):
+                previous[signum](number, frame)
+
+        signal.signal(signum, handle)
+
+    def _stop_printing_stack(self, signum: int, /) -> bool:
+        """Stand in for ``faulthandler.unregister``."""
+        previous = self._switcher.active.handlers_before_fault_handler
+        if signum not in previous:
+            return False
+        signal.signal(signum, previous.pop(signum))
+        return True
+
+
+def _locale_of_environment(variable: str) -> str:
+    """Return the locale that the calling command's variables select for a category, such as "LC_TIME"."""
+    return os.environ.get("LC_ALL") or os.environ.get(variable) or os.environ.get("LANG") or "C"
+
+
+def _print_stack(file: Any = None, all_threads: bool = True) -> None:
+    """Stand in for ``faulthandler.dump_traceback``. ``file`` can also be a descriptor."""
+    if file is None:
+        file = sys.stderr
+    descriptor = file if isinstance(file, int) else file.fileno()
+    os.write(descriptor, "".join(traceback.format_stack()).encode())
+
+
+def _refuse_delayed_dump(*_: object, **__: object) -> None:
+    refuse("faulthandler.dump_traceback_later", "its thread would wait in real time; use threading.Timer")
