@@ -30,6 +30,7 @@ __all__ = ["Ending", "Endpoint", "EndpointObserver", "Pipe", "connected_pair"]
 
 CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
 _FIN_TIMEOUT = 60 * SECOND  # net.ipv4.tcp_fin_timeout: how long a closed socket waits for its peer's FIN
+_INITIAL_WINDOW_BYTES = 14_600  # what Linux sends without waiting for an acknowledgment (RFC 6928)
 _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
 #: The type and version of a handshake record, and of the ChangeCipherSpec that precedes an encrypted one.
@@ -400,6 +401,9 @@ class Endpoint:
         self.gone = False  # the kernel has dropped the connection
         self.settings = TcpSettings()  # change them with ``configure``
         self._keepalive: Keepalive | None = None
+        #: Whether a reset always overtakes the data in flight, as it can after packet loss. Tercet's own code
+        #: must tolerate that. ``sim.host_os`` turns it off, since a run without faults loses no packets.
+        self.reset_overtakes_data = True
         self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
         self.observer: EndpointObserver | None = None  # only in the run that a failure report shows
         #: For ``sim.host_os``: the positions in the stream at which the latest calls of ``send`` have ended.
@@ -670,7 +674,10 @@ class Endpoint:
         if silent:
             self._out.orphan()
         elif reset:
-            self._out.kill()
+            if self._has_data_ahead_of_reset():
+                self._out.orphan()
+            else:
+                self._out.kill()
             self.reset_peer()
         else:
             killed = self.process.ended
@@ -679,6 +686,13 @@ class Endpoint:
             if not self._sending_closed:
                 self._sending_closed = True
                 self._out.send(b"", fin=True)
+
+    def _has_data_ahead_of_reset(self) -> bool:
+        """Return whether data is in flight that Linux would have transmitted already, so that it arrives."""
+        out = self._out
+        if self.reset_overtakes_data or out.blocked or not out.in_flight:
+            return False
+        return sum(len(segment.data) for segment in out.in_flight) <= _INITIAL_WINDOW_BYTES
 
     def _ending_by_owner(self, silent: bool) -> Ending:
         if silent:
@@ -707,11 +721,15 @@ class Endpoint:
             return
         peer = self._out.receiver
 
+        engine = self._out.engine
+
         def arrives(_: object) -> bool:
+            if self._out.last > engine.now and self._has_data_ahead_of_reset():
+                engine.at(self._out.last, arrives)
+                return False
             return False if link.dead else peer.fail(errno.ECONNRESET)
 
-        link_engine = self._out.engine
-        link_engine.after(link.delay(), arrives)
+        engine.after(link.delay(), arrives)
 
     def _forget(self) -> None:
         self._closed = True

@@ -225,6 +225,19 @@ def test_reset_after_the_end_of_the_stream_fails_only_send() -> None:
             client.send(b"x")
 
 
+@on_both_systems
+def test_reset_does_not_overtake_a_short_response() -> None:
+    with socket.create_server((HOST, 0)) as listener, socket.socket() as client:
+        client.connect(listener.getsockname())
+        client.send(b"ab")
+        with listener.accept()[0] as server:
+            assert server.recv(1) == b"a"
+            server.send(b"x")
+        assert client.recv(1) == b"x"
+        with fails(errno.ECONNRESET):
+            client.recv(1)
+
+
 @contract
 async def test_close_with_unread_data_resets(sockets: Sockets) -> None:
     client, server = await sockets.pair()

@@ -259,6 +259,7 @@ class TcpTransport(Transport):
         """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
+        endpoint.reset_overtakes_data = False
         endpoint.configure(self._settings)  # the program may have changed them since the handshake began
 
     def readable(self) -> bool:

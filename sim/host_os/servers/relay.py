@@ -207,6 +207,7 @@ class Relay:
         while listener.readable:
             endpoint = listener.accept_now()
             endpoint.notify(waiter)
+            endpoint.reset_overtakes_data = False
             self._connections.append(_Connection(endpoint, self._server))
             self._apply_socket_options()  # the server has room for only so many unread changes
 
