@@ -1,4 +1,4 @@
-"""A planted bug in what the tools say about a cluster's health."""
+"""A planted bug in the health that the tools report."""
 
 from __future__ import annotations
 

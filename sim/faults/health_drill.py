@@ -1,12 +1,12 @@
-"""Compare what the tools say about a cluster's health with the truth, while faults last.
+"""Compare the health that the tools report with the truth, while faults last.
 
 The drill adds random network faults to those that are active, and waits until all of them have been stable
 for ``STABLE_TIMEOUTS``. It then fetches the members' reports as ``tercet top`` does, and passes them to the
 real ``assess``: all together, as ``tercet top`` does, and those of each member alone, as its console and its
 metrics do. Each statement must be true:
 
-- If one says that the cluster tolerates N failures, the drill kills N voters, and a write must succeed.
-- If one says that writes are unavailable, a write must fail.
+- If one states that the cluster tolerates N failures, the drill kills N voters, and a write must succeed.
+- If one states that writes are unavailable, a write must fail.
 
 A run can kill only one set of voters, so the drill chooses those that the faults affect least.
 """
@@ -95,26 +95,26 @@ class _Drill:
         for fault in self._faults:
             self._nemesis.begin(fault)
         # Only new entries show that a member does not keep up.
-        with world.clock.timeout(STABLE_TIMEOUTS * self._peer_timeout):
-            while True:
-                await self._write(world, self._peer_timeout)
-                await world.clock.sleep(self._peer_timeout / 2)
+        stable_at = self._sim.now + STABLE_TIMEOUTS * self._peer_timeout
+        while self._sim.now < stable_at:
+            await self._write(self._peer_timeout / 2)
+            await world.clock.sleep(self._peer_timeout / 2)
         statements = await self._fetch_statements()
-        self.falsehood = await self._check_unavailable(world, statements)
+        self.falsehood = await self._check_unavailable(statements)
         if not self.falsehood:
             self.falsehood = await self._check_tolerance(world, statements)
 
-    async def _check_unavailable(self, world: World, statements: dict[str, Health]) -> str:
+    async def _check_unavailable(self, statements: dict[str, Health]) -> str:
         """Return a description of an observer that keeps denying that writes succeed, or ""."""
         deniers = _deniers(statements)
         for _ in range(_CONTRADICTIONS_MIN):
-            if not deniers or not await self._write(world, _REQUEST_TIMEOUTS * self._peer_timeout):
+            if not deniers or not await self._write(_REQUEST_TIMEOUTS * self._peer_timeout):
                 return ""
             statements = await self._fetch_statements()
             deniers = [observer for observer in _deniers(statements) if observer in deniers]
         if not deniers:
             return ""
-        return f'{deniers[0]} says "{statements[deniers[0]].summary}", but writes succeed'
+        return f'{deniers[0]} reports "{statements[deniers[0]].summary}", but writes succeed'
 
     async def _check_tolerance(self, world: World, statements: dict[str, Health]) -> str:
         """Test the strongest promise. Return a description if it is false, else ""."""
@@ -126,14 +126,15 @@ class _Drill:
         for name in victims:
             self._nemesis.begin(Fault(0, "kill", targets=(name,)))
         seconds = _WRITE_TIMEOUTS * self._peer_timeout
-        with world.clock.timeout(seconds):
-            while not await self._write(world, _REQUEST_TIMEOUTS * self._peer_timeout):
-                if self._is_full and not was_full:  # the alarm is newer than the statement
-                    return ""
-                await world.clock.sleep(self._peer_timeout / 2)
-            return ""
+        deadline = self._sim.now + seconds
+        while self._sim.now < deadline:
+            if await self._write(_REQUEST_TIMEOUTS * self._peer_timeout):
+                return ""
+            if self._is_full and not was_full:  # the alarm is newer than the statement
+                return ""
+            await world.clock.sleep(self._peer_timeout / 2)
         loss = f" after the loss of {', '.join(victims)}" if victims else ""
-        return f'{observer} says "{health.summary}", but no write succeeded within {seconds:g} s{loss}'
+        return f'{observer} reports "{health.summary}", but no write succeeded within {seconds:g} s{loss}'
 
     def _least_affected(self) -> list[str]:
         """Return the working members: those with the fewest faulty links first, and among them the leader."""
@@ -168,7 +169,7 @@ class _Drill:
         # A planted bug replaces the function in its module.
         return {observer: cluster_health.assess(names, names, view) for observer, view in views.items()}
 
-    async def _write(self, world: World, seconds: float) -> bool:
+    async def _write(self, seconds: float) -> bool:
         """Send a write to every member, and return whether one of them succeeds within ``seconds``."""
         has_succeeded = False
 
@@ -190,9 +191,9 @@ class _Drill:
 
 
 def _deniers(statements: dict[str, Health]) -> list[str]:
-    """Return the observers that say that writes are unavailable.
+    """Return the observers that state that writes are unavailable.
 
-    OUT_OF_REACH says so only for ``tercet top``, which here reaches every member that runs.
+    OUT_OF_REACH means that only for ``tercet top``, which here reaches every member that runs.
     """
     return [
         observer
