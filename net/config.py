@@ -32,6 +32,8 @@ __all__ = [
 CLUSTER_TOKEN: Final = "etcd-cluster"
 #: The value of ``--max-concurrent-streams`` that etcd treats as unlimited.
 UNBOUNDED_STREAMS: Final = 2**32 - 1
+#: The rotation of the audit log without ``--log-rotation-config-json``. It bounds the disk space.
+AUDIT_LOG_ROTATION: Final = Rotation(maxbackups=10)
 
 
 def member_id(peer_urls: tuple[str, ...], token: str) -> int:
@@ -123,8 +125,8 @@ class MemberConfig:
     max_learners: int = 1  # enforced when this member adds a learner
     auto_promote: bool = False  # as a learner, request the promotion after a period of good health
     read_only_lease: bool = False  # lease-based linearizable reads; see docs/raft.md, section 7
-    warning_apply_duration: float = 0.1  # seconds; warn if applying a batch takes longer
-    warning_unary_request_duration: float = 0.3  # seconds; warn if a unary gRPC call takes longer
+    warning_apply_duration: float = 0.1  # seconds; warn if applying an entry takes longer
+    warning_unary_request_duration: float = 0.3  # seconds; warn if a unary call takes longer
     metrics: str = "basic"  # "extensive" adds grpc_server_handling_seconds
     force_new_cluster: bool = False  # remove all other members, once (``net.startup.force_flag``)
     unsafe_no_fsync: bool = False  # a power failure may lose data
@@ -163,6 +165,13 @@ class MemberConfig:
     log_level: str = "info"
     log_outputs: tuple[str, ...] = ("default",)
     log_rotation: Rotation | None = None  # None: the log file is never rotated
+    audit_log: str = ""  # the path of the audit log; "": there is none
+    audit_log_rotation: Rotation = AUDIT_LOG_ROTATION
+    enable_distributed_tracing: bool = False  # export OpenTelemetry spans
+    distributed_tracing_address: str = "localhost:4317"  # of the collector (OTLP over gRPC)
+    distributed_tracing_service_name: str = "etcd"
+    distributed_tracing_instance_id: str = ""
+    distributed_tracing_sampling_rate: int = 0  # per million requests whose callers have no span; >= 0
     memory_mlock: bool = False  # keep the process out of swap; only for a member run from the command line
     socket_reuse_port: bool = False  # set SO_REUSEPORT
     local_address: str = ""  # source IP address of outgoing connections; "": the kernel chooses

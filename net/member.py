@@ -117,7 +117,7 @@ async def run_member(
     The task counts as started once it listens, which is before ``RunningMember.ready`` is set.
 
     Raises:
-        OSError: An address cannot be bound.
+        OSError: An address cannot be bound, or the audit log cannot be opened.
         Rejected: The data directory is locked, belongs to another member or was lost
             (``net.startup.bootstrap``).
         MemberRemoved: An earlier start has learned that the member was removed.
@@ -324,11 +324,12 @@ class _Member:
             services,
             services.quota,
             services.write_queue,
+            services.request_recorder,
             self._peers,
             self._peer_server,
         )
         requests = services.timed_paths
-        durations = CallDurations(world, config.warning_unary_request_duration, requests)
+        durations = CallDurations(world)
         services.console.overview.request_durations = partial(durations.merged, requests)
         self._client_http = make_http1_handler(
             node,
@@ -362,6 +363,7 @@ class _Member:
             world.probe.add_source(partial(expiry_samples, world, client_tls, peer_tls))
         node.on_soft_state.append(partial(log_soft_state, world))
         node.on_members.append(self._update_peers)
+        node.on_slow_entry.append(self._services.request_recorder.on_slow_entry)
         node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
@@ -377,7 +379,7 @@ class _Member:
         """Run until cancelled or removed, then shut down gracefully. A failure skips the graceful
         shutdown.
         """
-        async with trio.open_nursery() as nursery:
+        async with self._services.request_recorder.running(), trio.open_nursery() as nursery:
             stop = await nursery.start(self._run_tasks, listeners)
             task_status.started(
                 RunningMember(

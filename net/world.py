@@ -35,18 +35,22 @@ __all__ = [
     "Disk",
     "DiskFile",
     "DiskLock",
+    "DiskLogFile",
     "DiskSpace",
     "InlineCompute",
     "InlineUserCode",
     "Interrupted",
     "IoWaker",
     "Listener",
+    "LogFile",
     "Network",
     "OnPersisted",
     "PlainIoWaker",
     "Probe",
     "ReceiveLoop",
     "Rng",
+    "Span",
+    "SpanExporter",
     "StepGuard",
     "UserCall",
     "UserCode",
@@ -614,6 +618,61 @@ class Probe(Protocol):
         """When set: called as ``step(event, effects, state_after)`` for every step of the core (traces)."""
 
 
+class LogFile(Protocol):
+    """A file to which lines are appended, without fsync."""
+
+    async def append(self, lines: bytes) -> None:
+        """Append whole lines in a thread. Calls must not overlap. If cancelled, the write may yet happen.
+
+        Raises:
+            OSError: The disk is full or has failed. The caller may retry with the same lines.
+        """
+
+    def close(self) -> None:
+        """Close without blocking."""
+
+
+class DiskLogFile:
+    """A ``LogFile`` on a ``Disk``, without rotation, for the simulator. Opening it may raise ``OSError``."""
+
+    def __init__(self, disk: Disk, path: str) -> None:
+        self._disk = disk
+        self._file = disk.open(path, create=not disk.exists(path))
+        self._size = self._file.size()
+
+    async def append(self, lines: bytes) -> None:
+        """As in ``LogFile``. A retry overwrites what a failed call has written."""
+        await self._disk.offload(lambda: self._file.write_at(self._size, lines))
+        self._size += len(lines)
+
+    def close(self) -> None:
+        """As in ``LogFile``."""
+        self._file.close()
+
+
+class Span(NamedTuple):
+    """The server's span of a request that has ended. Times are Unix times in seconds."""
+
+    name: str
+    started: float
+    ended: float
+    error: str | None  # None: the request has succeeded
+    attributes: Callable[[], Mapping[str, str | int]]  # called only if the span is sampled
+
+
+class SpanExporter(Protocol):
+    """Samples spans and sends them to a collector. ``metadata`` may name a parent (W3C Trace Context)."""
+
+    def may_sample(self, metadata: Mapping[str, str]) -> bool:
+        """Return False if ``export`` would discard the span of a request with this metadata."""
+
+    def export(self, metadata: Mapping[str, str], span: Span) -> None:
+        """Queue a span if it is sampled. Never blocks."""
+
+    async def close(self, seconds: float) -> None:
+        """Send the queued spans for at most ``seconds``, even if cancelled."""
+
+
 @dataclass(frozen=True, slots=True)
 class World:
     """The host environment of one member or client."""
@@ -629,6 +688,10 @@ class World:
     user_code: UserCode = field(default_factory=InlineUserCode, kw_only=True)
     #: Creates the wait point of a Raft task.
     new_waker: Callable[[], IoWaker] = field(default=PlainIoWaker, kw_only=True)
+    #: Opens the audit log at a path.
+    open_log: Callable[[Disk, str], LogFile] = field(default=DiskLogFile, kw_only=True)
+    #: Starts the export of spans; None if this host exports none.
+    open_spans: Callable[[], SpanExporter] | None = field(default=None, kw_only=True)
     descriptors: int = 1 << 20  # open file limit
     budget: WorkBudget = field(kw_only=True)  # shared by the tasks that do expensive work
     response_memory: ResponseMemory = field(default_factory=ResponseMemory, kw_only=True)

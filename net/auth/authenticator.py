@@ -24,6 +24,7 @@ from ..common.compatibility import Behavior
 from ..common.wakeup import WaitList
 from ..node.future import wait_for
 from ..node.node import Node
+from ..telemetry.request_record import RequestRecord
 from ..world import Clock
 from .tokens import SWEEP_SECONDS, TokenProvider
 
@@ -58,6 +59,8 @@ class Authenticator:
         client_cert_auth: bool,
     ) -> None:
         self.behavior = behavior
+        #: Called with a call whose token is rejected.
+        self.on_invalid_token: Callable[[Credentials], None] = lambda _: None
         self._node = node
         self._tokens = tokens
         self._clock = clock
@@ -107,6 +110,8 @@ class Authenticator:
     def identify(self, call: Credentials) -> Identity:
         """Return the caller's identity by the applied state; ``ANONYMOUS`` while auth is disabled.
 
+        A record keeps the user of its token, because the request may invalidate that token.
+
         Raises:
             RpcError: INVALID_AUTH_TOKEN.
         """
@@ -118,7 +123,10 @@ class Authenticator:
         if not auth.enabled and (user is not None or self.behavior.ignores_unneeded_token):
             return ANONYMOUS
         if user is None:
+            self.on_invalid_token(call)
             raise rpc_errors.INVALID_AUTH_TOKEN.with_traceback(None)
+        if isinstance(call, RequestRecord):
+            call.user = user.name
         return user
 
     def is_known(self, metadata: Mapping[str, str], common_name: str) -> bool:

@@ -289,7 +289,7 @@ _MONITORING = (
         "Warn if a unary request takes longer.",
     ),
     Flag(
-        "enable-distributed-tracing", _B, "false", "Monitoring", _WARN, "Export tracing spans to a collector."
+        "enable-distributed-tracing", _B, "false", "Monitoring", _USED, "Export tracing spans to a collector."
     ),
 )
 _OTHER = (
@@ -410,12 +410,12 @@ _OTHER = (
         _T,
         "localhost:4317",
         "Features",
-        _IDLE,
+        _USED,
         "Address of the tracing collector.",
     ),
-    Flag("distributed-tracing-service-name", _T, "etcd", "Features", _IDLE, "Service name in tracing spans."),
-    Flag("distributed-tracing-instance-id", _T, "", "Features", _IDLE, "Instance ID in tracing spans."),
-    Flag("distributed-tracing-sampling-rate", _I, "0", "Features", _IDLE, "Spans sampled per million."),
+    Flag("distributed-tracing-service-name", _T, "etcd", "Features", _USED, "Service name in tracing spans."),
+    Flag("distributed-tracing-instance-id", _T, "", "Features", _USED, "Instance ID in tracing spans."),
+    Flag("distributed-tracing-sampling-rate", _I, "0", "Features", _USED, "Spans sampled per million."),
     Flag("raft-read-timeout", _D, "5s", "Features", _IDLE, "Read timeout for peer connections."),
     Flag("raft-write-timeout", _D, "5s", "Features", _IDLE, "Write timeout for peer connections."),
     Flag(
@@ -455,6 +455,7 @@ _OTHER = (
         _USED,
         "Interrupt and reject a state machine call after this CPU time.",
     ),
+    Flag("audit-log", _T, "", "Tercet", _USED, "Record every change, with its user, in this file."),
     Flag("trace", _T, "", "Tercet", _USED, "Record every step of the Raft core in this file."),
     Flag("reported-version", _T, ETCD_VERSION, "Tercet", _USED, "etcd version to report and to behave as."),
     Flag(

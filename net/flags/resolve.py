@@ -175,6 +175,15 @@ def _log_rotation(values: _Values) -> Rotation | None:
     files = set(values.texts("log-outputs")) - {"default", "stderr", "stdout"}
     if len(files) != 1:
         raise FlagError("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+    return _read_rotation(values)
+
+
+def _audit_log_rotation(values: _Values, default: Rotation) -> Rotation:
+    is_given = values.text("audit-log") and values.text("log-rotation-config-json")
+    return _read_rotation(values) if is_given else default
+
+
+def _read_rotation(values: _Values) -> Rotation:
     try:
         return read_rotation(values.text("log-rotation-config-json"))
     except ValueError as problem:
@@ -436,6 +445,12 @@ def _configure(
     members, problem = ({}, "") if domain else _initial_cluster(text, name)
     mode = values.text("auto-compaction-mode")
     plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
+    if plain.enable_distributed_tracing and plain.distributed_tracing_sampling_rate < 0:
+        raise FlagError(
+            "distributed tracing configuration is not valid: tracing sampling rate is less than 0"
+        )
+    if plain.audit_log and plain.audit_log in plain.log_outputs:
+        raise FlagError(f"--audit-log {plain.audit_log} is also in --log-outputs: give it a file of its own")
     return replace(
         plain,
         data_dir=values.text("data-dir") or f"{name}.etcd",
@@ -459,5 +474,6 @@ def _configure(
         log_outputs=tuple(dict.fromkeys(plain.log_outputs)),
         log_level=_log_level(values),
         log_rotation=_log_rotation(values),
+        audit_log_rotation=_audit_log_rotation(values, plain.audit_log_rotation),
         trace_file=values.text("trace"),
     )

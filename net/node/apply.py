@@ -22,7 +22,7 @@ from tercet.core.v2.values import Event as V2Event
 from ..work_budget import WorkBudget
 from .backlog import UNSAVED_BYTES_MAX
 from .observer import ApplyObserver
-from .pending import PendingProposals
+from .pending import PendingProposals, ProposalObserver
 
 __all__ = ["Applier", "Subscriber", "V2Subscriber"]
 
@@ -54,6 +54,7 @@ class Applier:
         self.subscribers: list[Subscriber] = []
         self.v2_subscribers: list[V2Subscriber] = []
         self.rejected: list[int] = []  # indexes of rejected configuration changes
+        self.proposal_observer: ProposalObserver | None = None
         self._member_id = member_id
         self._pending = pending
         self._budget = budget
@@ -112,6 +113,8 @@ class Applier:
         unpublished = self.machine.v2.unpublished
         counters = self.machine.counters
         observer = self._observer
+        proposal_observer = self.proposal_observer
+        last_put: Entry | None = None
         revision = applied = puts = 0
         del self._published[-_FREED_EVENTS:]
         budget.renew()
@@ -123,7 +126,7 @@ class Applier:
                 entry.data[:1] == _PUT and len(entry.data) <= _SMALL_BYTES and entry.kind == _NORMAL
             )
             if puts and (puts == _PUTS_PER_STEP or not is_small_put):
-                self._end_puts(puts)
+                self._end_puts(puts, last_put)
                 puts = 0
             if self._remaining_steps is None:
                 self._entry_started = budget.step_started
@@ -139,6 +142,7 @@ class Applier:
             self.applied_index = entry.index
             if is_small_put and outcome.error is None:
                 puts += 1
+                last_put = entry
             elif observer is not None:
                 observer.on_applied(self.machine, entry, outcome, self._entry_started)
             if outcome.events:
@@ -147,11 +151,13 @@ class Applier:
             if outcome.error is not None and entry.kind == EntryKind.CONF_CHANGE:
                 self.rejected.append(entry.index)
             if outcome.member == member_id:
+                if proposal_observer is not None:
+                    proposal_observer.on_applied(entry, outcome)
                 pending.complete(outcome.sequence, outcome)
             if not (is_small_put and outcome.error is None):
                 budget.end_step()
         if puts:
-            self._end_puts(puts)
+            self._end_puts(puts, last_put)
         if unpublished:
             self._notify_v2(unpublished)
         if self._replayed and self.applied_index >= self._replayed:
@@ -164,12 +170,12 @@ class Applier:
                 self._published = events
         return applied
 
-    def _end_puts(self, count: int) -> None:
+    def _end_puts(self, count: int, last: Entry | None) -> None:
         """Time consecutive small puts together. Timing each would add a twentieth to its cost."""
         started = self._budget.step_started
         self._budget.end_step(count)
-        if self._observer is not None:
-            self._observer.on_puts(count, self._budget.step_started - started)
+        if self._observer is not None and last is not None:
+            self._observer.on_puts(count, self._budget.step_started - started, last)
 
     def _notify_v2(self, unpublished: deque[V2Event]) -> None:
         events = tuple(unpublished)

@@ -67,7 +67,7 @@ from .interfaces import Outbox, Snapshots
 from .leader_change import LeaderChange
 from .observer import ApplyObserver
 from .pace import PaceMonitor
-from .pending import Done, PendingProposals
+from .pending import Done, PendingProposals, ProposalObserver
 from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
 from .proposal_queue import ProposalQueue
 from .read_index import Done as ReadDone
@@ -93,7 +93,7 @@ class Limits:
     request_timeout: float
     peer_timeout: float  # see ``MemberConfig.peer_timeout``
     # Fixed: only decides what is logged.
-    slow_apply_seconds: float = 0.1  # warn if applying a batch takes longer
+    slow_apply_seconds: float = 0.1  # warn if applying an entry or a batch takes longer
     apply_gap: int = 5000  # reject proposals above this many committed but unapplied entries
     waiting_bytes: int = 256 << 20  # total size of in-flight proposals
     learner_error: RpcError = rpc_errors.NOT_SUPPORTED_FOR_LEARNER  # rejects a proposal on a learner
@@ -171,14 +171,20 @@ class Node:
 
         # The drivers, which carry out the core's effects and complete the callers' requests.
         first_request_id = incarnation << _SEQUENCE_BITS
+        #: The proposals of this member's earlier incarnations have lower sequence numbers.
+        self.first_sequence = first_request_id + 1
         self._pending = PendingProposals(first_request_id)
+        self._proposal_observer: ProposalObserver | None = None
+        observer = ApplyObserver(world, machine, limits.slow_apply_seconds)
+        #: Called in the node's task with an entry that was slow to apply, and its seconds.
+        self.on_slow_entry = observer.on_slow
         self._applier = Applier(
             machine,
             member_id,
             self._pending,
             WorkBudget(world.clock.monotonic),
             replayed=state.log.last_index,
-            observer=ApplyObserver(world, machine),
+            observer=observer,
         )
         election_seconds = state.config.election_ticks * self._tick_seconds
         self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
@@ -278,8 +284,9 @@ class Node:
     # Requests from services.
 
     def propose(
-        self, kind: int, payload: bytes, done: Done, deadline: float | None = None, client: object = None
-    ) -> None:
+        self, kind: int, payload: bytes, done: Done, deadline: float | None = None, client: object = None,
+        origin: object = None,
+    ) -> None:  # fmt: skip
         """Replicate a command and call ``done`` exactly once, with its result or an error.
 
         Args:
@@ -289,6 +296,7 @@ class Node:
             deadline: Monotonic seconds; defaults to and is capped by the member's request timeout. After a
                 timeout, the outcome is unknown.
             client: The connection that the limits count it against. All proposals with None count as one.
+            origin: The call or the record of the request, so that the audit log can name its client.
         """
         size = len(payload)
         pending = self._pending
@@ -302,6 +310,8 @@ class Node:
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
         sequence = pending.add(done, deadline, size, client)
+        if self._proposal_observer is not None:
+            self._proposal_observer.on_proposed(sequence, origin)
         self._proposals.entries.append(HEADER.pack(kind, self.member_id, sequence) + payload)
         if self._waker.task is not None:
             self._waker.wake()
@@ -326,8 +336,9 @@ class Node:
         return self.limits.learner_error if self.is_learner else rpc_errors.TOO_MANY_REQUESTS
 
     def propose_change(
-        self, command: MemberCommand, payload: bytes, done: Done, deadline: float | None = None
-    ) -> None:
+        self, command: MemberCommand, payload: bytes, done: Done, deadline: float | None = None,
+        origin: object = None,
+    ) -> None:  # fmt: skip
         """Replicate a membership change (ADD, REMOVE, PROMOTE); otherwise like ``propose``.
 
         A cluster processes one change at a time. Other changes wait until their deadline.
@@ -336,16 +347,18 @@ class Node:
         if size > self._proposal_limit:
             done(self._rejection(size))
             return
-        header = self._register(command, size, done, deadline)
+        header = self._register(command, size, done, deadline, origin)
         self._proposals.changes.append(conf_change(command, payload, header))
         if self._waker.task is not None:
             self._waker.wake()
 
-    def _register(self, kind: int, size: int, done: Done, deadline: float | None) -> bytes:
+    def _register(self, kind: int, size: int, done: Done, deadline: float | None, origin: object) -> bytes:
         """Register a pending proposal and return the header for its entry."""
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
         sequence = self._pending.add(done, deadline, size)
+        if self._proposal_observer is not None:
+            self._proposal_observer.on_proposed(sequence, origin)
         return HEADER.pack(kind, self.member_id, sequence)
 
     def transfer_leadership(self, target: int) -> None:
@@ -376,7 +389,7 @@ class Node:
         if error := rpc_errors.STOPPED if self._stopped else self.machine.apply_version.rejection(kind):
             done(error)
             return
-        self._proposals.entries.append(self._register(kind, len(payload), done, None) + payload)
+        self._proposals.entries.append(self._register(kind, len(payload), done, None, None) + payload)
         if self._waker.task is not None:
             self._waker.wake()
 
@@ -387,6 +400,11 @@ class Node:
             RpcError: The proposal failed as in ``propose``, or applying it produced an error.
         """
         return await wait_applied(partial(self.propose_internal, kind, payload))
+
+    def observe_proposals(self, observer: ProposalObserver) -> None:
+        """Set the only observer of this member's proposals. Call it before ``run``."""
+        self._proposal_observer = observer
+        self._applier.proposal_observer = observer
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
         """Call ``subscriber(events, revision)`` for each batch of events; return an unsubscribe function."""
@@ -621,7 +639,7 @@ class Node:
     def _warn_slow_apply(self, entries: int, took: float) -> None:
         self._world.probe.count("etcd_server_slow_apply_total")
         self._world.probe.log(
-            "warn", "apply request took too long", took=f"{took * 1000:.3f}ms", entries=entries,
+            "warn", "apply batch took too long", took=f"{took * 1000:.3f}ms", entries=entries,
             expected_duration=f"{self.limits.slow_apply_seconds * 1000:g}ms",
         )  # fmt: skip
 

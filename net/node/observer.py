@@ -5,6 +5,7 @@ The observer only reads, so it cannot influence replicated state.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from tercet.core.auth.commands import AUTH_COMMANDS
@@ -35,9 +36,12 @@ _MACHINE_WRITES: Final = int(Command.MACHINE_WRITES)
 
 
 class ApplyObserver:
-    """Observes the entries of one member."""
+    """Observes the entries of one member. Those that take more than ``slow_seconds`` are slow."""
 
-    def __init__(self, world: World, machine: Machine) -> None:
+    def __init__(self, world: World, machine: Machine, slow_seconds: float) -> None:
+        #: Called with each slow entry and its seconds.
+        self.on_slow: list[Callable[[Entry, float], None]] = []
+        self._slow_seconds = slow_seconds
         self._now = world.clock.monotonic
         self._probe = world.probe
         self._admin_log = AdminLog(world.probe, machine.alarms)
@@ -52,17 +56,26 @@ class ApplyObserver:
         if kind == _AS_USER and len(data) > HEADER.size:
             kind = data[HEADER.size]
         durations = self._durations.get((kind, success)) or self._add_histogram(kind, success)
-        durations.observe(self._now() - started)
+        seconds = self._now() - started
+        durations.observe(seconds)
+        if seconds > self._slow_seconds:
+            self._report_slow(entry, seconds)
         if success and kind in ADMIN_COMMANDS:
             self._admin_log.record(entry.index, data, machine.alarms)
         elif success and data[0] == _MACHINE_WRITES and OPERATIONS_MARK in data:
             for message, fields in operation_log_lines(data[HEADER.size :]):
                 self._probe.log("info", message, **fields, index=entry.index)
 
-    def on_puts(self, count: int, seconds: float) -> None:
-        """Record ``count`` successful puts that took ``seconds`` together."""
+    def on_puts(self, count: int, seconds: float, last: Entry) -> None:
+        """Record ``count`` successful puts that took ``seconds`` together. A warning names ``last``."""
         durations = self._durations.get((_PUT, True)) or self._add_histogram(_PUT, True)
         durations.observe(seconds / count, count)
+        if seconds > self._slow_seconds:
+            self._report_slow(last, seconds)
+
+    def _report_slow(self, entry: Entry, seconds: float) -> None:
+        for listener in self.on_slow:
+            listener(entry, seconds)
 
     def _add_histogram(self, kind: int, success: bool) -> Histogram:
         found = self._durations[kind, success] = histogram_of(

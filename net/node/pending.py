@@ -7,17 +7,28 @@ other class can reach the callbacks.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 from tercet.core.machine import ApplyResult
+from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 
 from ..common.fairness import Shares
 
-__all__ = ["Done", "PendingProposals"]
+__all__ = ["Done", "PendingProposals", "ProposalObserver"]
 
 #: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
 Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
+
+
+class ProposalObserver(Protocol):
+    """Follows the proposals of one member, for its audit log. Its methods must not raise."""
+
+    def on_proposed(self, sequence: int, origin: object) -> None:
+        """Note the request that has caused a proposal, as it was passed to ``Node.propose``."""
+
+    def on_applied(self, entry: Entry, result: ApplyResult) -> None:
+        """Note an entry of this member before its callback runs, even if it has timed out or is replayed."""
 
 
 class PendingProposals:

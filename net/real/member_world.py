@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from prometheus_client import ProcessCollector
@@ -14,6 +16,7 @@ from ..telemetry.metrics import Metrics
 from ..telemetry.runtime_metrics import runtime_samples
 from ..world import World
 from .disk import working_directory
+from .log_file import RealLogFile
 from .user_code import WALL_FACTOR, ThreadedUserCode
 from .watchdog import Watchdog
 from .world import real_world
@@ -32,7 +35,7 @@ def member_world(
         owns_process: Whether the member ends the process if a state machine call blocks the interpreter.
 
     Raises:
-        OSError: A log output file cannot be opened.
+        OSError: A log output file cannot be opened, or tracing is enabled without its packages.
         UnsupportedPlatform: This is Windows.
     """
     portable.require_unix()
@@ -48,9 +51,15 @@ def member_world(
         local_address=config.local_address,
         directory=working_directory(),  # a state machine or an embedding program may change it
     )
+    directory = Path(working_directory() or "")
+    world = replace(
+        world, open_log=lambda _, path: RealLogFile(str(directory / path), config.audit_log_rotation)
+    )
+    if config.enable_distributed_tracing:
+        world = _with_spans(world, config, owns_process=owns_process)
     if config.machines:
         seconds = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
-        attempts = Path(working_directory() or "", config.data_dir, "attempts")
+        attempts = directory / config.data_dir / "attempts"
         world = replace(world, user_code=ThreadedUserCode(attempts, Watchdog(seconds, exits=owns_process)))
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
@@ -59,3 +68,14 @@ def member_world(
     if config.unsafe_no_fsync:
         world.probe.log("warn", "WAL fsync is disabled (--unsafe-no-fsync): a power cut may lose data")
     return world
+
+
+def _with_spans(world: World, config: MemberConfig, *, owns_process: bool) -> World:
+    try:
+        from . import spans  # lazy: an optional extra
+    except ImportError as problem:
+        text = f"--enable-distributed-tracing needs OpenTelemetry ({problem}): install 'tercet[tracing]'"
+        raise OSError(errno.ENOENT, text) from None
+    if owns_process:  # an embedding program configures ``logging`` itself
+        spans.redirect_sdk_log(world.probe)
+    return replace(world, open_spans=partial(spans.OtlpSpans, config))

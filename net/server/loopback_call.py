@@ -30,16 +30,17 @@ class CallbackCall:
     """A ``UnaryCall`` that stores its result in ``parts`` or ``error``, and then calls ``done``."""
 
     __slots__ = (
-        "_done", "account", "client_common_name", "error", "message", "metadata", "parts", "reservation",
-        "responded",
+        "_done", "account", "client_common_name", "error", "message", "metadata", "parts", "remote",
+        "reservation", "responded",
     )  # fmt: skip
 
     deadline = None
 
     def __init__(
         self, message: bytes, metadata: Mapping[str, str], done: Callable[[CallbackCall], None],
-        client_common_name: str = "", account: Account | None = None,
+        client_common_name: str = "", account: Account | None = None, remote: str = "",
     ) -> None:  # fmt: skip
+        self.remote = remote  # the address of the client for which the call is made
         self.account = account  # of the connection for which the call is made
         self.reservation: Reservation | None = None  # of a large response; the caller releases it
         self.message = message
@@ -97,11 +98,13 @@ class CallbackCall:
 
 async def call_unary(
     handler: UnaryHandler | UnaryTask, message: bytes, metadata: Mapping[str, str],
-    client_common_name: str = "", account: Account | None = None,
+    client_common_name: str = "", account: Account | None = None, remote: str = "",
 ) -> CallbackCall:  # fmt: skip
     """Make a call in the current task, and return it once it has succeeded. Raises ``RpcError``."""
     finished: Future[None] = Future()
-    call = CallbackCall(message, metadata, lambda done: finished.set(done.error), client_common_name, account)
+    call = CallbackCall(
+        message, metadata, lambda done: finished.set(done.error), client_common_name, account, remote
+    )
     try:
         if isinstance(handler, UnaryTask):
             await handler.run(call)

@@ -70,6 +70,11 @@ class RequestBatch(msgspec.Struct, eq=False):
     responded: bool = False  # also set if the stream has ended
 
     @property
+    def remote(self) -> str:
+        """The client's address."""
+        return self.client.remote
+
+    @property
     def message(self) -> bytes:
         """The first request."""
         return self.messages[0]

@@ -1,4 +1,4 @@
-"""Size-based log rotation for ``--enable-log-rotation``.
+"""Size-based log rotation for ``--enable-log-rotation`` and ``--audit-log``.
 
 A rotated file stays in the same directory with a timestamp in its name (``etcd-2026-01-31T12-34-56.789.log``)
 and is gzipped if ``compress`` is set. Backups beyond the count or age limit are deleted. The active file
@@ -11,6 +11,7 @@ import contextlib
 import math
 import os
 import re
+import stat
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -67,11 +68,33 @@ class RotatingFile:
 
     def write(self, data: bytes) -> None:
         """Append ``data``, rotating first if it would exceed the size limit."""
-        if self._size and self._size + len(data) > self._limit:
+        with contextlib.suppress(OSError):
+            self.write_whole(data)
+
+    def write_whole(self, data: bytes) -> None:
+        """Like ``write``, but raise ``OSError`` on failure. A regular file then has no part of ``data``."""
+        if self._is_regular and self._size and self._size + len(data) > self._limit:
             with contextlib.suppress(OSError):
                 self._rotate()
-        with contextlib.suppress(OSError):
-            self._size += os.write(self._descriptor, data)
+        written = 0
+        try:
+            while written < len(data):
+                written += os.write(self._descriptor, data[written:])
+        except OSError:
+            if written and self._is_regular:  # the disk became full within a line
+                os.ftruncate(self._descriptor, os.fstat(self._descriptor).st_size - written)
+            raise
+        self._size += written
+
+    def prepare_existing(self) -> None:
+        """Restrict a regular file to its owner, and end a line that a crash has left incomplete."""
+        if not self._is_regular:
+            return
+        with contextlib.suppress(OSError):  # another user owns it
+            os.fchmod(self._descriptor, 0o600)
+        with contextlib.suppress(OSError), open(self._path, "rb") as file:
+            if self._size and os.pread(file.fileno(), 1, self._size - 1) != b"\n":
+                self.write_whole(b"\n")
 
     def close(self) -> None:
         """Close the file; idempotent."""
@@ -84,7 +107,10 @@ class RotatingFile:
     def _open(self) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._descriptor = os.open(self._path, flags, 0o600)
-        self._size = os.fstat(self._descriptor).st_size
+        status = os.fstat(self._descriptor)
+        self._size = status.st_size
+        # A pipe, or a link such as /dev/stdout, must never be renamed.
+        self._is_regular = stat.S_ISREG(status.st_mode) and not self._path.startswith("/dev/std")
 
     def _rotate(self) -> None:
         now = self._now()
@@ -118,6 +144,10 @@ def _compress(path: str) -> None:
     import gzip  # lazy, to keep CLI startup fast
     import shutil
 
-    with open(path, "rb") as source, gzip.open(f"{path}.gz", "wb") as target:
+    with (
+        open(path, "rb") as source,
+        open(f"{path}.gz", "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as compressed,
+        gzip.open(compressed, "wb") as target,
+    ):
         shutil.copyfileobj(source, target)
     os.unlink(path)

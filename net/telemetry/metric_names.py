@@ -204,6 +204,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_apply_version_supported_min": _gauge("The oldest apply version that this build supports."),
     "tercet_apply_version_supported_max": _gauge("The newest apply version that this build supports."),
     "tercet_event_loop_lag_seconds": _histogram("Delay of the heartbeat timer, caused by a busy event loop."),
+    "tercet_audit_lines_dropped_total": _counter("Lines that are missing from the audit log."),
     "tercet_log_records_dropped_total": _counter("Log records dropped because the output was too slow."),
     "tercet_data_format_version": _gauge("The format version of the data directory."),
     "tercet_backlog_full_total": _counter("Times that the member stopped accepting entries to save others."),

@@ -70,9 +70,10 @@ BACKGROUND_TASKS: Final = frozenset({
     "WatchRetention.run", "WriteQueue.run", "WriteResponses.run", "_Member._run_tasks",
 })  # fmt: skip
 #: Likewise, but they return immediately if their feature is disabled.
-OPTIONAL_TASKS: Final = frozenset(
-    {"ClientServer._keep_alive", "ClockCheck.run", "Compactor.run", "CorruptionCheck._repeat"}
-)
+OPTIONAL_TASKS: Final = frozenset({
+    "AuditQueue._encode_batches", "AuditQueue._write_batches", "ClientServer._keep_alive", "ClockCheck.run",
+    "Compactor.run", "CorruptionCheck._repeat",
+})  # fmt: skip
 
 _STEPS_PER_SAMPLE: Final = 16  # of all members, between two searches for lost wake-ups
 _TICKS_PER_AUDIT: Final = 10  # of one member, between two comparisons of its counters

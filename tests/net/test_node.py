@@ -242,7 +242,7 @@ def test_slow_apply_is_logged_and_counted() -> None:
         bench.put(b"a")
         await bench.settle()
         assert ("etcd_server_slow_apply_total", 1.0) in bench.steps.counted
-        assert "apply request took too long" in bench.steps.logged
+        assert "apply batch took too long" in bench.steps.logged
 
     on_bench(test)
 

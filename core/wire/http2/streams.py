@@ -83,6 +83,11 @@ class UnaryRequest(msgspec.Struct, eq=False):
         """The common name of the client certificate; "" if there is none."""
         return getattr(self.client.owner, "client_common_name", "")
 
+    @property
+    def remote(self) -> str:
+        """The client's ``host:port``; "" once its connection has been closed."""
+        return getattr(self.client.owner, "remote", "")
+
     def reply(self, message: bytes) -> None:
         """Send a serialized response. Does nothing if the call is complete or the client has disconnected."""
         if not self.responded:

@@ -25,6 +25,7 @@ from tercet.net.config import MemberConfig
 from tercet.net.parts import MemberParts
 from tercet.net.world import World
 
+from ..diagnostics.recorder import RequestRecorder
 from ..gateway.errors import ErrorFormat, GatewayFailure
 from ..health_monitor import HealthMonitor
 from ..http.handlers import JSON, Headers, Request, Response, plain_error
@@ -70,6 +71,7 @@ def _scripts() -> dict[str, bytes]:
 
 class _Credentials(msgspec.Struct):
     metadata: dict[str, str]
+    remote: str = ""
     client_common_name: str = ""  # as in the gateway, only a token identifies the user
 
 
@@ -83,7 +85,9 @@ class Console:
         config: MemberConfig,
         authenticator: Authenticator,
         health_monitor: HealthMonitor,
+        recorder: RequestRecorder,
     ) -> None:
+        self._recorder = recorder
         self._node = parts.node
         self._peer_calls = parts.peer_calls
         self._authenticator = authenticator
@@ -107,14 +111,25 @@ class Console:
         if (request.method, request.path) not in ENDPOINTS:
             return plain_error(404, "404 page not found")
         check, serve = ENDPOINTS[request.method, request.path]
-        permission = Permission(self._authenticator, _Credentials(metadata_of(request)))
+        caller = _Credentials(metadata_of(request), request.remote)
+        record = None
+        if request.method != "GET":
+            record = self._recorder.begin_http("Console", request.path, request.remote)
+            record.metadata = caller.metadata
+        permission = Permission(self._authenticator, record or caller)
+        status: RpcError | None = rpc_errors.CANCELED
         try:
             await permission.require(check)
             response = await serve(self, world, request)
             permission.recheck()  # a trace may contain keys that were written in the meantime
+            status = None
         except RpcError as error:
+            status = error
             failed = ErrorFormat().response(GatewayFailure(error.code, error.message))
             return Response(failed.status, [JSON, *_PRIVATE], failed.body)
+        finally:
+            if record is not None:
+                self._recorder.end(record, status)
         return response
 
     async def _cluster(self, world: World, request: Request) -> Response:

@@ -231,7 +231,7 @@ class Gateway:
         started = world.clock.monotonic()
         sent = 0
         try:
-            call = await call_unary(handler, request, metadata, account=account)
+            call = await call_unary(handler, request, metadata, account=account, remote=remote)
             sent = sum(map(len, call.parts))
         except RpcError as error:
             record(False)

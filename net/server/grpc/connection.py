@@ -62,13 +62,15 @@ class GrpcConnection:
     def __init__(self, server: ServerState, transport: Connection) -> None:
         self.server = server
         self.remote = transport.remote
+        #: The common name of the client certificate, or "" if there is none.
+        self.client_common_name = client_common_name(transport)
         self.protocol = ServerConnection(server.limits.http2, server.routes, server.flusher.dirty)
         self.protocol.owner = self
         self.protocol.account = self.account = Account(server.world.response_memory, self._evict)
         self.protocol.needs_admission = True
         requests = RequestAccount(server.world.request_memory, self._evict_sender)
         self._large_requests = LargeRequests(
-            self.protocol, requests, server.flusher.request, client_common_name(transport)
+            self.protocol, requests, server.flusher.request, self.client_common_name
         )
         self._completed: list[Completion] = []
         self.protocol.completed = self._completed
@@ -90,11 +92,6 @@ class GrpcConnection:
         self._ended = False  # EOF, or the preface timed out
         self._nursery: trio.Nursery | None = None
         self._reading = trio.CancelScope()
-
-    @property
-    def client_common_name(self) -> str:
-        """The common name of the client certificate, or "" if there is none."""
-        return client_common_name(self._transport)
 
     async def run(self, first: bytes) -> None:
         """Serve until disconnect, protocol shutdown or cancellation, then close the transport."""
@@ -169,7 +166,7 @@ class GrpcConnection:
         server = self.server
         sizes = self.protocol.completed_sizes
         now = server.world.clock.monotonic()
-        server.durations.record_unary(self._completed, self.remote, now)
+        server.durations.record_unary(self._completed, now)
         if server.traffic is not None:
             server.traffic.record_completed(sizes, self.remote, now)
         sizes.clear()

@@ -435,7 +435,7 @@ def _bind_call(
         except GatewayFailure:
             return False
         done = partial(on_finished, gateway.start_timer(method), now())
-        handler(CallbackCall(message, metadata, done, account=http.account))
+        handler(CallbackCall(message, metadata, done, account=http.account, remote=remote))
         return True
 
     return serve

@@ -38,8 +38,8 @@ def variables(node: Node) -> bytes:
     return f'{{\n"raft.status": {dumps(raft)}\n}}\n'.encode()
 
 
-def set_log_level(probe: Probe, body: bytes) -> None:
-    """Set the log level from a body such as ``{"Level":"DEBUG"}``.
+def set_log_level(probe: Probe, body: bytes) -> str:
+    """Set the log level from a body such as ``{"Level":"DEBUG"}``, and return it.
 
     Raises ``InvalidLogLevel`` for a bad body. Does nothing if the probe has no log level.
     """
@@ -53,3 +53,4 @@ def set_log_level(probe: Probe, body: bytes) -> None:
     change = getattr(probe, "set_log_level", None)
     if change is not None:
         change(level)
+    return level

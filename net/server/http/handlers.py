@@ -23,6 +23,8 @@ from tercet.net.world import World
 
 from ...call import Methods
 from ...node.startup_gate import StartupGate
+from ...telemetry.request_record import RequestRecord
+from ..diagnostics.recorder import RequestRecorder
 from ..gateway.gateway import Gateway
 from ..gateway.json_codec import dumps
 from ..grpc.durations import CallDurations
@@ -93,13 +95,16 @@ def plain_error(status: int, text: str, extra: Headers | None = None) -> Respons
 class Request:
     """A parsed request with its body."""
 
-    __slots__ = ("account", "body", "headers", "method", "path", "query", "remote", "search", "target")
+    __slots__ = (
+        "account", "body", "headers", "method", "path", "query", "record", "remote", "search", "target",
+    )  # fmt: skip
 
     def __init__(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, remote: str,
         account: Account | None = None,
     ) -> None:  # fmt: skip
         self.account = account  # of the connection
+        self.record: RequestRecord | None = None  # of a change through the v2 API, for the audit log
         self.target = target  # raw path and query
         path, _, self.search = target.partition("?")
         self.method = method
@@ -151,6 +156,7 @@ class Handlers:
         self._failed_checks = {name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)}
         console: Any = getattr(methods, "console", None)
         self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.handle
+        self._recorder: RequestRecorder | None = getattr(methods, "request_recorder", None)
         self._scrapes = 0  # in flight
         streams = config.max_concurrent_streams
         bound = streams if 0 < streams < UNBOUNDED_STREAMS else None
@@ -274,9 +280,11 @@ class Handlers:
         if request.method != "PUT":
             return plain_error(405, "Method Not Allowed", [("Allow", "PUT")])
         try:
-            set_log_level(world.probe, request.body)
+            level = set_log_level(world.probe, request.body)
         except InvalidLogLevel as error:
             return Response(400, [JSON], dumps({"message": str(error)}).encode())
+        if self._recorder is not None:
+            self._recorder.set_log_level(level)
         return Response(204, [])
 
     async def _serve_metrics(self, world: World) -> Response:

@@ -17,6 +17,7 @@ from ...storage.quota import Quota
 from ...work_budget import WorkBudget
 from ...world import World
 from ..console.handler import Console
+from ..diagnostics.recorder import RequestRecorder
 from ..health_monitor import HealthMonitor
 from ..read_scheduler import ReadScheduler
 from ..traffic.monitor import TrafficMonitor
@@ -81,9 +82,12 @@ class Services:
         )
         self._authenticator = authenticator
         world.request_memory.is_authenticated = authenticator.is_known
-        self.traffic = TrafficMonitor(world, authenticator.name_of)
+        self.request_recorder = RequestRecorder(world, node, config, authenticator)
+        self.traffic = TrafficMonitor(world, authenticator.name_of, self.request_recorder)
         self.health_monitor = HealthMonitor(world.clock, parts)
-        self.console = Console(world, parts, config, authenticator, self.health_monitor)
+        self.console = Console(
+            world, parts, config, authenticator, self.health_monitor, self.request_recorder
+        )
         self.quota = Quota(node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room)
         reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
@@ -124,7 +128,9 @@ class Services:
         )
         machine_names = [definition.name for definition in config.machines]
         self._machine_events = MachineEventService(world.clock, node, machine_names)
-        methods = Dispatcher(world.probe, node, authenticator, responses, reads, self.traffic)
+        methods = Dispatcher(
+            world.probe, node, authenticator, responses, reads, self.traffic, self.request_recorder
+        )
         locks = LockQueue(node, methods, authenticator, self._key_waiters, world.budget)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, on_defragment)

@@ -27,6 +27,7 @@ from tercet.net.node.node import Node
 from ...auth.passwords import PASSWORD_BYTES_MAX, Passwords
 from ...auth.tokens import TokenProvider
 from ...world import Probe
+from ..traffic.monitor import remote_of
 from .caller import Caller, Reply
 from .declare import Access, unary
 
@@ -165,6 +166,7 @@ class AuthService:
             raise _NO_PASSWORD_USER.with_traceback(None)
         client = caller.call.client
         if user is None or not await self._passwords.matches(request.password, user.password, client):
-            self._probe.log("warn", "invalid authentication request", user=request.name)
+            remote = remote_of(caller.call)
+            self._probe.log("warn", "invalid authentication request", user=request.name, remote=remote)
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         return revision

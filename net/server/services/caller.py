@@ -17,6 +17,7 @@ from tercet.net.auth.authenticator import Authenticator, Permission, as_user
 from tercet.net.node.future import wait_applied, wait_for
 from tercet.net.node.node import Node
 from tercet.net.response_memory import Reservation, account_of
+from tercet.net.telemetry.request_record import RequestRecord
 
 from ...call import StreamCall, UnaryCall
 from ..read_scheduler import ReadScheduler
@@ -73,8 +74,9 @@ class Caller(Permission):
         """Replicate a command that only this member authorizes. After a timeout, the outcome is unknown."""
         self.recheck()
         propose = partial(
-            self._node.propose, kind, payload, deadline=self.call.deadline, client=self.call.client
-        )
+            self._node.propose, kind, payload, deadline=self.call.deadline, client=self.call.client,
+            origin=self.call,
+        )  # fmt: skip
         return Reply.of(await wait_applied(propose))
 
     async def propose_as_user(self, kind: int, payload: bytes) -> Reply:
@@ -85,7 +87,9 @@ class Caller(Permission):
     async def propose_change(self, command: MemberCommand, payload: bytes) -> Reply:
         """Like ``propose``, for a membership change."""
         self.recheck()
-        propose = partial(self._node.propose_change, command, payload, deadline=self.call.deadline)
+        propose = partial(
+            self._node.propose_change, command, payload, deadline=self.call.deadline, origin=self.call
+        )
         return Reply.of(await wait_applied(propose))
 
 
@@ -95,9 +99,10 @@ class StreamCaller(Permission):
     __slots__ = ("_on_send", "call", "sent_bytes")
 
     def __init__(
-        self, call: StreamCall, authenticator: Authenticator, on_send: Callable[[int], None]
-    ) -> None:
-        super().__init__(authenticator, call, is_stream=True)
+        self, call: StreamCall, record: RequestRecord, authenticator: Authenticator,
+        on_send: Callable[[int], None],
+    ) -> None:  # fmt: skip
+        super().__init__(authenticator, record, is_stream=True)
         self.call = call
         #: The total size of the responses so far.
         self.sent_bytes = 0

@@ -42,6 +42,7 @@ from tercet.net.work_budget import WorkBudget
 
 from ...call import Methods, UnaryTask
 from ..loopback_call import CallbackCall, call_unary
+from ..traffic.monitor import remote_of
 from .base import ResponseWriter
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, server_stream, unary
@@ -98,15 +99,19 @@ class LockQueue:
         path = f"/etcdserverpb.{method}"
         handler = self._methods.unary[path]
         call = await call_unary(
-            handler, request.SerializeToString(), client.metadata, client.client_common_name
-        )
+            handler, request.SerializeToString(), client.metadata, client.client_common_name,
+            remote=remote_of(client),
+        )  # fmt: skip
         return METHODS[path].response.FromString(call.response)
 
     def _start_txn(
         self, request: rpc.TxnRequest, client: Credentials, done: Callable[[CallbackCall], None]
     ) -> CallbackCall:
         """Start a transaction that continues even if the current task is cancelled."""
-        call = CallbackCall(request.SerializeToString(), client.metadata, done, client.client_common_name)
+        message = request.SerializeToString()
+        call = CallbackCall(
+            message, client.metadata, done, client.client_common_name, remote=remote_of(client)
+        )
         handler = self._methods.unary["/etcdserverpb.KV/Txn"]
         assert not isinstance(handler, UnaryTask)
         handler(call)

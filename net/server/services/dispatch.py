@@ -4,7 +4,7 @@ gRPC, JSON, WebSocket, an embedded member's client and other services all call t
 ``stream``. Each applies the method's ``Rule`` in the order of etcd's interceptors: the learner rule,
 ``hasleader``, then access. It passes the parsed request to the handler, and turns the result into a response
 and an exception into a status (``net.handler_errors``). The transport cancels a handler's task when
-the deadline passes or the client disconnects.
+the deadline passes or the client disconnects. Each call gets its record here (``server.diagnostics``).
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from tercet.net.common.fairness import Shares
 from tercet.net.common.tasks import in_background
 from tercet.net.node.node import Node
 from tercet.net.response_memory import SMALL_BYTES
+from tercet.net.telemetry.request_record import RequestRecord
 from tercet.net.world import Probe
 
 from ...call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
 from ...handler_errors import status_of
+from ..diagnostics.recorder import RequestRecorder
 from ..pipeline import PipelinedStream, RequestBatch
 from ..read_scheduler import ReadScheduler
 from ..traffic.monitor import TrafficMonitor, remote_of
@@ -51,7 +53,7 @@ class Dispatcher:
 
     def __init__(
         self, probe: Probe, node: Node, authenticator: Authenticator, responses: ResponseWriter,
-        reads: ReadScheduler, traffic: TrafficMonitor,
+        reads: ReadScheduler, traffic: TrafficMonitor, recorder: RequestRecorder,
     ) -> None:  # fmt: skip
         self.unary: dict[str, UnaryHandler | UnaryTask] = {}
         self.stream: dict[str, StreamHandler] = {}
@@ -63,6 +65,7 @@ class Dispatcher:
         self._responses = responses
         self._reads = reads
         self._traffic = traffic
+        self._recorder = recorder
         self._calls: defaultdict[str, Shares] = defaultdict(Shares)  # running handlers, by path and client
         self._request_bytes = Shares()  # of their large requests, by client
 
@@ -74,7 +77,7 @@ class Dispatcher:
                 assert path not in self.rules, f"{path} has two handlers"
                 self.rules[path] = rule
                 if rule.kind == Kind.UNARY:
-                    self.unary[path] = UnaryTask(partial(self._serve_unary, rule, handler), rule.may_block)
+                    self.unary[path] = UnaryTask(partial(self._record_unary, rule, handler), rule.may_block)
                 elif rule.kind != Kind.CALLBACK:
                     self.stream[path] = partial(self._serve_stream, rule, handler)
                 elif METHODS[path].client_streaming:
@@ -82,6 +85,18 @@ class Dispatcher:
                     self.stream[path] = PipelinedStream(serve)
                 else:
                     self.unary[path] = self._callback(rule, handler)
+
+    async def _record_unary(
+        self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
+    ) -> None:
+        if rule.path not in self._recorder.paths:
+            await self._serve_unary(rule, handler, call)
+            return
+        record = self._recorder.wrap(rule.path, call)
+        try:
+            await self._serve_unary(rule, handler, record)
+        finally:
+            self._recorder.end(record, rpc_errors.CANCELED)  # unless it has a response
 
     async def _serve_unary(
         self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
@@ -111,20 +126,42 @@ class Dispatcher:
                 return
             if (message := await call.receive()) is None:
                 raise rpc_errors.undecodable(METHODS[rule.path].request.DESCRIPTOR.full_name)
-            await self._serve_responses(rule, handler, call, message)
+            await self._record_responses(rule, handler, call, message)
         except Exception as error:
             raise status_of(self._probe, error).with_traceback(None) from None
 
-    async def _serve_responses(
+    async def _record_responses(
         self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, message: bytes
+    ) -> None:
+        record = self._recorder.begin(rule.path, message, call, remote_of(call))
+        status: RpcError | None = rpc_errors.CANCELED
+        try:
+            await self._serve_responses(rule, handler, call, record)
+            status = None
+        except Exception as error:
+            status = status_of(self._probe, error)
+            raise status.with_traceback(None) from None
+        finally:
+            if status is not None:  # the audit log says that a download has failed, even if it had begun
+                record.is_audited = False
+            self._recorder.end(record, status)
+
+    async def _serve_responses(
+        self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, record: RequestRecord
     ) -> None:
         """Serve the one request of a method with a stream of responses."""
         traffic = self._traffic
-        remote = remote_of(call)
-        started = traffic.now()
+        message = record.message
+        remote = record.remote
+        started = record.started
         traffic.record_requests(rule.path, call, remote, (message,))
-        on_send = partial(traffic.record_response, rule.path, call, remote, message)
-        caller = StreamCaller(call, self._authenticator, on_send)
+
+        def on_send(size: int) -> None:
+            traffic.record_response(rule.path, call, remote, message, size)
+            if not record.is_audited:
+                self._recorder.begin_download(record)
+
+        caller = StreamCaller(call, record, self._authenticator, on_send)
         request = await self._authorize_and_parse(rule, caller, message)
         try:
             async with in_background(caller.monitor):
@@ -138,6 +175,10 @@ class Dispatcher:
 
     def _callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
         node, authenticator, responses = self._node, self._authenticator, self._responses
+        path = rule.path
+        wrap = self._recorder.wrap
+        # The renewals of a keep-alive stream arrive in batches, and have no records.
+        recorded_paths = () if METHODS[path].client_streaming else self._recorder.paths
 
         def authorized(call: UnaryCall) -> None:
             if rule.access == Access.USER:
@@ -145,6 +186,8 @@ class Dispatcher:
             handler(call)
 
         def serve(call: UnaryCall) -> None:
+            if path in recorded_paths:
+                call = wrap(path, call)
             try:
                 if node.is_learner or not node.leader_id:
                     self._admit(rule, call)

@@ -237,7 +237,7 @@ class KvService:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
         if kept_values:
             done = partial(self._release_and_finish, self._write_queue.reserve(kept_values), call)
-        self._node.propose(kind, payload, done, deadline, call.client)
+        self._node.propose(kind, payload, done, deadline, call.client, call)
 
     def _propose_if_disarmed(
         self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int, deadline: float | None

@@ -79,7 +79,8 @@ class LeaseService:
         while not request.ID or (chosen_here and request.ID in self._node.machine.lessor):
             request.ID = 1 << 62 | self._ids.getrandbits(62)  # always 16 hexadecimal digits
         done = partial(self._on_granted, call)
-        self._node.propose(Command.LEASE_GRANT, request.SerializeToString(), done, call.deadline, call.client)
+        payload = request.SerializeToString()
+        self._node.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
 
     def _on_granted(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         if isinstance(outcome, ApplyResult):

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Final, TypeAlias
+from math import inf
+from typing import Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -22,8 +23,8 @@ from .keys import KEY_BYTES_MAX, key_of, longest_prefix
 from .sampler import Sampler
 
 __all__ = [
-    "CALLS_LISTED", "EMBEDDED", "TOP_PATH", "WINDOW_SECONDS", "Call", "Load", "Report", "TrafficMonitor",
-    "remote_of", "traffic_of",
+    "CALLS_LISTED", "EMBEDDED", "TOP_PATH", "WINDOW_SECONDS", "Call", "Load", "Report", "SlowCalls",
+    "TrafficMonitor", "remote_of", "traffic_of",
 ]  # fmt: skip
 
 WINDOW_SECONDS: Final = 60  # Fixed: only selects statistics.
@@ -47,6 +48,18 @@ _MARGIN: Final = 1.1
 
 #: Takes the metadata of a call and the common name of its certificate, and returns a user name or "".
 NameOf: TypeAlias = Callable[[Mapping[str, str], str], str]
+
+
+class SlowCalls(Protocol):
+    """Warns about slow unary calls. The monitor reports them, because it times every call anyway."""
+
+    def slow_call_seconds(self, now: float) -> float:
+        """Return the duration above which a call that ends at the monotonic time ``now`` is reported."""
+
+    def on_slow_call(
+        self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
+    ) -> None:
+        """Report a call that has just ended. The arguments are as for ``TrafficMonitor.record_call``."""
 
 
 class Load(msgspec.Struct, array_like=True, gc=False):
@@ -139,12 +152,13 @@ class TrafficMonitor:
         name_of: Identifies the user of a sampled call. It must have no side effects.
     """
 
-    def __init__(self, world: World, name_of: NameOf) -> None:
+    def __init__(self, world: World, name_of: NameOf, slow_calls: SlowCalls | None = None) -> None:
         #: The methods whose duration is the member's doing. A lock, for example, waits for other clients.
         self.timed_paths: Container[str] = ()
         #: The clock of all times.
         self.now = world.clock.monotonic
         self._name_of = name_of
+        self._slow_calls = slow_calls
         self._rng = world.rng.stream("traffic")
         # The start of the time that ``_samples`` covers without a gap.
         self._complete_since = self.now()
@@ -166,7 +180,7 @@ class TrafficMonitor:
         countdown = sampler.countdown
         call_bytes = sampler.call_bytes
         large = self._largest.threshold
-        slow_if_before = now - self._slowest.threshold
+        slow_if_before = now - self._slow_seconds(now)
         for call, sent in calls:
             size = len(call.message) + sent
             countdown -= size + call_bytes
@@ -176,7 +190,7 @@ class TrafficMonitor:
                 countdown = sampler.countdown
                 call_bytes = sampler.call_bytes
                 large = self._largest.threshold
-                slow_if_before = now - self._slowest.threshold
+                slow_if_before = now - self._slow_seconds(now)
         sampler.countdown = countdown
 
     def record_call(
@@ -192,7 +206,7 @@ class TrafficMonitor:
         sampler = self._sampler
         size = len(request) + sent
         sampler.countdown -= size + sampler.call_bytes
-        if sampler.countdown < 0 or size > self._largest.threshold or now - started > self._slowest.threshold:
+        if sampler.countdown < 0 or size > self._largest.threshold or now - started > self._slow_seconds(now):
             self._examine(path, _Token(metadata), remote, request, sent, started, now)
 
     def sample(self, count: int, size: int) -> float:
@@ -265,6 +279,12 @@ class TrafficMonitor:
         loads = [load for _, load in self._samples]
         return Report(now, seconds, loads, self._largest.highest(since), self._slowest.highest(since))
 
+    def _slow_seconds(self, now: float) -> float:
+        """Return the duration above which a call must be examined."""
+        listed = self._slowest.threshold
+        warned = inf if self._slow_calls is None else self._slow_calls.slow_call_seconds(now)
+        return warned if warned < listed else listed
+
     def _examine(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float,
         now: float,
@@ -275,6 +295,9 @@ class TrafficMonitor:
         is_timed = path in self.timed_paths
         if not (is_sampled or is_timed or size > self._largest.threshold):
             return  # a long wait for a lock
+        slow_calls = self._slow_calls
+        if is_timed and slow_calls is not None and now - started > slow_calls.slow_call_seconds(now):
+            slow_calls.on_slow_call(path, caller, remote, request, sent, started)
         user = self.user_of(caller)
         key = key_of(path, request, self._rng)
         if is_sampled:
@@ -306,5 +329,5 @@ def traffic_of(methods: object) -> TrafficMonitor | None:
 
 
 def remote_of(client: object) -> str:
-    """Return the address of a ``StreamCall`` or a ``StreamClient``; ``EMBEDDED`` if it has no connection."""
+    """Return the address of a call or a ``StreamClient``; ``EMBEDDED`` if it has no connection."""
     return getattr(client, "remote", EMBEDDED)

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from tercet.core.machine import ApplyResult, Command
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import AUTH_FAILED, RpcError
 from tercet.core.v2.auth import ENABLED, GUEST, ROOT, SETUP, User, enabled, find_role, find_user, role_allows
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.core.v2.tree import Tree
@@ -25,6 +25,7 @@ from tercet.net.auth.passwords import Passwords
 from tercet.net.node.future import Future
 from tercet.net.node.node import Node
 
+from ..diagnostics.recorder import RequestRecorder
 from ..http.handlers import Request
 
 __all__ = ["Access", "write"]
@@ -35,7 +36,8 @@ _CACHE_MAX: Final = 1000
 class Access:
     """Authorizes v2 requests and stores v2 users and roles for one member."""
 
-    def __init__(self, node: Node, passwords: Passwords) -> None:
+    def __init__(self, node: Node, passwords: Passwords, recorder: RequestRecorder) -> None:
+        self._recorder = recorder
         self._node = node
         self._passwords = passwords
         self._verified: OrderedDict[bytes, None] = OrderedDict()  # LRU cache of verified passwords
@@ -89,7 +91,17 @@ class Access:
             name, colon, password = b64decode(text, validate=True).decode().partition(":")
         except ValueError:  # invalid base64 or UTF-8
             return None
-        user = find_user(self.tree, name) if colon and scheme.lower() == "basic" else None
+        if not colon or scheme.lower() != "basic":
+            return None
+        user = await self._verify(name, password)
+        if user is None:
+            self._recorder.reject_login(name, request.remote, AUTH_FAILED)
+        elif request.record is not None:
+            request.record.user = name
+        return user
+
+    async def _verify(self, name: str, password: str) -> User | None:
+        user = find_user(self.tree, name)
         if user is None or not user.password:
             return None
         proof = sha256(f"{user.password}:{password}".encode()).digest()
@@ -109,8 +121,8 @@ class Access:
         """Return the password hash in its stored form."""
         return b64decode(await self._passwords.hash(password)).decode()
 
-    async def put(self, path: str, value: object, before: int) -> None:
-        """Store a user, a role or the auth-enabled flag.
+    async def put(self, request: Request, path: str, value: object, before: int) -> None:
+        """Store a user, a role or the auth-enabled flag, on behalf of ``request``.
 
         Args:
             before: the modified index of the old value; 0 if it must not exist.
@@ -120,29 +132,33 @@ class Access:
         """
         if ENABLED not in self.tree.nodes:
             for directory in SETUP:
-                await self._create_if_missing(directory, is_dir=True)
-            await self._create_if_missing(ENABLED, "false")
+                await self._create_if_missing(request, directory, is_dir=True)
+            await self._create_if_missing(request, ENABLED, "false")
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        request = Write("PUT", path, 0, text, prev_exist=before > 0, prev_index=before, secret=True)
-        await self._write(request)
+        change = Write("PUT", path, 0, text, prev_exist=before > 0, prev_index=before, secret=True)
+        await self._write(request, change)
 
-    async def delete(self, path: str) -> None:
+    async def delete(self, request: Request, path: str) -> None:
         """Delete a user or a role. Raises ``V2Error``."""
-        await self._write(Write("DELETE", path, 0, secret=True))
+        await self._write(request, Write("DELETE", path, 0, secret=True))
 
-    async def _create_if_missing(self, path: str, value: str = "", *, is_dir: bool = False) -> None:
+    async def _create_if_missing(
+        self, request: Request, path: str, value: str = "", *, is_dir: bool = False
+    ) -> None:
         try:
-            await self._write(Write("PUT", path, 0, value, dir=is_dir, prev_exist=False, secret=True))
+            await self._write(
+                request, Write("PUT", path, 0, value, dir=is_dir, prev_exist=False, secret=True)
+            )
         except V2Error as error:
             if error.reason != Reason.NODE_EXIST:
                 raise
 
-    async def _write(self, request: Write) -> None:
-        await write(self._node, request)
+    async def _write(self, request: Request, change: Write) -> None:
+        await write(self._node, change, request.record)
 
 
-async def write(node: Node, request: Write) -> tuple[Event, int]:
-    """Replicate a write.
+async def write(node: Node, request: Write, origin: object = None) -> tuple[Event, int]:
+    """Replicate a write. ``origin`` is as in ``Node.propose``.
 
     Returns:
         Its event (meaningless for a ``secret`` write), and the store's index immediately after it.
@@ -159,5 +175,5 @@ async def write(node: Node, request: Write) -> tuple[Event, int]:
             outcome if isinstance(outcome, RpcError) else outcome.error or (store.last_event, store.index)
         )
 
-    node.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish)
+    node.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
     return await result.wait()

@@ -83,8 +83,10 @@ class AuthHandler:
             if rules.find_user(tree, rules.ROOT) is None:
                 raise PermissionDenied(409, "No root user available, please create one")
             if rules.find_role(tree, rules.GUEST) is None:
-                await self._access.put(f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, 0)
-        await self._access.put(rules.ENABLED, "false" if on else "true", self._index_of(rules.ENABLED))
+                await self._access.put(request, f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, 0)
+        await self._access.put(
+            request, rules.ENABLED, "false" if on else "true", self._index_of(rules.ENABLED)
+        )
         return Response(200, self._headers)
 
     def _index_of(self, path: str) -> int:
@@ -112,13 +114,13 @@ class AuthHandler:
                 raise PermissionDenied(403, "Cannot delete root user while auth is enabled.")
             if user is None:
                 raise PermissionDenied(404, f"User {name} does not exist")
-            await self._access.delete(path)
+            await self._access.delete(request, path)
             return Response(200, self._headers)
         requested = _read(request, User)
         if requested is None or requested.user != name:
             return error_response(400, _invalid_body_message("User", requested), self._headers)
         changed = await self._changed_user(requested, user)
-        await self._access.put(path, changed, before if user is not None else 0)
+        await self._access.put(request, path, changed, before if user is not None else 0)
         shown = User(changed.user, roles=changed.roles)
         return self._json_response(shown, 200 if user is not None else 201)
 
@@ -165,7 +167,7 @@ class AuthHandler:
             _reject_root_role(name)
             if role is None:
                 raise PermissionDenied(404, f"Role {name} doesn't exist.")
-            await self._access.delete(path)
+            await self._access.delete(request, path)
             return Response(200, self._headers)
         requested = _read(request, Role)
         if requested is None or requested.role != name:
@@ -175,14 +177,14 @@ class AuthHandler:
             if role is not None:
                 raise PermissionDenied(409, f"Role {name} already exists.")
             created = Role(name, requested.permissions)
-            await self._access.put(path, created, 0)
+            await self._access.put(request, path, created, 0)
             return self._json_response(created, 201)
         if not requested.permissions.empty:
             raise _unprefixed_error(400, "Role JSON contains both permissions and grant/revoke")
         if role is None:
             raise PermissionDenied(404, f"Role {name} doesn't exist.")
         changed = rules.merged_role(role, requested)
-        await self._access.put(path, changed, before)
+        await self._access.put(request, path, changed, before)
         return self._json_response(changed)
 
 

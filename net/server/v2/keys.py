@@ -114,7 +114,7 @@ class KeysHandler:
             if isinstance(parsed, Read):
                 return await self._read(parsed, is_allowed, account_of(request))
             result: _Result = await wait_for(
-                lambda done: self._write(parsed, form, is_allowed, lambda *found: done(found))
+                lambda done: self._write(parsed, form, is_allowed, lambda *found: done(found), request.record)
             )
         except RpcError as error:
             result = _error_result(error)
@@ -340,17 +340,20 @@ class KeysHandler:
     def _is_open(self) -> bool:
         return not self._access.auth_enabled
 
-    def _write(self, write: Write, form: Form, is_allowed: Callable[[], bool], done: _Done) -> None:
+    def _write(
+        self, write: Write, form: Form, is_allowed: Callable[[], bool], done: _Done, origin: object = None
+    ) -> None:
         """Propose a write and call ``done`` with the result, immediately or from the node's task."""
         silent = form.get("noValueOnSuccess") in ("true", "1")
-        self._propose(write, is_allowed, self._guarded(partial(self._written, silent, done), done))
+        self._propose(write, is_allowed, self._guarded(partial(self._written, silent, done), done), origin)
 
     def _propose(
-        self, write: Write, is_allowed: Callable[[], bool], done: Callable[[ApplyResult | RpcError], None]
-    ) -> None:
+        self, write: Write, is_allowed: Callable[[], bool], done: Callable[[ApplyResult | RpcError], None],
+        origin: object = None,
+    ) -> None:  # fmt: skip
         """Propose a write when it is its turn, unless it exceeds the quota.
 
-        Deletions and refreshes need no space.
+        Deletions and refreshes need no space. ``origin`` is as in ``Node.propose``.
         """
         payload = _encode(write)
         needs_space = write.method != "DELETE" and not write.refresh
@@ -361,7 +364,7 @@ class KeysHandler:
             elif needs_space and not self._quota.admit_v2(len(payload)):
                 done(NO_SPACE)
             else:
-                self._node.propose(_WRITE, payload, done, deadline)
+                self._node.propose(_WRITE, payload, done, deadline, origin=origin)
 
         def fail(call: CallbackCall) -> None:
             assert call.error is not None

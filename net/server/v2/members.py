@@ -119,7 +119,9 @@ class MembersHandler:
         """Call the Cluster service and return its response; raise its error in v2 form."""
         handler = self._methods.unary[f"/etcdserverpb.Cluster/{method}"]
         try:
-            return (await call_unary(handler, message.SerializeToString(), {})).response
+            return (
+                await call_unary(handler, message.SerializeToString(), {}, remote=request.remote)
+            ).response
         except RpcError as error:
             raise _to_http_error(error, name) from None
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from http import HTTPStatus
 from typing import Final
 
 import trio
 
+from tercet.core.rpc_errors import CANCELED, RpcError, Status
 from tercet.core.v2.store import V2Store
 from tercet.net.auth.passwords import Passwords
 from tercet.net.background.v2_expiry import V2Expiry
@@ -19,6 +21,7 @@ from tercet.net.telemetry.metrics import Sample
 from tercet.net.world import World
 
 from ...call import Methods
+from ..diagnostics.recorder import RequestRecorder
 from ..http.handlers import Request, Response, plain_error
 from ..http.parser import Head
 from ..http.protocol import HttpProtocol, InlineHandler
@@ -44,11 +47,13 @@ class V2Router:
         methods: Methods,
         quota: Quota,
         write_queue: WriteQueue,
+        recorder: RequestRecorder,
         peers: Peers,
         server: PeerServer,
     ) -> None:
         self._expiry = V2Expiry(world, node)
-        access = Access(node, Passwords(world, config.bcrypt_cost))
+        self._recorder = recorder
+        access = Access(node, Passwords(world, config.bcrypt_cost), recorder)
         cluster = ("X-Etcd-Cluster-Id", f"{node.cluster_id:x}")
         self._keys = KeysHandler(world, node, access, quota, write_queue, cluster)
         self._users = AuthHandler(access, cluster, world.probe)
@@ -62,10 +67,25 @@ class V2Router:
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
         """See ``InlineRouter``."""
+        if self._recorder.is_auditing and head.method != "GET":  # only ``handle`` creates records
+            return None
         return self._keys.bind(head, http) if head.target.startswith("/v2/keys/") else None
 
     async def handle(self, world: World, request: Request) -> Response:
         """Handle a request under ``/v2/``."""
+        if not (self._recorder.is_auditing and request.method in ("PUT", "POST", "DELETE")):
+            return await self._route(request)
+        record = self._recorder.begin_http(f"V2{request.method.title()}", request.path, request.remote)
+        request.record = record
+        status: RpcError | None = CANCELED
+        try:
+            response = await self._route(request)
+            status = _error_of(response)
+            return response
+        finally:
+            self._recorder.end(record, status)
+
+    async def _route(self, request: Request) -> Response:
         path = request.path
         if _is_under(path, KEYS_PATH):
             return await self._keys.handle(request)
@@ -88,6 +108,13 @@ class V2Router:
     def shut(self) -> None:
         """End all pending watch responses."""
         self._keys.watchers.end_all()
+
+
+def _error_of(response: Response) -> RpcError | None:
+    """Return the status of a failure. Its body can quote values."""
+    if response.status < HTTPStatus.BAD_REQUEST:
+        return None
+    return RpcError(Status.UNKNOWN, f"{response.status} {HTTPStatus(response.status).phrase}")
 
 
 def _is_under(path: str, prefix: str) -> bool:

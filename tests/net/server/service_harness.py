@@ -84,6 +84,7 @@ class FakeMember:
         done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
         client: object = None,
+        origin: object = None,
     ) -> None:
         self.proposed.append(kind)
         if not self.leader_id:
@@ -115,6 +116,7 @@ class FakeMember:
         payload: bytes,
         done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
+        origin: object = None,
     ) -> None:
         self.proposed.append(command)
         if not self.leader_id:

@@ -1,4 +1,4 @@
-"""Administrative changes and slow requests in the logs of a simulated cluster."""
+"""Administrative changes in the logs of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -94,17 +94,3 @@ def test_membership_changes_and_defragmentation_are_logged() -> None:
         assert "finished defragment" in [line[2] for line in sim.host("n1").lines]
 
     in_cluster(test, members=1, strict_reconfig_check=False)
-
-
-def test_slow_unary_calls_are_logged_at_most_once_per_second() -> None:
-    async def test(sim: SimWorld, cluster: Cluster) -> None:
-        await sim.sleep(2)
-        async with cluster.client("writer") as client:
-            for _ in range(3):
-                await client.put(b"k", b"v")
-        slow = [
-            fields for _, _, text, fields in sim.host("n1").lines if text == "unary request took too long"
-        ]
-        assert [fields["method"] for fields in slow] == ["/etcdserverpb.KV/Put"]
-
-    in_cluster(test, members=1, warning_unary_request_duration=1e-9)

@@ -33,6 +33,7 @@ NOT_PENDING_WORK = {
     "PaceMonitor": "_silent_ticks _waiting_ticks",
     "PeerServer": "_accepted",
     "Peers": "peers",
+    "RequestRecorder": "paths",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
     "TrafficMonitor": "_samples",
     # The next request resets these.

@@ -1,0 +1,196 @@
+"""Decide what the audit log says about each change.
+
+A change is logged when this member applies an entry that it has proposed. That holds whichever code has
+proposed the entry, and whether or not a client still waits. The record of the request only adds the user and
+the address. A request is logged at its end instead if no such entry was applied: it was rejected, it has
+timed out, or another member proposes its entry, as for the commands of state machines.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from tercet.core.command import ApplyResult, Command
+from tercet.core.mvcc.compare import Branch
+from tercet.core.raft.types import Entry
+from tercet.core.rpc_errors import RpcError
+from tercet.core.v2.values import Expiry
+from tercet.core.wire.proto import machines_pb2
+from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
+from tercet.net.telemetry.request_record import RequestRecord
+from tercet.net.world import World
+
+from .audit_queue import AuditQueue, Line
+from .summary import (
+    AUTHENTICATE,
+    MACHINES,
+    NAME_CHARACTERS_MAX,
+    UNAUDITED_COMMANDS,
+    Key,
+    LoggedCommand,
+    Summary,
+    changed_keys,
+    read_command,
+    result_of,
+    summarize,
+    summarize_command,
+)
+
+__all__ = ["LINE_BYTES_MAX", "AuditLog"]
+
+#: No line is longer. It follows from ``_KEYS_BYTES`` and the limits in ``summary``.
+LINE_BYTES_MAX: Final = 96 << 10
+#: Keys that would exceed this size continue on another line. A single key may be about twice as large.
+_KEYS_BYTES: Final = 32 << 10
+#: The number of proposals whose clients are remembered after their requests have ended without a result.
+_LATE_MAX: Final = 50_000
+
+_PUT: Final = "/etcdserverpb.KV/Put"
+_TXN: Final = "/etcdserverpb.KV/Txn"
+_CALL: Final = MACHINES + "Call"
+_CALL_MANY: Final = MACHINES + "CallMany"
+
+
+class AuditLog:
+    """The audit log of one member, and the ``ProposalObserver`` of its node.
+
+    Args:
+        user_of: Returns the user of a record.
+    """
+
+    def __init__(
+        self, world: World, node: Node, config: MemberConfig, user_of: Callable[[RequestRecord], str]
+    ) -> None:
+        self.queue = AuditQueue(world, config.audit_log)
+        self._node = node
+        self._user_of = user_of
+        self._queries = {
+            (definition.name, method.name)
+            for definition in config.machines
+            for method in definition.methods.values()
+            if method.is_query
+        }
+        # By the sequence number of a proposal: its request while that waits, and then its user and address.
+        self._waiting: dict[int, RequestRecord] = {}
+        self._late: OrderedDict[int, tuple[str, str]] = OrderedDict()
+        node.observe_proposals(self)
+
+    def on_proposed(self, sequence: int, origin: object) -> None:
+        """As in ``ProposalObserver``."""
+        if isinstance(origin, RequestRecord):
+            origin.sequence = sequence
+            origin.is_audited = False
+            self._waiting[sequence] = origin
+
+    def on_applied(self, entry: Entry, result: ApplyResult) -> None:
+        """As in ``ProposalObserver``."""
+        queue = self.queue
+        record = self._waiting.pop(result.sequence, None)
+        if record is None:
+            user, address = self._late.pop(result.sequence, ("", ""))
+        else:
+            user = self._user_of(record)
+            address = record.remote
+            # Nearly all lines are those of plain puts. Building them here saves parsing the request again.
+            if record.path == _PUT and result.events:
+                written = result.events[0].record
+                key = written.key
+                if len(key) <= NAME_CHARACTERS_MAX and key.isascii() and not written.lease:
+                    keys = [Key(key.decode(), "put")]
+                    queue.add(Line(queue.timestamp(), user, address, "Put", keys, result.revision, "OK"))
+                    record.is_audited = True
+                    return
+        command = read_command(entry)
+        if command is None or command.kind in UNAUDITED_COMMANDS:
+            return
+        if record is not None:
+            record.is_audited = True
+        if command.kind == Command.V2_EXPIRE and result.error is None:
+            command = self._without_refreshed_keys(command)
+        user = user or command.user[:NAME_CHARACTERS_MAX]
+        line = Line(queue.timestamp(), user, address, "", [], result.revision, result_of("", result.error))
+        line.replayed = result.sequence < self._node.first_sequence
+        queue.add_lazily(_entry_lines(line, command, result), 2 * len(entry.data))
+
+    def _without_refreshed_keys(self, command: LoggedCommand) -> LoggedCommand:
+        """Remove from an applied v2 expiry the keys that it has kept, because their TTL had changed."""
+        expiry = msgspec.msgpack.decode(command.payload, type=Expiry)
+        tree = self._node.machine.v2.tree
+        removed = tuple(node for node in expiry.nodes if node[0] not in tree.nodes)
+        return command._replace(payload=msgspec.msgpack.encode(Expiry(expiry.now, removed)))
+
+    def add_request(self, record: RequestRecord, error: RpcError | None, response: Sequence[bytes]) -> None:
+        """Log a request whose outcome no applied entry has shown, unless it only reads."""
+        path = record.path
+        # A transaction that succeeds without an entry has no writes.
+        if error is None and path in (_TXN, AUTHENTICATE):
+            return
+        user = self._user_of(record)
+        if self._waiting.pop(record.sequence, None) is not None:  # its entry may yet be applied
+            self._late[record.sequence] = (user, record.remote)
+            if len(self._late) > _LATE_MAX:
+                self._late.popitem(last=False)
+        revision = self._node.machine.revision
+        line = Line(self.queue.timestamp(), user, record.remote, "", [], revision, result_of(path, error))
+        lines = self._request_lines(line, path, record.message, response)
+        self.queue.add_lazily(lines, len(record.message) + sum(map(len, response)))
+
+    def _request_lines(
+        self, line: Line, path: str, message: bytes, response: Sequence[bytes]
+    ) -> Iterator[Line]:
+        summary = summarize(path, message)
+        details = summary.details
+        is_query = path == _CALL and (details.get("machine"), details.get("method")) in self._queries
+        if is_query or not summary.is_change:
+            return
+        if path == AUTHENTICATE:
+            line.user = details.pop("name", line.user)
+        if response and path in (_CALL, _CALL_MANY):
+            line.result = _result_of_commands(path, b"".join(response))
+        yield from _split(line, summary, [key for key in summary.keys if key.is_write])
+
+
+def _result_of_commands(path: str, response: bytes) -> str:
+    """Return the result of a call whose status is OK, and whose response may yet contain failures."""
+    if path == _CALL:
+        failed = int(machines_pb2.CallResponse.FromString(response).HasField("failure"))
+        total = 1
+    else:
+        groups = machines_pb2.CallManyResponse.FromString(response).groups
+        failed = sum(len(group.failures) for group in groups)
+        total = sum(len(group.results) for group in groups)
+    return f"{failed} of {total} commands failed" if failed else "OK"
+
+
+def _entry_lines(line: Line, command: LoggedCommand, result: ApplyResult) -> Iterator[Line]:
+    """Yield the lines of an applied entry: with the writes that it has executed, or else has requested."""
+    references = result.references
+    if references is not None and isinstance(references.operation, Branch):
+        summary = Summary("Txn", [], {"succeeded": references.operation.succeeded})
+    else:
+        summary = summarize_command(command)
+    if references is not None or result.events:
+        yield from _split(line, summary, changed_keys(result))
+    elif summary.is_change:
+        yield from _split(line, summary, [key for key in summary.keys if key.is_write])
+
+
+def _split(line: Line, summary: Summary, keys: Iterable[Key]) -> Iterator[Line]:
+    """Complete a line, and yield as many parts of it as its keys need."""
+    details: dict[str, Any] | None = summary.details or None
+    line = msgspec.structs.replace(line, operation=summary.operation, details=details)
+    size = 0
+    for key in keys:
+        key_bytes = len(msgspec.json.encode(key)) + 1
+        if line.keys and size + key_bytes > _KEYS_BYTES:
+            yield line
+            line = msgspec.structs.replace(line, keys=[], part=line.part + 1)
+            size = 0
+        line.keys.append(key)
+        size += key_bytes
+    yield line

@@ -1,0 +1,238 @@
+"""The lines of the audit log, and their way to its file.
+
+One task encodes lines in batches, and another waits for the file, so that neither a request nor the encoding
+ever waits for the disk. A failed write is retried. While the queue is full, new lines are dropped, and a line
+with their number takes their place.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing
+from datetime import UTC, datetime
+from itertools import groupby, islice
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from tercet.core.mvcc.incremental import Steps
+from tercet.net.common.tasks import ShieldedTasks
+from tercet.net.common.wakeup import Waker
+from tercet.net.telemetry.metrics import Sample
+from tercet.net.world import LogFile, World
+
+from .summary import Key
+
+__all__ = ["AuditQueue", "Line"]
+
+#: Limit on the encoded lines that wait for the disk; about 90,000 puts.
+UNWRITTEN_BYTES_MAX: Final = 16 << 20
+#: Limits on the requests that wait for the encoding. Only an overloaded event loop reaches them.
+_UNENCODED_MAX: Final = 100_000
+_UNENCODED_BYTES_MAX: Final = 128 << 20
+_LINES_PER_STEP: Final = 512
+#: A write takes no further lines once it has this size.
+_WRITE_BYTES: Final = 256 << 10
+_PAUSE_SECONDS: Final = 0.05  # between two batches. Fixed: only schedules background work.
+_RETRY_SECONDS: Final = 1.0  # after a failed write. Fixed: only a pause between attempts.
+FLUSH_SECONDS: Final = 3.0  # the longest wait at shutdown. Fixed: a hung disk must not prevent the exit.
+_POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
+_TIME_RESOLUTION: Final = 0.001  # Fixed: the precision of a time in the log.
+
+
+class Line(msgspec.Struct, omit_defaults=True, gc=False):
+    """One line. ``docs/operations.md`` describes the fields."""
+
+    time: str
+    user: str
+    address: str
+    operation: str
+    keys: list[Key]
+    revision: int
+    result: str
+    details: dict[str, Any] | None = None
+    part: int = 1
+    replayed: bool = False
+    dropped: int = 0
+
+
+class AuditQueue:
+    """Appends lines to the file ``path`` while ``writing`` is entered. No method raises or waits."""
+
+    def __init__(self, world: World, path: str) -> None:
+        self._world = world
+        self._path = path
+        self._wall = world.clock.wall
+        self._encode_lines = msgspec.json.Encoder().encode_lines
+        # The last result of ``timestamp``, and the Unix time at which its millisecond began.
+        self._timestamp = ""
+        self._timestamp_began = 0.0
+        self._unencoded: list[Line | Iterator[Line]] = []
+        self._unencoded_bytes = 0  # that its iterators hold
+        self._is_encoding = False
+        self._unwritten: deque[bytes] = deque()  # of whole lines
+        self._unwritten_bytes = 0
+        self._dropped_total = 0
+        self._dropped_unreported = 0
+        self._encoder = Waker()
+        self._writer = Waker()
+        world.probe.add_source(lambda: [Sample("tercet_audit_lines_dropped_total", self._dropped_total)])
+
+    def timestamp(self) -> str:
+        """Return the current time in the format of RFC 3339."""
+        now = self._wall()
+        if not 0 <= now - self._timestamp_began < _TIME_RESOLUTION:
+            self._timestamp_began = now - now % _TIME_RESOLUTION
+            self._timestamp = datetime.fromtimestamp(now, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
+        return self._timestamp
+
+    def add(self, line: Line | Iterator[Line]) -> None:
+        """Queue a short line, or an iterator that builds lines later, one in each step."""
+        if len(self._unencoded) >= _UNENCODED_MAX:
+            self._drop(1)
+            return
+        self._unencoded.append(line)
+        if self._encoder.task is not None:
+            self._encoder.wake()
+
+    def add_lazily(self, lines: Iterator[Line], held_bytes: int) -> None:
+        """Like ``add``, for an iterator that keeps ``held_bytes`` of memory in use."""
+        if self._unencoded_bytes > _UNENCODED_BYTES_MAX:
+            self._drop(1)
+            return
+        self._unencoded_bytes += held_bytes
+        self.add(lines)
+
+    @asynccontextmanager
+    async def writing(self) -> AsyncIterator[None]:
+        """Write lines while the block runs, and for up to ``FLUSH_SECONDS`` after it, even if cancelled.
+
+        Raises:
+            OSError: The file cannot be opened.
+        """
+        with closing(self._world.open_log(self._world.disk, self._path)) as file:
+            async with trio.open_nursery() as nursery:
+                tasks = ShieldedTasks(nursery)
+                tasks.start_soon(self._encode_batches)
+                tasks.start_soon(self._write_batches, file)
+                try:
+                    yield
+                finally:
+                    with trio.CancelScope(shield=True), ExitStack() as stack:
+                        stack.callback(tasks.cancel)  # also if Ctrl-C or a simulated crash ends the flush
+                        await self._flush()
+
+    async def _flush(self) -> None:
+        clock = self._world.clock
+        with clock.timeout(FLUSH_SECONDS) as waiting:
+            while self._unencoded or self._is_encoding or self._unwritten:
+                await clock.sleep(_POLL_SECONDS)
+        if not waiting.cancelled_caught:
+            return
+        unwritten = sum(data.count(b"\n") for data in self._unwritten)
+        self._world.probe.log(
+            "error", "stopping before the audit log is written; check its disk", path=self._path,
+            dropped=len(self._unencoded) + unwritten + self._dropped_unreported,
+        )  # fmt: skip
+
+    async def _encode_batches(self) -> None:
+        while True:
+            if not self._unencoded:
+                await self._encoder.sleep()
+            batch = self._unencoded
+            self._unencoded = []
+            self._unencoded_bytes = 0
+            self._is_encoding = True
+            await self._world.budget.run(self._encode(batch))
+            self._is_encoding = False
+            del batch  # an idle member must not keep its last requests
+            await self._world.clock.sleep(_PAUSE_SECONDS)
+
+    def _encode(self, batch: list[Any]) -> Steps[None]:
+        """Encode a batch in steps."""
+        for kind, items in groupby(batch, type):
+            if kind is Line:
+                while lines := list(islice(items, _LINES_PER_STEP)):
+                    self._enqueue(lines)
+                    yield
+            else:
+                for iterator in items:
+                    yield from self._encode_lazy(iterator)
+
+    def _encode_lazy(self, lines: Iterator[Line]) -> Iterator[None]:
+        try:
+            for line in lines:
+                self._enqueue([line])
+                yield
+        except Exception as error:  # no request may stop a member
+            self._drop_unencodable(1, error)
+        yield
+
+    def _enqueue(self, lines: list[Line]) -> None:
+        if self._unwritten_bytes >= UNWRITTEN_BYTES_MAX:
+            self._drop(len(lines))
+            return
+        try:
+            data = self._encode_lines(lines)
+        except UnicodeEncodeError as error:  # a name with a lone surrogate
+            self._drop_unencodable(len(lines), error)
+        else:
+            self._append(data)
+
+    def _append(self, data: bytes) -> None:
+        self._unwritten.append(data)
+        self._unwritten_bytes += len(data)
+        self._writer.wake()
+
+    def _drop_unencodable(self, count: int, error: Exception) -> None:
+        self._world.probe.log("error", "cannot encode a line of the audit log", error=type(error).__name__)
+        self._drop(count)
+
+    def _drop(self, count: int) -> None:
+        if not self._dropped_unreported:
+            self._world.probe.log("warn", "dropping lines of the audit log; check its disk", path=self._path)
+        self._dropped_total += count
+        self._dropped_unreported += count
+        self._writer.wake()
+
+    def _report_dropped(self) -> None:
+        result = "the audit log could not keep up, and lines are missing here"
+        line = Line(self.timestamp(), "", "", "Dropped", [], 0, result, dropped=self._dropped_unreported)
+        self._dropped_unreported = 0
+        self._append(self._encode_lines([line]))
+
+    async def _write_batches(self, file: LogFile) -> None:
+        probe = self._world.probe
+        is_failing = False
+        while True:
+            if self._dropped_unreported and self._unwritten_bytes < UNWRITTEN_BYTES_MAX:
+                self._report_dropped()
+            if not self._unwritten:
+                await self._writer.sleep()
+                continue
+            data = self._join_oldest()
+            try:
+                await file.append(data)
+            except OSError as error:
+                if not is_failing:
+                    probe.log("error", "cannot write the audit log; retrying", path=self._path, error=error)
+                is_failing = True
+                await self._world.clock.sleep(_RETRY_SECONDS)
+                continue
+            if is_failing:
+                probe.log("info", "writing the audit log again", path=self._path)
+            is_failing = False
+            self._unwritten.popleft()
+            self._unwritten_bytes -= len(data)
+
+    def _join_oldest(self) -> bytes:
+        """Make the oldest unwritten lines the first item of the queue, and return it."""
+        pieces = []
+        size = 0
+        while self._unwritten and size < _WRITE_BYTES:
+            pieces.append(self._unwritten.popleft())
+            size += len(pieces[-1])
+        self._unwritten.appendleft(b"".join(pieces))
+        return self._unwritten[0]

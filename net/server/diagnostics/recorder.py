@@ -1,0 +1,232 @@
+"""Create the record of each request, and pass it to the diagnostics that are on.
+
+By default none of them needs a record in advance, so a unary call has none. The record of a slow call is
+built when ``TrafficMonitor`` notices its duration, which it measures anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from math import inf
+from typing import Final
+
+from tercet.core import rpc_errors
+from tercet.core.raft.types import Entry
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.services import METHODS
+from tercet.net.auth.authenticator import Authenticator, Credentials
+from tercet.net.call import UnaryCall
+from tercet.net.config import MemberConfig
+from tercet.net.node.node import Node
+from tercet.net.telemetry.request_record import RecordedCall, RequestRecord
+from tercet.net.world import Probe, Span, SpanExporter, World
+
+from ..traffic.monitor import remote_of
+from .audit import AuditLog
+from .summary import (
+    AUTHENTICATE,
+    HTTP,
+    NAME_CHARACTERS_MAX,
+    READ_METHODS,
+    read_command,
+    result_of,
+    summarize,
+    summarize_command,
+)
+
+__all__ = ["RequestRecorder"]
+
+#: Limit on the warnings of one kind in a second, because an overloaded member has only slow requests.
+WARNINGS_MAX: Final = 10
+_WARNING_PERIOD: Final = 1.0  # Fixed: only decides what is logged.
+#: The longest wait for the collector at shutdown.
+_EXPORT_SECONDS: Final = 1.0  # Fixed: a collector that is down must not delay the exit.
+_SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
+
+
+class _WarningLimit:
+    """Admits ``WARNINGS_MAX`` warnings in each period. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        #: No warning is admitted before this time.
+        self.silent_until = -inf
+        self._period_ends = -inf
+        self._admitted = 0
+
+    def admits(self, now: float) -> bool:
+        """Return whether to log a warning now, and count it."""
+        if now >= self._period_ends:
+            self._period_ends = now + _WARNING_PERIOD
+            self._admitted = 0
+        self._admitted += 1
+        if self._admitted == WARNINGS_MAX:
+            self.silent_until = self._period_ends
+        return self._admitted <= WARNINGS_MAX
+
+
+class RequestRecorder:
+    """The diagnostics of one member's requests. The member must serve requests inside ``running``."""
+
+    def __init__(self, world: World, node: Node, config: MemberConfig, authenticator: Authenticator) -> None:
+        #: The unary methods whose calls must pass through ``wrap``. The set is changed in place.
+        self.paths: set[str] = set()
+        self._world = world
+        self._probe: Probe = world.probe
+        self._now = world.clock.monotonic
+        self._config = config
+        self._name_of = authenticator.name_of
+        self._audit = AuditLog(world, node, config, self._user_of) if config.audit_log else None
+        self._spans: SpanExporter | None = None
+        self._logs_requests = False
+        self._slow_calls = _WarningLimit()
+        self._slow_entries = _WarningLimit()
+        self._invalid_tokens = _WarningLimit()
+        self._on_end = self.end  # bound once, and not for each call
+        self.set_log_level(config.log_level)
+        authenticator.on_invalid_token = self._on_invalid_token
+
+    @property
+    def is_auditing(self) -> bool:
+        """Whether the audit log is on."""
+        return self._audit is not None
+
+    def set_log_level(self, level: str) -> None:
+        """Log every request if ``level`` is debug."""
+        self._logs_requests = level == "debug"
+        self.paths.clear()
+        if self._logs_requests or self._config.enable_distributed_tracing:
+            self.paths.update(METHODS)
+        elif self._audit is not None:
+            self.paths.update(METHODS.keys() - READ_METHODS)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Write the audit log and export spans while the block runs. The exit waits a bounded time for both.
+
+        Raises:
+            OSError: The audit log cannot be opened.
+        """
+        async with AsyncExitStack() as stack:
+            if self._config.enable_distributed_tracing and self._world.open_spans is not None:
+                self._spans = self._world.open_spans()
+                stack.push_async_callback(self._spans.close, _EXPORT_SECONDS)
+            if self._audit is not None:
+                await stack.enter_async_context(self._audit.queue.writing())
+            yield
+
+    def begin(self, path: str, message: bytes, caller: Credentials, remote: str) -> RequestRecord:
+        """Return the record of a request that has just arrived. The caller must pass it to ``end``."""
+        return RequestRecord(path, message, caller.metadata, caller.client_common_name, remote, self._now())
+
+    def begin_http(self, operation: str, url_path: str, remote: str) -> RequestRecord:
+        """Like ``begin``, for a request that is not an RPC."""
+        return RequestRecord(HTTP + operation, url_path.encode(errors="replace"), {}, "", remote, self._now())
+
+    def reject_login(self, user: str, remote: str, error: RpcError) -> None:
+        """Audit credentials that were rejected in another request than ``Authenticate``."""
+        if self._audit is not None:
+            login = RequestRecord(AUTHENTICATE, b"", {}, "", remote, self._now(), user)
+            self._audit.add_request(login, error, ())
+
+    def wrap(self, path: str, call: UnaryCall) -> RecordedCall:
+        """Like ``begin``, for a unary call. Responding to the result ends the record."""
+        return RecordedCall(
+            path, call.message, call.metadata, call.client_common_name, remote_of(call), self._now(),
+            call=call, client=call.client, deadline=call.deadline, on_end=self._on_end,
+        )  # fmt: skip
+
+    def begin_download(self, record: RequestRecord) -> None:
+        """Report that a stream sends its first response. Its client could put off the end indefinitely."""
+        record.is_audited = True
+        if record.path == _SNAPSHOT:
+            user = self._user_of(record)
+            self._probe.log("info", "sending database snapshot to client", user=user, remote=record.remote)
+        if self._audit is not None and record.path not in READ_METHODS:
+            self._audit.add_request(record, None, ())
+
+    def end(self, record: RequestRecord, error: RpcError | None, response: Sequence[bytes] = ()) -> None:
+        """Report a request with its error, or else the parts of its response. Later calls do nothing."""
+        if record.has_ended:
+            return
+        record.has_ended = True
+        if not record.is_audited and self._audit is not None and record.path not in READ_METHODS:
+            self._audit.add_request(record, error, response)
+        if self._logs_requests:
+            result = result_of(record.path, error)
+            self._log_request("debug", record, sum(map(len, response)), result=result)
+        if self._spans is not None and self._spans.may_sample(record.metadata):
+            self._spans.export(record.metadata, self._span_of(record, error))
+
+    def slow_call_seconds(self, now: float) -> float:
+        """As in ``traffic.monitor.SlowCalls``."""
+        return inf if now < self._slow_calls.silent_until else self._config.warning_unary_request_duration
+
+    def on_slow_call(
+        self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
+    ) -> None:
+        """As in ``traffic.monitor.SlowCalls``."""
+        if self._slow_calls.admits(self._now()):
+            record = RequestRecord(path, request, caller.metadata, caller.client_common_name, remote, started)
+            expected = _duration(self._config.warning_unary_request_duration)
+            self._log_request("warn", record, sent, **{"expected-duration": expected})
+
+    def on_slow_entry(self, entry: Entry, seconds: float) -> None:
+        """Warn that applying an entry took ``seconds``. As in etcd, every member does, without an address."""
+        command = read_command(entry) if self._slow_entries.admits(self._now()) else None
+        if command is None:
+            return
+        summary = summarize_command(command)
+        self._probe.log(
+            "warn", "apply request took too long", took=_duration(seconds),
+            **{"expected-duration": _duration(self._config.warning_apply_duration)},
+            operation=summary.operation, user=command.user[:NAME_CHARACTERS_MAX], request=summary.text(),
+            index=entry.index,
+        )  # fmt: skip
+
+    def _on_invalid_token(self, caller: Credentials) -> None:
+        remote = remote_of(caller)
+        if self._invalid_tokens.admits(self._now()):
+            self._probe.log("warn", "invalid auth token", remote=remote)
+        self.reject_login("", remote, rpc_errors.INVALID_AUTH_TOKEN)
+
+    def _user_of(self, record: RequestRecord) -> str:
+        """Return the user, also of a request that ended before its authentication, or while auth is off."""
+        if record.user:
+            return record.user[:NAME_CHARACTERS_MAX]
+        return self._name_of(record.metadata, record.client_common_name)[:NAME_CHARACTERS_MAX]
+
+    def _log_request(self, level: str, record: RequestRecord, sent: int, **more: object) -> None:
+        """Log a request with the message and the field names of etcd."""
+        fields = {
+            "time spent": _duration(self._now() - record.started),
+            "remote": record.remote,
+            "user": self._user_of(record),
+            "response type": record.path,
+            "request size": len(record.message),
+            "response size": sent,
+            "request content": summarize(record.path, record.message).text(),
+        }
+        self._probe.log(level, "request stats", **fields, **more)
+
+    def _span_of(self, record: RequestRecord, error: RpcError | None) -> Span:
+        def attributes() -> dict[str, str | int]:
+            service, _, method = record.path[1:].partition("/")
+            return {
+                "rpc.system": "grpc",
+                "rpc.service": service,
+                "rpc.method": method,
+                "rpc.grpc.status_code": 0 if error is None else int(error.code),
+                "client.address": record.remote,
+                "user.name": self._user_of(record),
+                "tercet.request": summarize(record.path, record.message).text(),
+            }
+
+        ended = self._world.clock.wall()
+        started = ended - (self._now() - record.started)
+        failure = None if error is None else result_of(record.path, error)
+        return Span(record.path[1:], started, ended, failure, attributes)
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds * 1000:g}ms"
