@@ -44,6 +44,8 @@ class ProcessState:
         self.exit_code = 0  # from 0 to 255, once a child has exited
         self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
         self.arguments: tuple[str, ...] = ()  # the program and the arguments of a command
+        #: The calls of ``os.putenv`` and ``os.unsetenv`` (None) of a command, which its children inherit.
+        self.changed_variables: dict[str, str | None] = {}
         self.standard_streams: tuple[int, ...] = ()  # a command's descriptors in place of 0, 1 and 2
         self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
         self.directory: Directory | None = None  # the working directory; None: the initial one
@@ -66,6 +68,7 @@ class ProcessState:
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1  # from ``signal.set_wakeup_fd``; -1 for none
         self.has_disk_error = False  # a fault has failed one of its file calls
+        self.is_finalizing = False  # its exit handlers have run, and it finalizes its objects
         self.has_lost_output = False  # it could not flush a standard stream at its exit
         self.has_killed_itself = False  # it has sent itself the signal that has ended it
         self.runs_command = False  # it has its own modules

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import stat
 
+from ...world.host import ProcessDied
 from ..fs.file_system import FileSystem
 from ..kernel import current_process, machine_of
 from ..nodes import Directory, Node
@@ -17,7 +18,10 @@ __all__ = ["is_own_directory", "own_file", "read_own_file"]
 
 def _own_node(path: str) -> Node | None:
     """Return the node at an absolute, normalized path, unless it is missing or only shows a real file."""
-    file_system = machine_of(current_process()).disk.mounted
+    try:
+        file_system = machine_of(current_process()).disk.mounted
+    except ProcessDied:  # the caller is the simulator, or a finalizer whose process has ended
+        return None
     if not isinstance(file_system, FileSystem):  # the host has made no file call yet
         return None
     node: Node | None = file_system.root

@@ -15,6 +15,7 @@ import _imp
 import hashlib
 import importlib._bootstrap
 import os
+import pkgutil
 import re
 import sys
 import time
@@ -22,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from functools import partial
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import FileFinder, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.metadata import PathDistribution
 from importlib.util import spec_from_file_location
 from types import CodeType, ModuleType
@@ -55,6 +56,7 @@ _real_read_metadata = PathDistribution.read_text
 _real_get_code = SourceFileLoader.get_code
 _real_get_data = SourceFileLoader.get_data
 _real_path_stats = SourceFileLoader.path_stats
+_real_get_importer = pkgutil.get_importer
 _real_create_dynamic = _imp.create_dynamic
 _real_exec_dynamic = _imp.exec_dynamic
 
@@ -103,9 +105,12 @@ class Importer:
             Attribute(PathFinder, "find_spec"): self._find_spec,
             Attribute(SourceFileLoader, "get_code"): get_code,
             Attribute(PathDistribution, "read_text"): read_metadata,
-            # These two let a command import the files that its host has written.
+            # These let a command import the files that its host has written.
             Attribute(SourceFileLoader, "get_data"): get_data,
             Attribute(SourceFileLoader, "path_stats"): path_stats,
+            Attribute(pkgutil, "get_importer"): self._switcher.only_in_commands(
+                _finder_for, _real_get_importer
+            ),
             # Each command loads its own copy of an extension module.
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
@@ -127,23 +132,19 @@ class Importer:
     def _os_stand_ins(self) -> dict[Attribute, Any]:
         """Return the stand-ins that keep a command from changing the real process.
 
-        They do nothing when a command calls them. A command has its own ``os.environ``, whose changes must
-        not reach the real environment. And a fork handler cannot be removed, so it would outlast the run.
+        A command has its own ``os.environ``, whose changes must reach only its children. And a fork handler
+        cannot be removed, so it would outlast the run.
         """
-        return {
-            Attribute(os, name): self._skipped_in_commands(name)
-            for name in ("putenv", "unsetenv", "register_at_fork")
+        for_commands: dict[str, Callable[..., None]] = {
+            "putenv": _record_variable,
+            "unsetenv": _record_variable,
+            "register_at_fork": lambda **_: None,
         }
-
-    def _skipped_in_commands(self, name: str) -> Callable[..., None]:
-        """Return a stand-in for a function of ``os`` that changes the real process. Commands skip it."""
-        original: Any = getattr(os, name, None)  # Windows has no ``register_at_fork``
-
-        def stand_in(*args: Any, **options: Any) -> None:
-            if not self._switcher.is_in_command:
-                original(*args, **options)
-
-        return stand_in
+        return {
+            # Windows has no ``register_at_fork``.
+            Attribute(os, name): self._switcher.only_in_commands(stand_in, getattr(os, name, stand_in))
+            for name, stand_in in for_commands.items()
+        }
 
     # -- modules ----------------------------------------------------------------------------------
 
@@ -294,6 +295,18 @@ class Importer:
             return _real_exec_dynamic(module)
         with _advising_to_share_on_error(module.__name__):
             return _real_exec_dynamic(module)
+
+
+def _record_variable(name: Any, value: Any = None, /) -> None:
+    """Stand in for a command's ``os.putenv``, and without a value for its ``os.unsetenv``."""
+    text = None if value is None else os.fsdecode(value)
+    current_kernel().state().changed_variables[os.fsdecode(name)] = text
+
+
+def _finder_for(directory: Any) -> Any:
+    """Stand in for a command's ``pkgutil.get_importer``, with which ``iter_modules`` lists a directory."""
+    path = os.fsdecode(directory)
+    return FileFinder(path) if is_own_directory(_absolute_path(path)) else _real_get_importer(directory)
 
 
 def _find_own_source(name: str, directory: str) -> ModuleSpec | None:

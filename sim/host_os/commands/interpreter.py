@@ -23,9 +23,9 @@ import time
 import typing
 import urllib.request
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 from types import ModuleType
@@ -149,6 +149,16 @@ class Switcher(trio.abc.Instrument):
         interpreter.overrides[Attribute(sys, "tracebacklimit")] = MISSING
         self._interpreters[process] = interpreter
         self.activate(interpreter)
+
+    def only_in_commands(self, stand_in: Callable[..., Any], original: Callable[..., Any]) -> Any:
+        """Return a function that calls ``stand_in`` in a command, and ``original`` elsewhere."""
+
+        @wraps(original)
+        def choose(*args: Any, **options: Any) -> Any:
+            function = stand_in if self.is_in_command else original
+            return function(*args, **options)
+
+        return staticmethod(choose)  # like the original, it does not become a method in a class
 
     def is_shared(self, name: str) -> bool:
         """Return whether the active command uses the test's copy of the module ``name``."""

@@ -15,14 +15,18 @@ import random
 import signal
 import sqlite3
 import sys
+import threading
 import traceback
+import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import partial
 from operator import index
 from typing import Any, Final
 
 from ...engine.escape_guard import refuse
+from ...world.host import ProcessDied
+from ..kernel import current_kernel
 from .interpreter import Switcher
 from .sharing import Attribute, Setting
 
@@ -40,6 +44,7 @@ _LOCALE_CATEGORIES: Final = ("LC_CTYPE", "LC_COLLATE", "LC_MESSAGES", "LC_MONETA
 _real_set_recursion_limit = sys.setrecursionlimit
 _real_set_locale = vars(locale)["_setlocale"]
 _real_set_threshold = gc.set_threshold
+_real_stack_size = threading.stack_size
 _real_add_audit_hook = sys.addaudithook
 
 
@@ -48,6 +53,12 @@ def _set_real_recursion_limit(limit: int) -> None:
     # test's limit when it switches to the test's modules for an import.
     with suppress(RecursionError):
         _real_set_recursion_limit(limit)
+
+
+def _get_stack_size() -> int:
+    size = _real_stack_size()  # without an argument, this also resets the size
+    _real_stack_size(size)
+    return size
 
 
 def _contents_of(table: dict[Any, Any]) -> Setting:
@@ -70,6 +81,7 @@ _SETTING_BY_FUNCTION: Final = {
     Attribute(sys, "set_int_max_str_digits"): Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits),
     Attribute(sys, "setswitchinterval"): Setting(sys.getswitchinterval, sys.setswitchinterval),
     Attribute(gc, "set_threshold"): Setting(gc.get_threshold, lambda values: _real_set_threshold(*values)),
+    Attribute(threading, "stack_size"): Setting(_get_stack_size, _real_stack_size),
     Attribute(csv, "field_size_limit"): Setting(csv.field_size_limit, csv.field_size_limit),
     Attribute(random, "seed"): _RANDOM_STATE,
     Attribute(random, "setstate"): _RANDOM_STATE,
@@ -92,6 +104,8 @@ class Settings:
             Attribute(sys, "getrecursionlimit"): lambda: self._switcher.active.recursion_limit,
             Attribute(sys, "setrecursionlimit"): self._set_recursion_limit,
             Attribute(sys, "addaudithook"): self._add_audit_hook,
+            Attribute(sys, "is_finalizing"): _is_finalizing,
+            Attribute(tracemalloc, "start"): _refuse_tracing_of_allocations,
             Attribute(locale, "_setlocale"): self._set_locale,
             # The simulator decides when to collect, and needs the generations to find the owners of objects.
             Attribute(gc, "isenabled"): lambda: self._switcher.active.is_collector_enabled,
@@ -112,19 +126,9 @@ class Settings:
         for attribute, setting in _SETTING_BY_FUNCTION.items():
             for_commands[attribute] = partial(self._change, setting, attribute.get())
         return {
-            attribute: self._only_in_commands(stand_in, attribute.get())
+            attribute: self._switcher.only_in_commands(stand_in, attribute.get())
             for attribute, stand_in in for_commands.items()
         }
-
-    def _only_in_commands(self, stand_in: Callable[..., Any], original: Callable[..., Any]) -> Any:
-        """Return a function that calls ``stand_in`` in a command, and ``original`` elsewhere."""
-
-        @wraps(original)
-        def choose(*args: Any, **options: Any) -> Any:
-            function = stand_in if self._switcher.is_in_command else original
-            return function(*args, **options)
-
-        return staticmethod(choose)  # like the original, it does not become a method in a class
 
     def _change(self, setting: Setting, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a function that changes ``setting``, so that only the running command sees the change."""
@@ -199,6 +203,12 @@ class Settings:
         return True
 
 
+def _is_finalizing() -> bool:
+    with suppress(ProcessDied):  # the caller is the simulator, or a finalizer whose process has ended
+        return current_kernel().state().is_finalizing
+    return False
+
+
 def _locale_of_environment(variable: str) -> str:
     """Return the locale that the calling command's variables select for a category, such as "LC_TIME"."""
     return os.environ.get("LC_ALL") or os.environ.get(variable) or os.environ.get("LANG") or "C"
@@ -214,3 +224,7 @@ def _print_stack(file: Any = None, all_threads: bool = True) -> None:
 
 def _refuse_delayed_dump(*_: object, **__: object) -> None:
     refuse("faulthandler.dump_traceback_later", "its thread would wait in real time; use threading.Timer")
+
+
+def _refuse_tracing_of_allocations(*_: object) -> None:
+    refuse("tracemalloc.start", "all processes and the simulator share one heap; turn this tracing off")

@@ -243,7 +243,8 @@ def _inheritable_descriptors() -> list[int]:
 def _child_environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
     """Return a child's environment as strings. None stands for the caller's."""
     if variables is None:
-        variables = os.environ
+        inherited = {**os.environ, **current_kernel().state().changed_variables}
+        variables = {name: value for name, value in inherited.items() if value is not None}
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 

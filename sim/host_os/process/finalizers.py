@@ -36,12 +36,13 @@ import logging
 import sys
 import warnings
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from itertools import compress
-from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, Final, Literal, TypeAlias
 
 import trio
@@ -80,6 +81,7 @@ _FRAME_ATTRIBUTES: Final = {
     AsyncGeneratorType: "ag_frame",
 }
 _CACHED_CLASSES_MAX: Final = 10_000
+_PARTS_MAX: Final = 200  # how far ``_parts_of`` searches
 #: Set while code runs on behalf of a process that has ended.
 _IS_FINALIZING_DEAD_PROCESS: ContextVar[bool] = ContextVar("after_death", default=False)
 
@@ -579,7 +581,8 @@ class Owners(trio.abc.Instrument):
         if is_last_thread and runs_command:
             _close_generators(owned.find("generator"))
         if is_last_thread:
-            for item in owned.find("destructor"):
+            items = owned.find("destructor")
+            for item in _containers_first(items) if runs_command else items:
                 # A fault can kill the process during a destructor. The remaining ones must then not run.
                 process.check()
                 _call_finalizer(ctypes.py_object(item))  # calls ``__del__``, and prevents a second call
@@ -610,6 +613,28 @@ class Owners(trio.abc.Instrument):
             # the warning would be noise. Without a kill, it points to a bug, so keep it.
             if was_killed or not _is_unstarted_coroutine(item):
                 _disable_implicit_close(item)
+
+
+def _containers_first(items: list[Any]) -> list[Any]:
+    """Sort objects so that each precedes those that it refers to, as reference counting would free them."""
+    container_counts = dict.fromkeys(map(id, items), 0)
+    for item in items:
+        for part in _parts_of(item) & container_counts.keys():
+            container_counts[part] += 1
+    # An object has more containers than its own container has, because the search finds indirect ones too.
+    return sorted(items, key=lambda item: container_counts[id(item)])
+
+
+def _parts_of(item: object) -> set[int]:
+    """Return the IDs of the nearest objects that ``item`` refers to, but not through code or a module."""
+    seen = {id(item)}
+    pending = deque([item])
+    while pending and len(seen) < _PARTS_MAX:
+        for part in gc.get_referents(pending.popleft())[:_PARTS_MAX]:
+            if id(part) not in seen and not issubclass(type(part), type | ModuleType | FunctionType):
+                seen.add(id(part))
+                pending.append(part)
+    return seen - {id(item)}
 
 
 def _close_generators(items: list[Any]) -> None:

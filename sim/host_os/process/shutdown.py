@@ -88,6 +88,7 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
 
     if state.runs_command:
         _flush_standard_streams()
+    state.is_finalizing = True
     is_last_thread = len(state.threads) == 1  # any other thread is a daemon that is still running
     finalize = partial(current_owners().finalize_at_exit, is_last_thread, run_handler=_run_reporting_errors)
     _run_reporting_errors(finalize)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import zipapp
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -97,6 +98,13 @@ def test_installed_console_script_runs(tmp_path: Path) -> None:
     write(tmp_path, hello="x = 1")
     [output] = run_side_by_side(tmp_path, "pygmentize -f raw hello.py")
     assert "Token.Operator\t'='" in output
+
+
+def test_application_archive_runs(tmp_path: Path) -> None:
+    (tmp_path / "shop").mkdir()
+    write(tmp_path / "shop", __main__="import orders", orders="print(__file__)")
+    zipapp.create_archive(tmp_path / "shop", tmp_path / "shop.pyz")
+    assert run_side_by_side(tmp_path, "python shop.pyz") == [f"{tmp_path}/shop.pyz/orders.py"]
 
 
 # -- what is private --------------------------------------------------------------------------------
