@@ -70,6 +70,7 @@ class ProcessState:
         self.has_disk_error = False  # a fault has failed one of its file calls
         self.is_finalizing = False  # its exit handlers have run, and it finalizes its objects
         self.has_lost_output = False  # it could not flush a standard stream at its exit
+        self.signals_to_itself: set[int] = set()  # those that it has sent to its own process
         self.has_killed_itself = False  # it has sent itself the signal that has ended it
         self.runs_command = False  # it has its own modules
         self.is_starting = False  # it prepares to run the main module of a command

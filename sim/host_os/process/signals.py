@@ -167,8 +167,9 @@ def _take_default_action(process: Process, number: int) -> None:
     if is_test_function:
         refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
     kernel = current_kernel()
-    sender = kernel.running_thread
-    kernel.state(process).has_killed_itself = sender is not None and sender.process is process
+    state = kernel.state(process)
+    # The running thread is not always the sender: a fault that a call triggers fires in the caller's thread.
+    state.has_killed_itself = number in state.signals_to_itself
     kernel.sim.end_process(process, fatal_signal=name)
 
 
@@ -188,6 +189,8 @@ def kill(pid: int, number: int, /) -> None:
         targets = _group_members(caller, group=-pid)
     if number == 0:  # this only checks that the targets exist, and the lookup above has raised if not
         return
+    if caller in targets:
+        current_kernel().state(caller).signals_to_itself.add(number)
     for target in targets:
         # A target may have ended before this call, or together with an earlier target that was its ancestor.
         if target.alive:

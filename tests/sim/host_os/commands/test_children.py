@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from tercet.sim.engine.escape_guard import Escape
+from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
 
@@ -54,6 +55,12 @@ def test_parent_sees_the_kill_of_its_child_whose_own_child_becomes_an_orphan(tmp
 @pytest.mark.parametrize(("fault", "amount"), [("kill-process", 1), ("kill", 0), ("terminate", 1000)])
 def test_descendants_end_with_the_program(tmp_path: Path, fault: str, amount: int) -> None:
     assert output_after(tmp_path, fault, amount) == ["starts 0", "starts 1", "starts 2"]
+
+
+def test_awaited_command_restarts_after_a_kill_that_its_own_call_has_triggered(tmp_path: Path) -> None:
+    write(tmp_path, job="open('result', 'w').close(); print('done')")
+    fault = Fault(0, "kill-process", 10, ("h0",), event="write", host="h0")
+    assert run_side_by_side(tmp_path, "python job.py", schedule=(fault,)) == ["done"]
 
 
 def test_function_can_start_a_child() -> None:
