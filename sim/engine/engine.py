@@ -49,6 +49,7 @@ EventFunction: TypeAlias = Callable[[Any], object]
 _ITERATION_LIMIT = 2_000_000
 _ITERATION_NS = 10_000
 _COLLECT_EVERY = 200_000  # events between garbage collections; a count, because real time is nondeterministic
+_PAUSE_EVERY_NS = 1_000_000  # the shortest virtual time between two calls of ``before_advance``
 _FLUSH_WORDS = 16_384
 _IDLE_LIMIT = 25  # consecutive idle iterations that count as a deadlock
 
@@ -102,6 +103,9 @@ class Engine(trio.abc.Clock):
         self.collect: Callable[[], object] = _collect_garbage
         #: Calls the function that runs Trio, and returns its result. It may do so in another thread.
         self.launch: Callable[[Callable[[], Any]], Any] = operator.call
+        #: Called with the next virtual time, at most once per virtual millisecond. It may block in real time.
+        self.before_advance: Callable[[int], None] = lambda when: None
+        self._next_pause = 0
         #: The ID of the thread that runs Trio; 0 before the run.
         self.loop_thread = 0
         self._run_loop: object = None  # Trio's runner, while the run lasts
@@ -210,6 +214,9 @@ class Engine(trio.abc.Clock):
         return 0.0
 
     def _advance(self, when: int) -> None:
+        if when >= self._next_pause:
+            self._next_pause = when + _PAUSE_EVERY_NS
+            self.before_advance(when)
         left = self._iterations - (when // _ITERATION_NS - self.now // _ITERATION_NS)
         self.now, self._iterations = when, left if left > 0 else 0
 

@@ -30,6 +30,7 @@ from ..world.world import SimMachine, SimWorld
 from .disk_errors import ERROR_OF_FAULT, FAULTS_OF_CALL, is_caused_by_disk_error
 from .durations import Durations
 from .host_thread import HostThread, ThreadTable
+from .native_threads import NativeThreads
 from .ownership import Owner
 from .process_state import RLIMIT_NOFILE, ProcessState
 from .waiting import WaitQueue, until
@@ -66,6 +67,7 @@ class Description:
     """An open file description in the sense of POSIX: what descriptors refer to. No method blocks."""
 
     file_type = 0  # for the ``st_mode`` of a pipe or socket; 0 for anything else
+    is_command_output = False  # it collects the standard output or error of a command
     has_local_peer = False  # another description, perhaps of another process, sees when it is closed
 
     def __init__(self) -> None:
@@ -185,6 +187,7 @@ class Kernel(ThreadTable):
         self.instance_counts: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
         #: What the run has used but could not simulate, such as "SQLite". The summary of a search lists it.
         self.untested_assumptions: set[str] = set()
+        self.native_threads = NativeThreads(self, self.untested_assumptions)  # those that C code starts
         #: By host, the functions that start the faults which are due at the host's next call.
         self.due_faults: dict[str, list[Callable[[], object]]] = {}
         #: Called with the host and each record that a program logs at an enabled level.

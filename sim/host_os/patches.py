@@ -557,6 +557,7 @@ def _create_loop_thread(kernel: Kernel) -> LoopThread:
     loop = LoopThread(kernel)
     # The engine passes the function that runs Trio to ``launch``, which by default simply calls it.
     kernel.sim.engine.launch = loop.run
+    kernel.sim.engine.before_advance = kernel.native_threads.before_advance
     kernel.allow_real = loop.barrier.allow
     return loop
 

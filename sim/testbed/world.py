@@ -400,6 +400,7 @@ class SimulatedWorld:
                 result = self._run_checked(test)
         except Exception as error:
             leaf = only_leaf(error)
+            self._kernel.native_threads.explain_failure(leaf)
             self._simulation.add_to_trace("verdict", f"failed with {type(leaf).__name__}: {leaf}")
             if (cause := _asyncio_error(error)) is not None:
                 raise Escape(_NO_ASYNCIO).with_traceback(cause.__traceback__) from cause
@@ -496,6 +497,7 @@ class SimulatedWorld:
             raise
 
     def _time_out(self, _: object) -> None:
+        self._kernel.native_threads.refuse_if_working()
         stacks = "\n  ".join(["", *blocked_tasks()])
         self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
         self._on_test_end()

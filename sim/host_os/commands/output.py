@@ -58,6 +58,7 @@ class _OutputPipe(Description):
     """Behaves like a pipe whose reader is always ready."""
 
     file_type = stat.S_IFIFO
+    is_command_output = True
 
     def __init__(self, output: Output) -> None:
         super().__init__()

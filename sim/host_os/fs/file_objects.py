@@ -20,6 +20,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import Context
 from functools import partial, wraps
 from operator import index
 from types import FrameType
@@ -27,7 +28,7 @@ from typing import Any, Final
 
 from ...engine.escape_guard import harness, is_guarded_thread, refuse
 from ...engine.origins import is_import_system, is_tercet
-from ...world.host import Process
+from ...world.host import CURRENT_PROCESS, Process
 from ..io import descriptors
 from ..io.buffering import BUFFER_CLASSES, StandInType, add_layers
 from ..kernel import (
@@ -39,6 +40,7 @@ from ..kernel import (
     os_error,
     system_call,
 )
+from ..native_threads import is_native_thread
 from .files import OpenFile, begin_file_call, open_descriptor, real_path_of, status
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -77,6 +79,8 @@ _BYTECODE_WRITERS: Final = ("_write_atomic", "set_data")
 #: The methods that ``_only_if_simulated`` adds to the call log. ``write`` adds itself, before a kill can
 #: follow it.
 _LOGGED_METHODS: Final = ("read", "readall", "readinto", "truncate", "close")
+#: The methods that use the file's contents or position.
+_IO_METHODS: Final = ("read", "readall", "readinto", "seek", "write", "truncate")
 _RealFileIO: Any = io.FileIO
 _real_open = open
 
@@ -110,6 +114,9 @@ def _only_if_simulated(method: Any) -> Any:
         state = self._simulated
         if state is None:  # the file is real
             return real_method(self, *args, **options)
+        is_call_from_outside = state.kernel is Kernel.current and not is_guarded_thread()
+        if is_call_from_outside and method.__name__ in _IO_METHODS and is_native_thread():
+            return _call_in_native_thread(self._state_if_open(), method.__name__, *args)
         log = state.kernel.call_log  # None, except in the run that a report shows
         if log is not None and method.__name__ in _LOGGED_METHODS and state.is_in_own_run():
             perform = partial(method, self, *args, **options)
@@ -118,6 +125,33 @@ def _only_if_simulated(method: Any) -> Any:
         return method(self, *args, **options)
 
     return choose
+
+
+def _call_in_native_thread(state: _FileState, method: str, *args: Any) -> Any:
+    """Perform one of ``_IO_METHODS`` for a thread that C code has started, or fail the run.
+
+    Arrow reads a Python file object in its own threads while the program waits, and a callback may print.
+    Neither can wake a simulated thread or reach the disk, so both are safe outside the simulation.
+    """
+    file = state.description
+    if method == "write" and file.is_command_output:
+        context = Context()  # tells the timeline whose output this is
+        context.run(CURRENT_PROCESS.set, state.process)
+        return context.run(file.write, bytes(args[0]))
+    if not isinstance(file, OpenFile) or method in ("write", "truncate"):
+        reason = "it can only read simulated files, so give it an io.BytesIO to write to"
+        state.kernel.native_threads.refuse(f"FileIO.{method}", reason)
+    if method == "seek":
+        return file.seek(*args)
+    if method == "readinto":
+        with descriptors.writable_view(args[0]) as view:
+            data = file.read_outside_simulation(len(view))
+            view[: len(data)] = data
+        return len(data)
+    size = args[0] if args else None
+    if size is None or size < 0:
+        size = file.node.contents.size
+    return file.read_outside_simulation(size)
 
 
 class _FileState:

@@ -285,6 +285,12 @@ class OpenFile(NodeDescription):
         self.offset += len(data)
         return data
 
+    def read_outside_simulation(self, size: int) -> bytes:
+        """Read for a thread that C code has started. This takes no time, and no fault applies."""
+        data = self._contents_for("reading").read(self.offset, size)
+        self.offset += len(data)
+        return data
+
     def write(self, data: bytes) -> int:
         """Write at the file's position, advance that, and return the number of bytes written."""
         offset, count = self._write_to_page_cache(data, self.offset)

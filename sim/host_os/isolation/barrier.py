@@ -38,6 +38,7 @@ from ...engine import escape_guard
 from ...engine.origins import is_infrastructure, is_internal
 from ...engine.seeds import current_run_loop
 from ..kernel import FIRST_DESCRIPTOR, Kernel
+from ..native_threads import REMEDY, is_known_native_thread
 from . import supervisor
 from .supervisor import SIMULATED_DESCRIPTOR, WRITE_FLAGS, Call, Report, SharedMemory, calls_by_number
 
@@ -518,7 +519,10 @@ def _describe_blocked_call(report: Report) -> str:
     subject = os.fsdecode(report.subject)  # the path or address, or ""
     call_text = f"{call}({subject!r})" if subject else call
     caller = _describe_caller(report.thread, report.is_waiting)
-    return f"the system call {call_text} from {caller} was blocked: {_reason_for_blocking(call, subject)}"
+    reason = _reason_for_blocking(call, subject)
+    if subject == SIMULATED_DESCRIPTOR and is_known_native_thread(report.thread):
+        reason = f"a thread that C code has started cannot use a simulated file, pipe or socket. {REMEDY}"
+    return f"the system call {call_text} from {caller} was blocked: {reason}"
 
 
 def _describe_caller(native_id: int, is_waiting: bool) -> str:

@@ -13,6 +13,7 @@ import io
 import os
 import socket
 import struct
+import sys
 import warnings
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -36,6 +37,7 @@ from ..kernel import (
     os_error,
     system_call,
 )
+from ..native_threads import is_native_thread
 from .resolver import lookup_seconds, wait_for_lookup, wait_for_reverse_lookup
 from .socket_options import get_option, set_option
 from .transports import Address, TcpTransport, Transport, UdpTransport, channel_pair
@@ -160,6 +162,11 @@ class Socket(socket.socket):
         # A fault or a preemption can happen here, but only for a caller inside the simulation.
         if is_guarded_thread():
             system_call()
+        elif self._kernel is Kernel.current and is_native_thread():
+            self._kernel.native_threads.refuse(
+                f"socket.{sys._getframe(1).f_code.co_name}",
+                "it cannot use a simulated socket, or wake asyncio's loop through one",
+            )
         description = self._kernel.find(self.fileno())
         if not isinstance(description, Transport):  # ``os.dup2`` has put a file under this number
             raise os_error(errno.ENOTSOCK)

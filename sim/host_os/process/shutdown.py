@@ -86,6 +86,8 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     while handlers:
         _run_reporting_errors(handlers.pop().call)  # the newest first
 
+    # Linux would stop the threads of C code. Here they go on, and could call a callback that has been freed.
+    current_kernel().native_threads.wait_until_idle()
     if state.runs_command:
         _flush_standard_streams()
     state.is_finalizing = True

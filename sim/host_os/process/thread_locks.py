@@ -38,6 +38,7 @@ from ...engine.origins import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, test
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..host_thread import HostThread
 from ..kernel import Kernel, block, current_process, machine_of, start_due_faults
+from ..native_threads import is_native_thread
 from ..preemption import locate
 from ..waiting import NEVER_READY, WaitQueue, until, with_slack
 
@@ -162,6 +163,16 @@ class LockTable:
         #: run until it releases the lock. This is the lock during that time, and None otherwise.
         self._lock_being_hurried: Any = None
         kernel.on_thread_killed = self._release_locks_of_dead_processes
+        kernel.native_threads.has_lost_wakeup = self._has_lost_wakeup
+
+    def _has_lost_wakeup(self, subject: Any) -> bool:
+        """Return whether a thread sleeps on a lock that is free, or on a queue that has an item."""
+        if id(subject) not in self._waiters:
+            return False
+        is_queue = isinstance(subject, _QUEUE_TYPES)
+        if is_queue:
+            return not subject.empty()
+        return subject not in self.held or (type(subject) is _Lock and not subject.locked())
 
     def allow_interruption(self, caller: FrameType, call: str) -> None:
         """Let the simulation interrupt the calling thread at a call of a lock or queue.
@@ -650,6 +661,13 @@ def _classify_call(caller: FrameType | None) -> _CallKind:
     return _CALL_KIND_BY_ORIGIN[origin]
 
 
+def _note_if_native(subject: Any, method: str) -> None:
+    """Tell the run if a thread of C code has made a lock or queue ready, which wakes no simulated thread."""
+    table = _table
+    if table is not None and not is_guarded_thread() and is_native_thread():
+        table.kernel.native_threads.note_release(subject, method)
+
+
 def _simulate_acquire(
     lock: Any, caller: FrameType, call_kind: _CallKind, seconds: float | None, is_with_statement: bool
 ) -> bool:
@@ -834,6 +852,7 @@ def _release_method(cls: type) -> Callable[..., None]:
         table = _table
         if call_kind is _UNSIMULATED_CALL or table is None:
             real_release(self)
+            _note_if_native(self, "release")
             return
 
         kernel = table.kernel
@@ -913,6 +932,7 @@ def _put_method(cls: Any) -> Callable[..., None]:
         table = _table
         if _classify_call(caller) is _UNSIMULATED_CALL or table is None:
             real_put(self, item)
+            _note_if_native(self, "put")
             return
         # Allow a preemption before the item is added, and again afterward, so that a consumer can run before
         # ``put`` returns.

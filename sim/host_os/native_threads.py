@@ -1,0 +1,333 @@
+"""Keep virtual time from overtaking the threads that C code has started, and keep them out of the simulation.
+
+Such a *native thread* runs in real time, and never has the turn. Computing takes no virtual time, so the
+clock stops while a native thread is busy. Linux shows in /proc what each one is doing. The wait is
+bounded, because some threads never rest. Virtual time then *overtakes* the thread, and the run reports that.
+
+The seed cannot order what a native thread does. So it must not wake a simulated wait, or use a simulated
+socket or pipe. Native threads are recognized by the barrier's filter, which they inherit.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import platform
+import re
+import struct
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+from functools import partial
+from os import close, listdir, pread, read  # a test may have mocked the names in ``os`` and ``time``
+from os import open as open_descriptor
+from time import monotonic, sleep
+from typing import Any, Final, NamedTuple, NoReturn
+
+from ..engine.escape_guard import describe_callers, harness
+from .host_thread import ThreadTable
+
+__all__ = ["REMEDY", "NativeThreads", "is_known_native_thread", "is_native_thread", "original_library_names"]
+
+
+class _State(Enum):
+    """The activity of a thread."""
+
+    WORKING = auto()  # it computes or sleeps
+    TIMED_WAIT = auto()  # it may continue by itself, but the idle threads of many pools wait like this too
+    IDLE = auto()  # only another thread can make it continue
+
+
+#: For how many real seconds the clock waits for a thread. Only the time for work starts again once it rests.
+WAIT_SECONDS_MAX = {_State.WORKING: 3.0, _State.TIMED_WAIT: 1.0}
+_MACHINE: Final = platform.machine()
+_POLL_SECONDS: Final = 0.0005
+#: A Trio task can start a thread too. If no simulated thread has run, look only at this virtual interval.
+_INTERVAL_NS: Final = 10_000_000
+_RELEASES_MAX: Final = 1000
+_ESCAPES_MAX: Final = 100
+#: The names of threads for which no program waits. This one returns free memory to Linux.
+_HOUSEKEEPING_THREADS: Final = ("jemalloc_bg_thd",)
+_STACK_BYTES_MAX: Final = 1 << 15
+_READ_BYTES: Final = 1 << 16
+#: These run the code of other libraries, so their frames do not identify the owner of a thread.
+_RUNTIME_FILES: Final = re.compile(r"ld-|python|libpython|_ctypes\.|lib(c|m|pthread|stdc\+\+|gcc_s|ffi)[.-]")
+_CODE_MAPPING: Final = re.compile(r"^(\w+)-(\w+) r-x.*/(.*?)(?: \(deleted\))?$", re.MULTILINE)
+_FILTER_COUNT: Final = re.compile(r"Seccomp_filters:\s*(\d+)")
+REMEDY: Final = (
+    "Let the program itself wait in a blocking call of the library, in asyncio.to_thread if necessary, or"
+    " use a library that is written in Python"
+)
+
+
+class _Wait(NamedTuple):
+    """A system call that waits."""
+
+    x86_64: int
+    aarch64: int | None  # None: this architecture lacks the call
+    timeout_position: int | None  # the index of that argument; None for a sleep
+    is_timeout_pointer: bool = True  # otherwise it is a number, which is negative for no limit
+
+
+_WAITS: Final = {
+    "nanosleep": _Wait(35, 101, None),
+    "clock_nanosleep": _Wait(230, 115, None),
+    "futex": _Wait(202, 98, 3),
+    "select": _Wait(23, None, 4),
+    "pselect6": _Wait(270, 72, 4),
+    "poll": _Wait(7, None, 2, is_timeout_pointer=False),
+    "ppoll": _Wait(271, 73, 2),
+    "epoll_wait": _Wait(232, None, 3, is_timeout_pointer=False),
+    "epoll_pwait": _Wait(281, 22, 3, is_timeout_pointer=False),
+    "epoll_pwait2": _Wait(441, 441, 3),
+}
+
+
+class _Thread:
+    """A native thread. It can outlive its run, and serve later ones."""
+
+    def __init__(self, native_id: int) -> None:
+        self.native_id = native_id
+        self._directory = f"/proc/self/task/{native_id}"
+        self.state = _State.IDLE
+        #: The real seconds for which the clock has waited for it, in each state.
+        self.waited = dict.fromkeys(WAIT_SECONDS_MAX, 0.0)
+        self._stack_pointer: int | None = None  # from the last time that it was blocked
+        self._library: str | None = None
+
+    def update(self) -> None:
+        """Read the thread's state; see "syscall" in proc(5)."""
+        try:
+            fields = _read_text(f"{self._directory}/syscall").split()
+            self.state = _state_of(fields)
+            if self.state is _State.TIMED_WAIT and self._name() in _HOUSEKEEPING_THREADS:
+                self.state = _State.IDLE
+        except OSError:  # it has ended
+            self.state = _State.IDLE
+            return
+        if fields != ["running"]:
+            self._stack_pointer = int(fields[-2], 16)
+        if self.state is _State.IDLE:
+            self.waited[_State.WORKING] = 0.0
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether it is busy, and the clock no longer waits for it."""
+        return self.state is not _State.IDLE and self.waited[self.state] >= WAIT_SECONDS_MAX[self.state]
+
+    def library(self) -> str:
+        """Return the name of the library whose code it runs, or "C code" if that is unknown."""
+        if self._library is None and self._stack_pointer is not None:
+            with suppress(OSError):
+                self._library = _innermost_library(self._stack_pointer)
+        return self._library or "C code"
+
+    def _name(self) -> str:
+        return _read_text(f"{self._directory}/comm").strip()
+
+
+#: The threads of the real process that Python has not started, by their IDs in Linux. The value is None for
+#: one that no run has started either.
+_threads: dict[int, _Thread | None] = {}
+#: For messages, the file name of each library of which a command has a copy, by that of the copy.
+original_library_names: dict[str, str] = {}
+
+
+class NativeThreads:
+    """Watches the native threads during one run.
+
+    Args:
+        assumptions: Receives a line for each library whose thread virtual time has overtaken.
+    """
+
+    def __init__(self, table: ThreadTable, assumptions: set[str]) -> None:
+        self._table = table
+        self._assumptions = assumptions
+        #: Returns whether a simulated thread waits for a lock or queue, although that is ready.
+        self.has_lost_wakeup: Callable[[Any], bool] = lambda subject: False
+        #: The libraries whose threads virtual time has overtaken.
+        self.overtaken: set[str] = set()
+        #: The locks and queues that native threads have made ready since the clock last waited, each with
+        #: the description of that call.
+        self._releases: deque[tuple[Any, str]] = deque(maxlen=_RELEASES_MAX)
+        #: The threads of earlier runs are awaited, but not reported. Another test may have left them.
+        self._older_native_ids = _native_ids()
+        self._turns_at_last_look = 0
+        self._next_look_ns = 0
+
+    def before_advance(self, next_time_ns: int) -> None:
+        """Let the native threads finish their work before the engine advances to this virtual time."""
+        if self._table.turns == self._turns_at_last_look and next_time_ns < self._next_look_ns:
+            return
+        self._turns_at_last_look = self._table.turns
+        self._next_look_ns = next_time_ns + _INTERVAL_NS
+        self.wait_until_idle()
+        while self._releases:
+            subject, call = self._releases.popleft()
+            if self.has_lost_wakeup(subject):
+                self._record_escape(call, "it cannot wake a simulated thread")
+
+    def wait_until_idle(self) -> None:
+        """Block in real time while a native thread is busy, unless it has been overtaken."""
+        with harness():
+            if not _look_at_threads():
+                return
+            # One thread can wake another and then rest, between the looks at the two. So look twice.
+            while awaited := self._awaited_threads() or self._awaited_threads():
+                started_at = monotonic()
+                sleep(_POLL_SECONDS)
+                for thread in awaited:
+                    thread.waited[thread.state] += monotonic() - started_at
+
+    def _awaited_threads(self) -> list[_Thread]:
+        """Return the threads for which the clock must wait now, and record those that it overtakes."""
+        awaited = []
+        for thread in _look_at_threads():
+            if self._must_report(thread):
+                self.overtaken.add(thread.library())
+                self._assumptions.add(f"that no program waits for a thread of {thread.library()}")
+            if thread.state is not _State.IDLE and not thread.is_overtaken:
+                awaited.append(thread)
+        return awaited
+
+    def _must_report(self, thread: _Thread) -> bool:
+        return thread.is_overtaken and thread.native_id not in self._older_native_ids
+
+    def refuse_if_working(self) -> None:
+        """Fail the run with ``Escape`` if a native thread still works. Call this at the run's time limit."""
+        with harness():
+            overtaken = filter(self._must_report, _look_at_threads())
+            libraries = {thread.library() for thread in overtaken if thread.state is _State.WORKING}
+        for library in sorted(libraries):
+            self._table.sim.engine.escapes.append(
+                f"a thread of {library} was still working when the test reached its time limit: virtual time"
+                f" waits only {WAIT_SECONDS_MAX[_State.WORKING]:g} s for a thread that C code has started."
+                f" {REMEDY}"
+            )
+
+    def explain_failure(self, error: BaseException) -> None:
+        """Add a note to the error of a run in which virtual time has overtaken a thread."""
+        if self.overtaken:
+            error.add_note(
+                f"Virtual time went on while a thread of {', '.join(sorted(self.overtaken))} was busy. If the"
+                f" program waits for that thread, the wait has timed out too early. {REMEDY}."
+            )
+
+    # -- in a native thread -----------------------------------------------------------------------
+
+    def note_release(self, subject: Any, method: str) -> None:
+        """Record that the calling native thread has released a lock, or has put an item in a queue.
+
+        That is harmless unless a simulated thread waits for it, which is known only once all are blocked.
+        """
+        self._releases.append((subject, _describe_call(f"{type(subject).__name__}.{method}")))
+
+    def refuse(self, call: str, reason: str) -> NoReturn:
+        """Fail the run with ``Escape``, and the call with ``EPERM``, as the barrier does."""
+        self._record_escape(_describe_call(call), reason)
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    def _record_escape(self, call: str, reason: str) -> None:
+        escapes = self._table.sim.engine.escapes
+        if len(escapes) < _ESCAPES_MAX:
+            escapes.append(f"{call} in a thread that C code has started: {reason}. {REMEDY}")
+
+
+def is_native_thread() -> bool:
+    """Return whether C code has started the calling thread."""
+    return not _is_python_thread(vars(threading)["_active"].get(threading.get_ident()))
+
+
+def is_known_native_thread(native_id: int) -> bool:
+    """Return whether the clock has found the thread with this ID in Linux to be a native thread."""
+    return _threads.get(native_id) is not None
+
+
+def _is_python_thread(thread: threading.Thread | None) -> bool:
+    # ``threading.current_thread`` creates a dummy object for a thread that Python has not started.
+    return thread is not None and not isinstance(thread, vars(threading)["_DummyThread"])
+
+
+def _describe_call(call: str) -> str:
+    return f"{call} called from {describe_callers(sys._getframe())}"
+
+
+def _native_ids() -> set[int]:
+    """Return the IDs in Linux of all threads of the real process."""
+    try:
+        return set(map(int, listdir("/proc/self/task")))
+    except OSError:  # this is not Linux
+        return set()
+
+
+def _look_at_threads() -> list[_Thread]:
+    """Return the native threads that any run has started, with their current states."""
+    native_ids = _native_ids()
+    for thread in list(vars(threading)["_active"].values()):
+        if _is_python_thread(thread):
+            native_ids.discard(thread.native_id)
+    for native_id in _threads.keys() - native_ids:
+        del _threads[native_id]
+    for native_id in native_ids - _threads.keys():
+        with suppress(OSError):  # it has ended
+            is_behind_barrier = _filter_count(f"/proc/self/task/{native_id}") > _filter_count("/proc/self")
+            _threads[native_id] = _Thread(native_id) if is_behind_barrier else None
+    threads = [thread for thread in _threads.values() if thread is not None]
+    for native_thread in threads:
+        native_thread.update()
+    return threads
+
+
+def _filter_count(directory: str) -> int:
+    """Return the number of seccomp filters of the thread with this directory in /proc."""
+    match = _FILTER_COUNT.search(_read_text(f"{directory}/status"))
+    return 0 if match is None else int(match[1])
+
+
+def _state_of(fields: list[str]) -> _State:
+    """Interpret the file "syscall" of a thread: the call's number, its arguments, and two addresses."""
+    is_in_system_call = fields[0] not in ("running", "-1")
+    if not is_in_system_call:
+        return _State.WORKING
+    wait = next((wait for wait in _WAITS.values() if getattr(wait, _MACHINE, None) == int(fields[0])), None)
+    if wait is None:  # such as ``read``, of a file or of a timer
+        return _State.TIMED_WAIT
+    if wait.timeout_position is None:
+        return _State.WORKING
+    timeout = int(fields[1 + wait.timeout_position], 16)
+    has_timeout = timeout != 0 if wait.is_timeout_pointer else ctypes.c_int(timeout).value >= 0
+    return _State.TIMED_WAIT if has_timeout else _State.IDLE
+
+
+def _innermost_library(stack_pointer: int) -> str | None:
+    """Return the file name of the first library to whose code a word on a thread's stack points, or None."""
+    code_ranges = []
+    for start, end, file_name in _CODE_MAPPING.findall(_read_text("/proc/self/maps")):
+        name = original_library_names.get(file_name, file_name)
+        if not _RUNTIME_FILES.match(name):
+            code_ranges.append((range(int(start, 16), int(end, 16)), name))
+    with _opened("/proc/self/mem") as memory:
+        stack = pread(memory, _STACK_BYTES_MAX, stack_pointer & ~7)
+    for (word,) in struct.iter_unpack("P", stack):
+        for addresses, name in code_ranges:
+            if word in addresses:
+                return name
+    return None
+
+
+def _read_text(path: str) -> str:
+    with _opened(path) as descriptor:
+        return os.fsdecode(b"".join(iter(partial(read, descriptor, _READ_BYTES), b"")))
+
+
+@contextmanager
+def _opened(path: str) -> Iterator[int]:
+    descriptor = open_descriptor(path, os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        close(descriptor)
