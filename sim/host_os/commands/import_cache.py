@@ -10,13 +10,9 @@ that work with ``preload`` before it forks again.
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import os
 import re
-import shutil
-import sys
-from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -27,13 +23,12 @@ from typing import Any, Final, NamedTuple
 
 from ...engine.escape_guard import harness
 from ...engine.origins import part_of_importlib
+from .libraries import CopyFailed, LibraryCopy, LibraryLoader
 
 __all__ = ["ImportCache", "WarmUp"]
 
 _PATTERNS_MAX: Final = 20_000
 _DERIVED_KEYS_MAX: Final = 1000
-_COPY_BUFFER_BYTES: Final = 1 << 24
-_TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"
 
 _real_find_spec = PathFinder.find_spec
 _real_read_metadata = PathDistribution.read_text
@@ -62,7 +57,7 @@ class WarmUp(NamedTuple):
     patterns: list[tuple[Any, int]]  # regular expressions with their flags
     derived_keys: dict[Hashable, bytes]
     shared_modules: list[str]
-    extensions: Counter[str]  # how many copies of each file the run has used
+    libraries: list[LibraryCopy]  # all that the run has used
 
 
 def _empty_warm_up() -> WarmUp:
@@ -73,7 +68,7 @@ def _empty_warm_up() -> WarmUp:
         patterns=[],
         derived_keys={},
         shared_modules=[],
-        extensions=Counter(),
+        libraries=[],
     )
 
 
@@ -92,10 +87,8 @@ class ImportCache:
         self._patterns: dict[tuple[Any, int], re.Pattern[Any]] = {}
         #: The results of ``derive_key``, by the name of the function and its arguments.
         self._derived_keys: dict[Hashable, bytes] = {}
-        #: An extension module keeps its state in static C variables, so each simulated process needs its own
-        #: copy of the library. For the file of each such module, this has the paths of the copies that
-        #: ``preload`` has loaded in advance and that no process has taken yet.
-        self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
+        #: Has the copies of extension modules and bundled libraries, including those from ``preload``.
+        self.libraries = LibraryLoader()
         #: What has been added since the last ``preload``.
         self.added = _empty_warm_up()
 
@@ -175,21 +168,12 @@ class ImportCache:
             self.added.derived_keys[cache_key] = derived_key  # the fork server passes these to later runs
         return derived_key
 
-    def take_extension_copy(self, file: str) -> str:
-        """Return the name of a loaded copy of an extension module, which has its own static variables.
-
-        The linker loads a file only once, so all commands would share the state of its C code. The caller
-        therefore gets a copy that no other process has used.
-
-        Raises:
-            OSError: The copy cannot be written or loaded.
-        """
-        # Count the copies that this run uses. ``preload`` prepares as many spare ones for the next run.
-        self.added.extensions[file] += 1
-        if self._spare_copies[file]:
-            return self._spare_copies[file].pop()
+    def load_library(self, copy: LibraryCopy) -> str:
+        """Return the path of a loaded copy of a library. The errors are those of ``LibraryLoader.load``."""
         with harness():
-            return _load_library_copy(file)
+            path = self.libraries.load(copy)
+        self.added.libraries.append(copy)  # so that ``preload`` loads it in advance for later runs
+        return path
 
     def preload(self, warm_up: WarmUp, first_run_at: float) -> None:
         """Fill this cache with what a run in a forked process has added to its own copy of it.
@@ -215,16 +199,11 @@ class ImportCache:
         for name in warm_up.shared_modules:
             with suppress(Exception):  # the runs will import it themselves
                 importlib.import_module(name)
-        for file, copies_used in warm_up.extensions.items():
-            self._load_spare_copies(file, copies_used)
+        for copy in warm_up.libraries:
+            with suppress(OSError, CopyFailed):  # a fixture of the run has created the file, and removed it
+                self.libraries.load(copy)
         # The calls above have recorded their results as new. The next run must report only its own.
         self.added = _empty_warm_up()
-
-    def _load_spare_copies(self, file: str, count: int) -> None:
-        """Load copies of an extension module until ``count`` are ready for ``take_extension_copy``."""
-        spare = self._spare_copies[file]
-        missing = count - len(spare)
-        spare.extend([_load_library_copy(file) for _ in range(missing)])
 
 
 def _location_of(spec: ModuleSpec) -> _Location:
@@ -243,34 +222,3 @@ def _new_spec(name: str, location: _Location) -> ModuleSpec | None:
         loader=SourceFileLoader(name, location.file),
         submodule_search_locations=None if directories is None else list(directories),
     )
-
-
-def _load_library_copy(file: str) -> str:
-    """Load a temporary copy of a shared library, and return its path.
-
-    Under another name, the dynamic linker loads the library again, with separate static variables. The copy's
-    file is deleted at once. Importing it by the returned path still works, because the linker recognizes the
-    name of a loaded library.
-    """
-    mode = sys.getdlopenflags()
-    # Load the original first. It finds the libraries that its wheel bundles by a path relative to its own
-    # location, which would fail for the copy. The copy then uses the ones that are already loaded.
-    ctypes.CDLL(file, mode)
-    copy = _unique_temporary_path(os.path.basename(file))
-    with open(file, "rb") as source, open(copy, "xb") as target:
-        try:
-            shutil.copyfileobj(source, target, _COPY_BUFFER_BYTES)
-            target.flush()
-            ctypes.CDLL(copy, mode)
-        finally:
-            os.unlink(copy)
-    return copy
-
-
-def _unique_temporary_path(suffix: str) -> str:
-    """Return a new path in the real temporary directory, without using ``tempfile``.
-
-    During a run, ``tempfile`` takes its names from the run's seeded generator. Taking one only when the cache
-    misses would change the names that programs get later.
-    """
-    return os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{suffix}")

@@ -12,6 +12,7 @@ place.
 from __future__ import annotations
 
 import _imp
+import ctypes
 import hashlib
 import importlib._bootstrap
 import os
@@ -37,6 +38,7 @@ from ..kernel import block, current_kernel
 from .host_files import is_own_directory, own_file, read_own_file
 from .import_cache import ImportCache
 from .interpreter import Interpreter, Switcher
+from .libraries import CopyFailed, LibraryCopy, ProcessLibraries
 from .sharing import MISSING, Attribute
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -48,6 +50,8 @@ _SHARING_ADVICE: Final = (
     "Each command loads its own copy of the extension module {module}. If that is the cause, let all commands"
     " use one copy, with simulate(shared_packages=[{package!r}])."
 )
+#: A library that is loaded with one of these flags serves the whole real process.
+_PROCESS_WIDE_FLAGS: Final = ctypes.RTLD_GLOBAL | getattr(os, "RTLD_NOLOAD", 0)
 
 _real_find_and_load = _BOOTSTRAP._find_and_load
 _real_lock_unlock_module = _BOOTSTRAP._lock_unlock_module
@@ -59,6 +63,7 @@ _real_path_stats = SourceFileLoader.path_stats
 _real_get_importer = pkgutil.get_importer
 _real_create_dynamic = _imp.create_dynamic
 _real_exec_dynamic = _imp.exec_dynamic
+_real_dlopen = vars(ctypes)["_dlopen"]
 
 
 class Importer:
@@ -69,6 +74,7 @@ class Importer:
         self._cache = cache
         #: The hooks with which the cache finds modules.
         self._usual_path_hooks = list(sys.path_hooks)
+        self._libraries_by_interpreter: dict[Interpreter, ProcessLibraries] = {}
 
     def stand_ins(self) -> dict[Attribute, Any]:
         """Return the functions to replace while the run has commands, each with its replacement.
@@ -111,9 +117,10 @@ class Importer:
             Attribute(pkgutil, "get_importer"): self._switcher.only_in_commands(
                 _finder_for, _real_get_importer
             ),
-            # Each command loads its own copy of an extension module.
+            # Each command loads its own copy of an extension module, and of a bundled library.
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
+            Attribute(ctypes, "_dlopen"): self._open_library,
             # Each command would compile the same regular expressions again, so they are cached.
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
             # Each command has its own time zone.
@@ -277,12 +284,16 @@ class Importer:
         if not self._switcher.is_in_command:
             return _real_create_dynamic(spec, *args)
         assert spec.origin is not None
+        path = _absolute_path(spec.origin)
         spec_of_copy = copy(spec)
+        package, _, _ = spec.name.partition(".")
+        try:
+            with self._choosing_libraries() as libraries:
+                library = libraries.copy_of_extension(path)
+            spec_of_copy.origin = self._load(library, f"import {spec.name}", package)
+        except OSError as error:
+            raise ImportError(str(error), name=spec.name, path=spec.origin) from None
         with _advising_to_share_on_error(spec.name):
-            try:
-                spec_of_copy.origin = self._cache.take_extension_copy(spec.origin)
-            except OSError as error:
-                raise ImportError(str(error), name=spec.name, path=spec.origin) from None
             module = _real_create_dynamic(spec_of_copy)
         # The file of the copy is already deleted, and packages find their data relative to this path.
         module.__file__ = spec.origin
@@ -295,6 +306,51 @@ class Importer:
             return _real_exec_dynamic(module)
         with _advising_to_share_on_error(module.__name__):
             return _real_exec_dynamic(module)
+
+    def _open_library(self, name: Any, mode: int = ctypes.DEFAULT_MODE) -> Any:
+        """Stand in for the ``dlopen`` of ``ctypes``. A command gets its own copy of a bundled library."""
+        if not self._switcher.is_in_command or not name:
+            return _real_dlopen(name, mode)
+        path_or_name = os.fsdecode(name)
+        if "/" in path_or_name:
+            path_or_name = _absolute_path(path_or_name)
+        if mode & _PROCESS_WIDE_FLAGS:
+            return _real_dlopen(path_or_name, mode)
+        with self._choosing_libraries() as libraries:
+            library = libraries.copy_of_library(path_or_name)
+            package = libraries.package_of(path_or_name)
+        if library is not None:
+            path_or_name = self._load(library, f"ctypes.CDLL({path_or_name!r})", package)
+        return _real_dlopen(path_or_name, mode)
+
+    @contextmanager
+    def _choosing_libraries(self) -> Iterator[ProcessLibraries]:
+        """Provide the libraries of the running command. The body uses the real disk."""
+        interpreter = self._switcher.active
+        if interpreter not in self._libraries_by_interpreter:
+            libraries = ProcessLibraries(self._cache.libraries, self._switcher.shared)
+            self._libraries_by_interpreter[interpreter] = libraries
+        libraries = self._libraries_by_interpreter[interpreter]
+        libraries.python_path = [_absolute_path(entry) for entry in sys.path if isinstance(entry, str)]
+        with harness():
+            yield libraries
+        assumptions = current_kernel().untested_assumptions
+        assumptions.update(f"that commands can share {name}" for name in libraries.uncopied)
+
+    def _load(self, library: LibraryCopy, call: str, package: str | None) -> str:
+        """Return the path of a loaded copy. Fail the run if only the original can be loaded.
+
+        Args:
+            call: What the program has done, for the message.
+            package: The top-level package to which the library belongs, if any.
+        """
+        try:
+            return self._cache.load_library(library)
+        except CopyFailed as error:
+            problem = f"each command needs its own copy of {library.file}, and this one failed ({error})"
+        if package:
+            refuse(call, f"{problem}; let all use one copy, with simulate(shared_packages=[{package!r}])")
+        refuse(call, f"{problem}; let all use one copy, by moving it out of the directories of sys.path")
 
 
 def _record_variable(name: Any, value: Any = None, /) -> None:

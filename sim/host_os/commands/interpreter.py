@@ -37,6 +37,7 @@ from ...engine import escape_guard
 from ...world.host import CURRENT_PROCESS, Process
 from ..host_thread import HostThread
 from ..waiting import WaitQueue
+from .bindings import Registries, RegistryEntry
 from .sharing import MISSING, Attribute, Setting, SharedNames, SharedNamespaces
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -94,6 +95,8 @@ class Interpreter:
         #: the patches, so their values are swapped with these whenever the command starts or stops running.
         #: This holds the original values while the command runs, and the command's own values otherwise.
         self.overrides: dict[Attribute | Setting, Any] = {}
+        #: The registries of pybind11 and nanobind.
+        self.registries: list[RegistryEntry] = []
         #: Since the command became active, it has imported a module or reached another point at which the
         #: switcher looks for new patches.
         self.may_have_new_patches = False
@@ -128,6 +131,7 @@ class Switcher(trio.abc.Instrument):
         self._interpreters: dict[Process | None, Interpreter] = {}
         #: Finds the objects that a command has stored in the standard library.
         self._namespaces = SharedNamespaces(shared)
+        self._registries = Registries()
 
     @property
     def is_in_command(self) -> bool:
@@ -207,6 +211,7 @@ class Switcher(trio.abc.Instrument):
         old = self.active
         self._save(old)
         _restore(new, previous=old)
+        self._registries.restore(new.registries)
         self.active = new
         # Code that runs during an import may normally use real files and clocks, because it runs only once
         # per real process. A command imports its modules again in every run, so it gets no such exemption.
@@ -218,6 +223,7 @@ class Switcher(trio.abc.Instrument):
         Also undo the changes that the process has made to attributes of the standard library (its patches),
         because other processes must not see them.
         """
+        interpreter.registries = self._registries.remove()
         # Searching the standard library is slow, so it happens only after an import, which is when packages
         # usually patch it.
         if interpreter.may_have_new_patches:

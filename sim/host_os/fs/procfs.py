@@ -132,6 +132,8 @@ def _files_of_process(process: Process) -> dict[str, str]:
     pages = _RESIDENT_PAGES
     return {
         "cmdline": "".join(f"{word}\0" for word in arguments),
+        # threadpoolctl, which scikit-learn uses, fails without this file. The real one would vary by run.
+        "maps": "",
         "stat": _stat_of_process(process, state),
         # In pages: the total size, resident, shared, text, libraries, data and dirty.
         "statm": f"{pages} {pages} 0 0 0 {pages} 0\n",

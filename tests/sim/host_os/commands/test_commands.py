@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 import trio
 
+from tercet.sim.engine.escape_guard import Escape
+from tercet.sim.host_os.commands import libraries
 from tercet.sim.host_os.commands.command_line import parse_command
 from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.host import ProgramExited
@@ -154,6 +156,17 @@ def test_extension_module_has_its_own_static_variables(tmp_path: Path) -> None:
     write(tmp_path, app=source)
     installed = pytest.importorskip("yaml._yaml").__file__
     assert run_side_by_side(tmp_path, "python app.py", "python app.py") == [f"True {installed}"] * 2
+
+
+def test_copy_that_cannot_be_loaded_is_refused_even_if_the_import_is_optional(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("yaml._yaml")
+    monkeypatch.setattr(libraries, "_TEMPORARY_DIRECTORY", str(tmp_path / "missing"))
+    line = "python -c 'import yaml; print(yaml.__with_libyaml__)'"
+    with pytest.raises(Escape, match=r"import yaml\._yaml called from .*shared_packages=\['yaml'\]"):
+        run_side_by_side(tmp_path, line)
+    assert run_side_by_side(tmp_path, line, shared_packages=["yaml"]) == ["True"]
 
 
 def test_shared_package_is_the_one_of_the_test(tmp_path: Path) -> None:

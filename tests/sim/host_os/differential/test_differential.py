@@ -6,6 +6,7 @@ The programs are the tables of the TOML files in this directory. A table has the
 |---|---|
 | a name with a dot | The text of a file in the working directory. With a shebang, the file is executable. |
 | ``command`` | A line of the shell. The default is ``python main.py``. |
+| ``build`` | Lines of the shell that compile C code in the directory. ``$INCLUDE`` has Python's headers. |
 | ``status`` | The exit status under real Python, which reveals a mistake in a program. The default is 0. |
 | ``needs`` | The modules without which the program is skipped. |
 | ``refused`` | The simulator raises an ``Escape`` that matches this regular expression. |
@@ -21,8 +22,10 @@ import gc
 import locale
 import os
 import re
+import shutil
 import subprocess
 import sys
+import sysconfig
 import time
 import tomllib
 import traceback
@@ -39,6 +42,8 @@ from tercet.sim.host_os.commands.command_line import default_environment
 from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
+
+from ....conftest import missing_program
 
 pytestmark = [
     pytest.mark.costly,
@@ -57,6 +62,7 @@ class Program:
 
     files: dict[str, str]
     command: str = "python main.py"
+    build: str | None = None
     status: int = 0
     needs: list[str] = field(default_factory=list)
     refused: str | None = None
@@ -97,7 +103,19 @@ def install(program: Program, directory: Path) -> Path:
         path.write_text(text, encoding="utf-8")
         if text.startswith("#!"):
             path.chmod(0o755)
+    if program.build is not None:
+        build(program.build, directory)
     return directory
+
+
+def build(script: str, directory: Path) -> None:
+    include = Path(sysconfig.get_path("include"))
+    if shutil.which("cc") is None:
+        missing_program("not installed: cc")
+    if "$INCLUDE" in script and not (include / "Python.h").exists():
+        pytest.skip("needs the headers of Python")
+    environment = os.environ | {"INCLUDE": str(include)}
+    subprocess.run(["sh", "-ec", script], cwd=directory, env=environment, check=True)
 
 
 def outcome_of(stdout: str, stderr: str, status: int, directory: Path) -> Outcome:
