@@ -113,7 +113,7 @@ class Console:
         check, serve = ENDPOINTS[request.method, request.path]
         caller = _Credentials(metadata_of(request), request.remote)
         record = None
-        if request.method != "GET":
+        if request.method != "GET" or request.path == "/ui/raft/trace":  # a change, or a download of values
             record = self._recorder.begin_http("Console", request.path, request.remote)
             record.metadata = caller.metadata
         permission = Permission(self._authenticator, record or caller)

@@ -94,17 +94,20 @@ class AuditLog:
         if record is None:
             user, address = self._late.pop(result.sequence, ("", ""))
         else:
-            user = self._user_of(record)
-            address = record.remote
             # Nearly all lines are those of plain puts. Building them here saves parsing the request again.
             if record.path == _PUT and result.events:
                 written = result.events[0].record
                 key = written.key
-                if len(key) <= NAME_CHARACTERS_MAX and key.isascii() and not written.lease:
+                user = record.user or record.client_common_name  # a put with a token has been identified
+                if len(key) + len(user) <= NAME_CHARACTERS_MAX and key.isascii() and not written.lease:
                     keys = [Key(key.decode(), "put")]
-                    queue.add(Line(queue.timestamp(), user, address, "Put", keys, result.revision, "OK"))
+                    queue.add(
+                        Line(queue.timestamp(), user, record.remote, "Put", keys, result.revision, "OK")
+                    )
                     record.is_audited = True
                     return
+            user = self._user_of(record)
+            address = record.remote
         command = read_command(entry)
         if command is None or command.kind in UNAUDITED_COMMANDS:
             return
