@@ -126,7 +126,7 @@ def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
         own_shell.process.communicate()
 
 
-@pytest.mark.needs("etcd", "etcdctl", "curl")
+@pytest.mark.needs("etcd", "etcdctl", "curl", "jq")
 @pytest.mark.parametrize("heading", sections())
 def test_runbook_commands_produce_the_shown_output(heading: str, shell: Shell) -> None:
     run_commands(sections()[heading], shell)
