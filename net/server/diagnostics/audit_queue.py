@@ -39,7 +39,6 @@ _PAUSE_SECONDS: Final = 0.1  # between two batches. Fixed: only schedules backgr
 _RETRY_SECONDS: Final = 1.0  # after a failed write. Fixed: only a pause between attempts.
 FLUSH_SECONDS: Final = 3.0  # the longest wait at shutdown. Fixed: a hung disk must not prevent the exit.
 _POLL_SECONDS: Final = 0.01  # Fixed: only the interval of a poll.
-_TIME_RESOLUTION: Final = 0.001  # Fixed: the precision of a time in the log.
 
 
 class Line(msgspec.Struct, omit_defaults=True, gc=False):
@@ -66,9 +65,10 @@ class AuditQueue:
         self._path = path
         self._wall = world.clock.wall
         self._encode_lines = msgspec.json.Encoder().encode_lines
-        # The last result of ``timestamp``, and the Unix time at which its millisecond began.
+        # The last result of ``timestamp``, its part before the fraction, and its Unix time.
         self._timestamp = ""
-        self._timestamp_began = 0.0
+        self._whole_seconds = ""
+        self._timestamp_ms = -1
         self._unencoded: list[Line | Iterator[Line]] = []
         self._unencoded_bytes = 0  # that its iterators hold
         self._is_encoding = False
@@ -82,10 +82,13 @@ class AuditQueue:
 
     def timestamp(self) -> str:
         """Return the current time in the format of RFC 3339."""
-        now = self._wall()
-        if not 0 <= now - self._timestamp_began < _TIME_RESOLUTION:
-            self._timestamp_began = now - now % _TIME_RESOLUTION
-            self._timestamp = datetime.fromtimestamp(now, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
+        milliseconds = int(self._wall() * 1000)
+        if milliseconds != self._timestamp_ms:
+            seconds = milliseconds // 1000
+            if seconds != self._timestamp_ms // 1000:
+                self._whole_seconds = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}"
+            self._timestamp = f"{self._whole_seconds}.{milliseconds % 1000:03d}Z"
+            self._timestamp_ms = milliseconds
         return self._timestamp
 
     def add(self, line: Line | Iterator[Line]) -> None:
