@@ -1,4 +1,4 @@
-"""The time that file calls and process starts take.
+"""The time that file calls, process starts and the wake-up after a timeout take.
 
 Only one thread runs at a time, as if all programs shared one processor. So a duration advances the clocks
 that all programs read, and no host's clock gets ahead of another's. The engine's time does not advance: a
@@ -18,14 +18,14 @@ __all__ = ["Durations"]
 #: The ranges from which the seed chooses, in ns. Many programs read the clock with a resolution of 1 µs.
 _FILE_CALL_NS_RANGE: Final = (1_000, 5_000)
 _PROCESS_START_NS_RANGE: Final = (1_000_000, 2_000_000)
+_WAKE_UP_NS: Final = 1_000
 
 
 class Durations:
     """Adds up the durations of one run."""
 
     def __init__(self, seed: int) -> None:
-        #: The total time that file calls and process starts have taken. It is added to the host's clock
-        #: whenever a program reads the time.
+        #: The total time of all durations. It is added to the host's clock whenever a program reads the time.
         self.elapsed_ns = 0
         #: By host, the wall time in ns at which its latest process started.
         self.started_at: dict[str, int] = {}
@@ -41,6 +41,15 @@ class Durations:
         # process would differ from a later run with the same seed.
         if not is_importing():
             self.elapsed_ns += self._file_call_ns
+
+    def add_wake_up(self) -> None:
+        """Let the time pass that a thread needs to wake up after a timeout.
+
+        A real wait always outlasts its timeout. After an exact one, the difference of two clock readings
+        would often be rounded to less, and ``elapsed >= timeout`` would be false.
+        """
+        if not is_importing():  # as in ``add_file_call``
+            self.elapsed_ns += _WAKE_UP_NS
 
     def add_process_start(self, machine: SimMachine) -> None:
         """Record the time at which a process starts on ``machine``.

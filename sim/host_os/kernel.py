@@ -594,6 +594,8 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
         is_ready = _block_interruptibly(thread, ready, seconds, queues)
     else:
         is_ready = thread.await_on_trio(until, ready, seconds, queues)
+    if not is_ready:
+        current_kernel().durations.add_wake_up()
     # Another thread may have used ``PyThreadState_SetAsyncExc`` on this one during the wait.
     thread.raise_pending_error()
     return is_ready

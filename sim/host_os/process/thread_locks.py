@@ -240,6 +240,7 @@ class LockTable:
             if deadline_ns is not None:
                 seconds_left = (deadline_ns - clock.monotonic_ns()) / 1e9
                 if seconds_left <= 0:
+                    self.kernel.durations.add_wake_up()
                     return False
             self._sleep_until_woken(
                 subject, seconds_left, is_with_statement=is_with_statement, is_interruptible=is_interruptible

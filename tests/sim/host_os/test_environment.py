@@ -11,6 +11,7 @@ import secrets
 import socket
 import ssl
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable
@@ -100,6 +101,22 @@ def test_import_late_in_one_run_lies_in_the_past_of_the_next(
 
     SimulatedWorld(1).run(lambda world: world.host("app").run(ages, 500))
     assert min(SimulatedWorld(1).run(lambda world: world.host("app").run(ages, 0))) >= 1
+
+
+@pytest.mark.parametrize("clock", ["time", "monotonic"])
+def test_wait_of_a_thread_never_seems_shorter_than_its_timeout(clock: str) -> None:
+    def program() -> None:
+        for seconds in (0.01, 0.05, 0.1, 0.3, 0.7) * 3:
+            for wait in (
+                time.sleep,
+                threading.Event().wait,
+                lambda seconds: asyncio.run(asyncio.sleep(seconds)),
+            ):
+                started_at = getattr(time, clock)()
+                wait(seconds)
+                assert getattr(time, clock)() - started_at >= seconds
+
+    SimulatedWorld(1).run(lambda world: world.host("a").run(program))
 
 
 def test_asyncio_does_not_spin_at_the_exact_time_of_a_timer() -> None:

@@ -204,7 +204,7 @@ def test_names_bound_before_the_run_are_simulated_and_restored() -> None:
         scheduler.run()
         return early.wait(), early.clock() - early.created
 
-    assert run(program) == ((106, 106), 106)
+    assert run(program) == (pytest.approx((106, 106)), 106)
     assert type(sleep) is type(Early.clock) is type(Early.wait.__defaults__[0]) is type(len)
 
 
