@@ -53,6 +53,8 @@ _PAUSE_EVERY_NS = 1_000_000  # the shortest virtual time between two calls of ``
 _FLUSH_WORDS = 16_384
 _IDLE_LIMIT = 25  # consecutive idle iterations that count as a deadlock
 
+_POLL = object()  # the argument of the events of ``poll_after``
+
 
 class SimulationStuck(RuntimeError):
     """Deadlock: all tasks are blocked and no event is pending."""
@@ -94,6 +96,8 @@ class Engine(trio.abc.Clock):
         self.log: list[tuple[object, ...]] | None = [] if full_log else None
         self.escapes: list[str] = []
         self._heap: list[tuple[int, int, EventFunction, Any]] = []
+        #: The events of ``poll_after`` that wait for a task to run, with their times.
+        self._suspended_polls: list[tuple[int, EventFunction]] = []
         self._sequence = 0
         self._words = array.array("Q")
         self._hash = hashlib.blake2b(digest_size=16)
@@ -129,6 +133,17 @@ class Engine(trio.abc.Clock):
         """Call ``function(argument)`` after ``delay`` >= 0 ns."""
         self._sequence = sequence = self._sequence + 1
         heappush(self._heap, (self.now + delay, sequence, function, argument))
+
+    def poll_after(self, delay: int, function: EventFunction) -> None:
+        """Like ``after``, for a periodic check whose result can change only if something else happens.
+
+        If nothing but such checks is pending, this one is suspended until a task runs. Otherwise it would
+        advance the time forever, and a deadlock would never be reported.
+        """
+        if all(argument is _POLL for _, _, _, argument in self._heap):
+            self._suspended_polls.append((self.now + delay, function))
+        else:
+            self.after(delay, function, _POLL)
 
     async def sleep(self, seconds: float) -> None:
         """Sleep in true virtual time, ignoring the hosts' clocks."""
@@ -183,6 +198,9 @@ class Engine(trio.abc.Clock):
     def deadline_to_sleep_time(self, deadline: float) -> float:
         if self._scheduler_hook is not None and self._scheduler_hook.ready:
             return 0.0
+        while self._suspended_polls:
+            when, poll = self._suspended_polls.pop()
+            self.at(when, poll, _POLL)
         limit = seconds_to_ns(deadline) if deadline > 0 else 0
         heap, words, log = self._heap, self._words, self.log
         scheduler = self._fast_scheduler

@@ -150,7 +150,7 @@ class Keepalive:
         if endpoint.probe_peer():
             self._acknowledged_at = self._engine.now
             self._unanswered_probes = 0
-            self._engine.after(self._settings.idle_seconds * SECOND, self._on_timer)
+            self._engine.poll_after(self._settings.idle_seconds * SECOND, self._on_timer)
         else:
             self._unanswered_probes += 1
             self._engine.after(self._settings.interval_seconds * SECOND, self._on_timer)

@@ -121,7 +121,7 @@ def log_callback_error(*args: Any, **options: Any) -> None:
 
 
 def set_future_exception(future: futures.Future[Any], exception: BaseException | None) -> None:
-    """Stand in for ``Future.set_exception``."""
+    """Stand in for a future's ``set_exception``."""
     # Other errors are not kept, because their tracebacks would keep the program's objects alive.
     if exception is not None and _IS_OBSERVED not in vars(future):
         with suppress(ProcessDied):  # the caller belongs to no process
@@ -137,7 +137,7 @@ def _observe(future: futures.Future[Any]) -> None:
 
 
 def future_result(future: futures.Future[Any]) -> Any:
-    """Stand in for the last step of ``Future.result``, which returns or raises the outcome."""
+    """Stand in for the last step of a future's ``result``, which returns or raises the outcome."""
     _observe(future)
     try:
         return _real_get_result(future)
@@ -146,12 +146,12 @@ def future_result(future: futures.Future[Any]) -> Any:
 
 
 def future_exception(future: futures.Future[Any], timeout: float | None = None) -> BaseException | None:
-    """Stand in for ``Future.exception``."""
+    """Stand in for a future's ``exception``."""
     _observe(future)
     return _real_exception(future, timeout)
 
 
 def cancel_future(future: futures.Future[Any]) -> bool:
-    """Stand in for ``Future.cancel``, with which ``Executor.map`` gives up its remaining futures."""
+    """Stand in for a future's ``cancel``, with which an executor's ``map`` gives up the others."""
     _observe(future)
     return _real_cancel(future)

@@ -13,7 +13,7 @@ import trio
 from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, Purpose, SnapshotChunk, encode
 from tercet.net.channel import read_frames
 from tercet.net.world import Connection, World
-from tercet.sim.engine.engine import SECOND
+from tercet.sim.engine.engine import SECOND, SimulationStuck
 from tercet.sim.world import connection as connections
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.tcp_timers import TcpSettings
@@ -374,3 +374,21 @@ def test_frame_larger_than_window_passes_through_proxy() -> None:
         assert len(encode(chunk)) > connections.CAPACITY
 
     Pair().run(body)
+
+
+def test_keepalive_probes_do_not_hide_a_deadlock() -> None:
+    async def body(pair: Pair) -> None:
+        await pair.near.receive(1)
+
+    with pytest.raises(SimulationStuck):
+        Pair().run(body)
+
+
+def test_keepalive_detects_a_cut_after_a_period_without_any_task() -> None:
+    async def body(pair: Pair) -> None:
+        await trio.sleep(10_000)
+        pair.cut("a", "b")
+        await pair.near.receive(1)
+
+    with pytest.raises((OSError, trio.BrokenResourceError)):
+        Pair().run(body)
