@@ -398,6 +398,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "asyncio.as_completed": hashes.as_completed,
     # The exceptions that Python only logs or stores
     "asyncio.BaseEventLoop.default_exception_handler": ignored_errors.handle_asyncio_error,
+    "asyncio.tasks._GatheringFuture.set_exception": ignored_errors.set_asyncio_exception,
     "socketserver.BaseServer.handle_error": ignored_errors.handle_server_error,
     "concurrent.futures._base.LOGGER.exception": ignored_errors.log_callback_error,
     "concurrent.futures.Future.set_exception": ignored_errors.set_future_exception,

@@ -22,6 +22,7 @@ import msgspec
 
 from ...engine.escape_guard import is_guarded_thread
 from ..kernel import current_kernel
+from . import ignored_errors
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -133,6 +134,12 @@ class Future(asyncio.Future[Any]):
     def __hash__(self) -> int:
         return self._hash
 
+    def set_exception(self, exception: Any, /) -> None:
+        if is_guarded_thread():
+            ignored_errors.set_asyncio_exception(self, exception)
+        else:  # the future has outlived its run
+            super().set_exception(exception)
+
 
 class Task(asyncio.Task[Any]):
     """The result of ``loop.create_task``. Its thread closes it if the process dies."""
@@ -145,9 +152,18 @@ class Task(asyncio.Task[Any]):
         thread = current_kernel().running_thread if is_guarded_thread() else None
         if thread is not None:
             thread.tasks[number] = self
+            ignored_errors.watch(thread.process, self)
 
     def __hash__(self) -> int:
         return self._hash
+
+    def cancel(self, msg: Any = None) -> bool:
+        # A program cancels its background tasks when it ends. asyncio then forgets that one has failed.
+        if self.done() and is_guarded_thread():
+            thread = current_kernel().running_thread
+            if thread is not None:
+                ignored_errors.keep_failed_assertion(thread.process, self)
+        return super().cancel(msg)
 
 
 def as_completed(awaitables: Iterable[Any], **options: Any) -> Any:

@@ -12,8 +12,11 @@ import socketserver
 import sys
 from concurrent import futures
 from contextlib import suppress
+from functools import partial
 from traceback import walk_tb
+from types import CodeType
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from tercet.net.common.exception_groups import only_leaf
 
@@ -24,13 +27,15 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "cancel_future", "future_exception", "future_result", "handle_asyncio_error", "handle_server_error",
-    "log_callback_error", "report", "report_unretrieved", "set_future_exception",
+    "keep_failed_assertion", "log_callback_error", "report", "report_unretrieved", "set_asyncio_exception",
+    "set_future_exception", "watch",
 ]  # fmt: skip
 
 #: A peer causes these by closing its connection, which it may do at any time.
 _ERRORS_OF_CLOSED_CONNECTIONS: Final = (ConnectionError, EOFError)
 #: The attribute that marks a future whose program has asked for its outcome, or has given it up.
 _IS_OBSERVED: Final = "_tercet_is_observed"
+_UNAWAITED_TASK: Final = "an asyncio task that nobody has awaited"
 
 _real_asyncio_handler = asyncio.BaseEventLoop.default_exception_handler
 _real_server_handler = socketserver.BaseServer.handle_error
@@ -52,6 +57,34 @@ class _FailedFutures(dict["futures.Future[Any]", _Unretrieved]):
     """The futures of a run whose exceptions fail the test, unless their programs retrieve them."""
 
 
+class _RetrievedErrors(set[tuple[Process, type, CodeType | None]]):
+    """The ``_kind`` of each exception that a program has retrieved from such a future."""
+
+
+class _WatchedFutures(dict[Process, "WeakKeyDictionary[asyncio.Future[Any], None]"]):
+    """The asyncio tasks of each process, and its other asyncio futures that have failed."""
+
+
+class _LostAssertions(list[_Unretrieved]):
+    """The failed assertions of asyncio tasks that can no longer be awaited, or that were given up."""
+
+
+def _is_failed_assertion(error: BaseException) -> bool:
+    """Return whether an error is that of ``assert``, or of ``pytest.fail`` or ``pytest.raises``."""
+    pytest = sys.modules.get("pytest")
+    if pytest is not None and type(error) is pytest.fail.Exception:  # its subclass is that of ``xfail``
+        return True
+    return isinstance(error, AssertionError)
+
+
+def _kind(process: Process, error: BaseException) -> tuple[Process, type, CodeType | None]:
+    """Return what the errors of a batch have in common: the process, the type and the raising function."""
+    raising_code = None
+    for frame, _ in walk_tb(error.__traceback__):
+        raising_code = frame.f_code
+    return process, type(error), raising_code
+
+
 def _fails_test(process: Process, error: BaseException) -> bool:
     """Return whether an exception that Python ignores is a failure of the test.
 
@@ -62,7 +95,7 @@ def _fails_test(process: Process, error: BaseException) -> bool:
     leaf = only_leaf(error)
     if not any(kernel.is_own_frame(frame) for frame, _ in walk_tb(leaf.__traceback__)):
         return False
-    if isinstance(leaf, AssertionError):
+    if _is_failed_assertion(leaf):
         return True
     if not isinstance(leaf, Exception) or isinstance(leaf, _ERRORS_OF_CLOSED_CONNECTIONS):
         return False
@@ -93,18 +126,69 @@ def report_unretrieved() -> None:
     asyncio logs such an exception only when the task is freed, which a server may never do.
     """
     kernel = current_kernel()
-    for thread in list(kernel.threads.values()):
-        for task in list(thread.tasks.values()):
-            if task.done() and task._log_traceback:  # asyncio clears this flag when the error is retrieved
-                _report_for(thread.process, "an asyncio task that nobody has awaited", task._exception)
+    for process, error in kernel.singleton(_LostAssertions):
+        _report_for(process, _UNAWAITED_TASK, error)
+    for process, watched in list(kernel.singleton(_WatchedFutures).items()):
+        for future in list(watched):
+            unretrieved = _unretrieved_error(future)
+            if unretrieved is not None:
+                future._log_traceback = False  # or asyncio would log it after the run
+                _report_for(process, _UNAWAITED_TASK, unretrieved)
     for process, error in kernel.singleton(_FailedFutures).values():
-        _report_for(process, "a future whose result nobody has asked for", error)
+        # ``[future.result() for future in batch]`` raises the first error, and never asks for the others.
+        is_known = _kind(process, error) in kernel.singleton(_RetrievedErrors)
+        if not is_known or _is_failed_assertion(only_leaf(error)):
+            _report_for(process, "a future whose result nobody has asked for", error)
+
+
+def _unretrieved_error(future: asyncio.Future[Any]) -> BaseException | None:
+    """Return the exception that asyncio would log if the future were freed now, or None."""
+    if not future._log_traceback:  # asyncio clears this flag when the error is retrieved
+        return None
+    if future.get_loop().get_exception_handler() is not None:
+        return None
+    return future._exception
+
+
+def watch(process: Process, future: asyncio.Future[Any]) -> None:
+    """Let ``report_unretrieved`` check an asyncio task or future of a process, if it still exists then."""
+    if not process.alive:  # a ``finally`` block of a killed process has created it
+        return
+    watched = current_kernel().singleton(_WatchedFutures)
+    if process not in watched:
+        watched[process] = WeakKeyDictionary()
+        process.on_end[_WatchedFutures] = partial(_keep_failed_assertions, process, watched[process])
+    watched[process][future] = None
+
+
+def _keep_failed_assertions(process: Process, watched: WeakKeyDictionary[asyncio.Future[Any], None]) -> None:
+    for future in list(watched):
+        keep_failed_assertion(process, future)
+
+
+def keep_failed_assertion(process: Process, future: asyncio.Future[Any]) -> None:
+    """Keep an unretrieved failed assertion, which a kill or ``cancel`` is about to hide, for the report."""
+    error = _unretrieved_error(future)
+    if error is not None and _is_failed_assertion(only_leaf(error)):
+        current_kernel().singleton(_LostAssertions).append(_Unretrieved(process, error))
+
+
+def set_asyncio_exception(future: asyncio.Future[Any], exception: Any) -> None:
+    """Stand in for ``set_exception`` of an asyncio future, as from ``gather`` or ``run_in_executor``."""
+    asyncio.Future.set_exception(future, exception)
+    # The traceback is checked now. A stream gives one error to several futures, and the program that later
+    # catches it from one of them adds its own frames.
+    if isinstance(exception, BaseException):  # it can also be a class
+        with suppress(ProcessDied):  # the caller belongs to no process
+            process = current_process()
+            if _fails_test(process, exception):
+                watch(process, future)
 
 
 def handle_asyncio_error(loop: asyncio.BaseEventLoop, context: dict[str, Any]) -> None:
     """Stand in for asyncio's default handler. A program that sets its own has handled the error."""
     _real_asyncio_handler(loop, context)
-    source = "an asyncio task that nobody has awaited" if "future" in context else "an asyncio callback"
+    source = _UNAWAITED_TASK if "future" in context else "an asyncio callback"
     report(source, context.get("exception"))
 
 
@@ -123,17 +207,22 @@ def log_callback_error(*args: Any, **options: Any) -> None:
 def set_future_exception(future: futures.Future[Any], exception: BaseException | None) -> None:
     """Stand in for a future's ``set_exception``."""
     # Other errors are not kept, because their tracebacks would keep the program's objects alive.
-    if exception is not None and _IS_OBSERVED not in vars(future):
+    if exception is not None:
         with suppress(ProcessDied):  # the caller belongs to no process
             process = current_process()
             if _fails_test(process, exception):
                 current_kernel().singleton(_FailedFutures)[future] = _Unretrieved(process, exception)
+    if _IS_OBSERVED in vars(future):  # the program has already asked for the outcome, or has given it up
+        _observe(future)
     _real_set_exception(future, exception)
 
 
 def _observe(future: futures.Future[Any]) -> None:
     vars(future)[_IS_OBSERVED] = True
-    current_kernel().singleton(_FailedFutures).pop(future, None)
+    kernel = current_kernel()
+    failure = kernel.singleton(_FailedFutures).pop(future, None)
+    if failure is not None:
+        kernel.singleton(_RetrievedErrors).add(_kind(*failure))
 
 
 def future_result(future: futures.Future[Any]) -> Any:

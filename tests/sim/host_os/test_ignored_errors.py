@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptio
 Raise = Callable[..., None]
 
 
-def raise_error(kind: type[Exception], *_: object) -> None:
+def raise_error(kind: type[BaseException], *_: object) -> None:
     raise kind("nobody waits for this")
 
 
@@ -45,6 +45,32 @@ def kept_task(fail: Raise) -> None:
         task = asyncio.create_task(call(fail))
         await asyncio.sleep(100)
         task.cancel()
+
+    asyncio.run(main())
+
+
+def kept_gathering(fail: Raise) -> None:
+    async def main() -> None:
+        gathering = asyncio.gather(call(fail))
+        await asyncio.sleep(100)
+        gathering.cancel()
+
+    asyncio.run(main())
+
+
+def kept_executor_call(fail: Raise) -> None:
+    async def main() -> None:
+        future = asyncio.get_running_loop().run_in_executor(None, fail)
+        await asyncio.sleep(100)
+        future.cancel()
+
+    asyncio.run(main())
+
+
+def task_that_outlives_its_loop(fail: Raise) -> None:
+    async def main() -> None:
+        vars(fail)["task"] = asyncio.create_task(call(fail))
+        await asyncio.sleep(0.1)
 
     asyncio.run(main())
 
@@ -86,6 +112,9 @@ def destructor(fail: Raise) -> None:
 SOURCES = {
     dropped_task: "an asyncio task that nobody has awaited",
     kept_task: "an asyncio task that nobody has awaited",
+    kept_gathering: "an asyncio task that nobody has awaited",
+    kept_executor_call: "an asyncio task that nobody has awaited",
+    task_that_outlives_its_loop: "an asyncio task that nobody has awaited",
     loop_callback: "an asyncio callback",
     dropped_future: "a future whose result nobody has asked for",
     future_callback: "the callback of a future",
@@ -94,7 +123,7 @@ SOURCES = {
 }
 
 
-def run(program: Callable[[Raise], None], kind: type[Exception], *, has_fault: bool = False) -> None:
+def run(program: Callable[[Raise], None], kind: type[BaseException], *, has_fault: bool = False) -> None:
     async def test(world: SimulatedWorld) -> None:
         if has_fault:
             world.pause(world.host("other")).heal()
@@ -115,6 +144,40 @@ def test_ignored_error_fails_the_test_until_a_fault_may_explain_it(program: Call
     run(program, ConnectionResetError)
 
 
+@pytest.mark.parametrize("is_killed", [False, True], ids=["cancelled", "killed"])
+def test_neither_a_kill_nor_a_late_cancellation_hides_a_failed_assertion(is_killed: bool) -> None:
+    async def test(kind: type[Exception], world: SimulatedWorld) -> None:
+        program = world.host("app").start(kept_task, partial(raise_error, kind))
+        await trio.sleep(1 if is_killed else 101)
+        program.kill()
+        await trio.sleep(0.01)
+
+    with pytest.raises(AssertionError, match="nobody waits"):
+        SimulatedWorld(1).run(partial(test, AssertionError))
+    SimulatedWorld(1).run(partial(test, KeyError))
+
+
+@pytest.mark.parametrize("program", [kept_task, dropped_future])
+def test_failure_of_pytest_counts_as_a_failed_assertion(program: Callable[[Raise], None]) -> None:
+    with pytest.raises(pytest.fail.Exception, match="nobody waits"):
+        run(program, pytest.fail.Exception, has_fault=True)
+
+
+def test_first_error_of_a_batch_stands_for_the_others_of_its_kind() -> None:
+    def program(other_function: Raise | None, fail: Raise) -> None:
+        with ThreadPoolExecutor() as executor:
+            batch = [executor.submit(fail), executor.submit(other_function or fail)]
+            with suppress(KeyError, AssertionError):
+                for future in batch:
+                    future.result()
+
+    run(partial(program, None), KeyError)
+    with pytest.raises(KeyError, match="another function"):
+        run(partial(program, lambda: dict[str, int]()["another function"]), KeyError)
+    with pytest.raises(AssertionError, match="nobody waits"):
+        run(partial(program, None), AssertionError)
+
+
 def test_error_fails_the_test_although_the_program_has_disabled_its_loggers() -> None:
     def program(fail: Raise) -> None:
         logging.getLogger("asyncio").setLevel(logging.CRITICAL)
@@ -133,6 +196,7 @@ def test_errors_that_the_program_handles_or_gives_up_fail_no_test() -> None:
             await asyncio.to_thread(fail)
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
         asyncio.get_running_loop().call_soon(fail)
+        vars(fail)["task"] = asyncio.create_task(call(fail))
         await asyncio.sleep(0.1)
 
     def program(fail: Raise) -> None:
