@@ -399,10 +399,11 @@ STAND_INS: Final[Mapping[str, Any]] = {
     # The exceptions that Python only logs or stores
     "asyncio.BaseEventLoop.default_exception_handler": ignored_errors.handle_asyncio_error,
     "asyncio.tasks._GatheringFuture.set_exception": ignored_errors.set_asyncio_exception,
+    "asyncio.futures._copy_future_state": ignored_errors.copy_future_state,
     "socketserver.BaseServer.handle_error": ignored_errors.handle_server_error,
     "concurrent.futures._base.LOGGER.exception": ignored_errors.log_callback_error,
     "concurrent.futures.Future.set_exception": ignored_errors.set_future_exception,
-    "concurrent.futures.Future._Future__get_result": ignored_errors.future_result,
+    "concurrent.futures.Future.result": ignored_errors.future_result,
     "concurrent.futures.Future.exception": ignored_errors.future_exception,
     "concurrent.futures.Future.cancel": ignored_errors.cancel_future,
     # Sockets

@@ -369,14 +369,16 @@ def _describe_library_call(inner: list[FrameType]) -> str:
     Args:
         inner: The frames that the user code has called, innermost first.
     """
-    if not inner:
-        return ""
     # The outermost frame is the function that the user has called. The names of the simulator's replacements
     # would mean nothing to the user.
-    called = inner[-1]
-    if is_simulator_or_trio(_module_name(called)):
-        return ""
-    return f", in {called.f_code.co_qualname}"
+    for called in reversed(inner):
+        module = _module_name(called)
+        if not is_simulator_or_trio(module):
+            # The replacements of a future's methods only wrap the real ones.
+            if called is inner[-1] or module == "concurrent.futures._base":
+                return f", in {called.f_code.co_qualname}"
+            break
+    return ""
 
 
 def _awaited_frames(coroutine: Any) -> list[FrameType]:

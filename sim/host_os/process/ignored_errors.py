@@ -26,9 +26,9 @@ from ..kernel import current_kernel, current_process
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "cancel_future", "future_exception", "future_result", "handle_asyncio_error", "handle_server_error",
-    "keep_failed_assertion", "log_callback_error", "report", "report_unretrieved", "set_asyncio_exception",
-    "set_future_exception", "watch",
+    "cancel_future", "copy_future_state", "future_exception", "future_result", "handle_asyncio_error",
+    "handle_server_error", "keep_failed_assertion", "log_callback_error", "report", "report_unretrieved",
+    "set_asyncio_exception", "set_future_exception", "watch",
 ]  # fmt: skip
 
 #: A peer causes these by closing its connection, which it may do at any time.
@@ -43,7 +43,8 @@ _real_log_callback_error = futures._base.LOGGER.exception
 _real_set_exception = futures.Future.set_exception
 _real_exception = futures.Future.exception
 _real_cancel = futures.Future.cancel
-_real_get_result = vars(futures.Future)["_Future__get_result"]
+_real_result = futures.Future.result
+_real_copy_state = vars(asyncio.futures)["_copy_future_state"]
 
 
 class _Unretrieved(NamedTuple):
@@ -135,7 +136,7 @@ def report_unretrieved() -> None:
                 future._log_traceback = False  # or asyncio would log it after the run
                 _report_for(process, _UNAWAITED_TASK, unretrieved)
     for process, error in kernel.singleton(_FailedFutures).values():
-        # ``[future.result() for future in batch]`` raises the first error, and never asks for the others.
+        # ``[future.result() for future in batch]`` raises the first error, and never retrieves the others.
         is_known = _kind(process, error) in kernel.singleton(_RetrievedErrors)
         if not is_known or _is_failed_assertion(only_leaf(error)):
             _report_for(process, "a future whose result nobody has asked for", error)
@@ -212,7 +213,7 @@ def set_future_exception(future: futures.Future[Any], exception: BaseException |
             process = current_process()
             if _fails_test(process, exception):
                 current_kernel().singleton(_FailedFutures)[future] = _Unretrieved(process, exception)
-    if _IS_OBSERVED in vars(future):  # the program has already asked for the outcome, or has given it up
+    if _IS_OBSERVED in vars(future):  # the program has already requested the outcome, or has given it up
         _observe(future)
     _real_set_exception(future, exception)
 
@@ -225,11 +226,11 @@ def _observe(future: futures.Future[Any]) -> None:
         kernel.singleton(_RetrievedErrors).add(_kind(*failure))
 
 
-def future_result(future: futures.Future[Any]) -> Any:
-    """Stand in for the last step of a future's ``result``, which returns or raises the outcome."""
+def future_result(future: futures.Future[Any], timeout: float | None = None) -> Any:
+    """Stand in for a future's ``result``. A program that lets it time out has given the future up."""
     _observe(future)
     try:
-        return _real_get_result(future)
+        return _real_result(future, timeout)
     finally:
         del future  # the traceback refers to this frame, and the future to the traceback
 
@@ -238,6 +239,16 @@ def future_exception(future: futures.Future[Any], timeout: float | None = None) 
     """Stand in for a future's ``exception``."""
     _observe(future)
     return _real_exception(future, timeout)
+
+
+def copy_future_state(source: Any, destination: asyncio.Future[Any]) -> None:
+    """Stand in for the function that passes the outcome of ``to_thread`` on to an asyncio future.
+
+    From Python 3.15, it calls neither ``result`` nor ``exception``.
+    """
+    if isinstance(source, futures.Future):
+        _observe(source)
+    _real_copy_state(source, destination)
 
 
 def cancel_future(future: futures.Future[Any]) -> bool:

@@ -187,6 +187,26 @@ def test_error_fails_the_test_although_the_program_has_disabled_its_loggers() ->
         run(program, KeyError)
 
 
+def test_error_that_asyncio_passes_on_from_a_thread_is_retrieved() -> None:
+    async def main(fail: Raise) -> None:
+        with suppress(KeyError):
+            await asyncio.to_thread(fail)
+
+    run(lambda fail: asyncio.run(main(fail)), KeyError)
+
+
+def test_future_whose_result_has_timed_out_is_given_up() -> None:
+    def program(fail: Raise) -> None:
+        def fail_late() -> None:
+            time.sleep(0.2)
+            fail()
+
+        with ThreadPoolExecutor() as executor, suppress(TimeoutError):
+            executor.submit(fail_late).result(timeout=0.1)
+
+    run(program, KeyError)
+
+
 def test_errors_that_the_program_handles_or_gives_up_fail_no_test() -> None:
     async def on_asyncio(fail: Raise) -> None:
         await asyncio.gather(call(fail), call(fail), return_exceptions=True)
