@@ -139,10 +139,10 @@ def _require_removable(
         raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
 
 
-def _reject_real_file(node: Node) -> None:
-    """Raise ``OSError`` (EROFS) if the node shows a file of the real machine, whose name cannot change."""
-    if node.real_path is not None:
-        raise OSError(errno.EROFS, "Real files are read-only in a simulation")
+def _reject_real_directory_or_device(node: Node) -> None:
+    """Raise ``OSError`` (EROFS) if the node shows a real directory or device, whose name cannot change."""
+    if node.real_path is not None and node.kind not in (stat.S_IFREG, stat.S_IFLNK):
+        raise OSError(errno.EROFS, "Real directories and devices are read-only in a simulation")
 
 
 def _reject_nonempty_directory(node: Node) -> None:
@@ -154,7 +154,7 @@ def _reject_nonempty_directory(node: Node) -> None:
         # ``entries`` is a shortcut. It lacks the real files that no program has looked up, unlike ``names``.
         if node.entries or node.names():
             raise os_error(errno.ENOTEMPTY)
-        _reject_real_file(node)
+        _reject_real_directory_or_device(node)
 
 
 def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
@@ -278,7 +278,7 @@ def remove(path: Any, *, dir_fd: int | None = None) -> None:
         if location.has_trailing_slash or not location.has_ordinary_name:
             raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
         _require_removable(file_system, location, node, as_directory=False)
-        _reject_real_file(node)
+        _reject_real_directory_or_device(node)
         report_io("write", "unlink", location.path)
     file_system.set_entries(EntryEdit(location.directory, location.name, node=None))
 
@@ -315,6 +315,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
         if replaced is node:  # both paths are names of one file, so there is nothing to do
             return
         _require_permitted_move(file_system, old, new, node, replaced)
+        file_system.make_own_copy(node)  # the real disk does not have the file under its new name
         report_io("write", "rename", f"{old.path} to {new.path}")
     # One atomic change removes the old name and sets the new one.
     file_system.set_entries(
@@ -355,7 +356,7 @@ def _require_permitted_move(
         require_permission(file_system, node, os.W_OK)  # its entry ".." changes
     if replaced is not None:
         _reject_nonempty_directory(replaced)
-    _reject_real_file(node)
+    _reject_real_directory_or_device(node)
 
 
 def readlink(path: Any, *, dir_fd: int | None = None) -> Any:

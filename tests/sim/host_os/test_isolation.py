@@ -125,7 +125,30 @@ def test_less_usual_file_calls_use_the_simulated_disk() -> None:
             assert file.read() == Path("/data/directory/file").read_bytes() == b"\0ab"
         with pytest.raises(OSError, match=os.strerror(errno.EINVAL)):
             os.readlink("file")
-        with pytest.raises(OSError, match="Real files are read-only"):
+        with pytest.raises(OSError, match="Real directories and devices are read-only"):
             os.rename(Path(__file__).parent, "moved")
 
     run(program)
+
+
+def test_host_removes_and_renames_real_files_only_on_its_own_disk(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    inbox = tmp_path_factory.mktemp("inbox")
+    for name in ("moved", "removed"):
+        (inbox / name).write_text(name)
+    (inbox / "link").symlink_to("moved")
+
+    def program() -> dict[str, str]:
+        (inbox / "moved").rename(inbox / "done")
+        (inbox / "link").rename(inbox / "dangling")
+        assert os.readlink(inbox / "dangling") == "moved"
+        (inbox / "dangling").unlink()
+        with open(inbox / "removed") as file:
+            (inbox / "removed").unlink()
+            assert file.read() == "removed"
+        return {path.name: path.read_text() for path in inbox.iterdir()}
+
+    contents, _ = run(program)
+    assert contents == {"done": "moved"}
+    assert sorted(os.listdir(inbox)) == ["link", "moved", "removed"]
