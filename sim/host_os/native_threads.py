@@ -10,7 +10,6 @@ socket or pipe. Native threads are recognized by the barrier's filter, which the
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import platform
@@ -25,8 +24,9 @@ from enum import Enum, auto
 from functools import partial
 from os import close, listdir, pread, read  # a test may have mocked the names in ``os`` and ``time``
 from os import open as open_descriptor
+from threading import get_native_id
 from time import monotonic, sleep
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 from ..engine.escape_guard import describe_callers, harness
 from .host_thread import ThreadTable
@@ -62,29 +62,10 @@ REMEDY: Final = (
     "Let the program itself wait in a blocking call of the library, in asyncio.to_thread if necessary, or"
     " use a library that is written in Python"
 )
-
-
-class _Wait(NamedTuple):
-    """A system call that waits."""
-
-    x86_64: int
-    aarch64: int | None  # None: this architecture lacks the call
-    timeout_position: int | None  # the index of that argument; None for a sleep
-    is_timeout_pointer: bool = True  # otherwise it is a number, which is negative for no limit
-
-
-_WAITS: Final = {
-    "nanosleep": _Wait(35, 101, None),
-    "clock_nanosleep": _Wait(230, 115, None),
-    "futex": _Wait(202, 98, 3),
-    "select": _Wait(23, None, 4),
-    "pselect6": _Wait(270, 72, 4),
-    "poll": _Wait(7, None, 2, is_timeout_pointer=False),
-    "ppoll": _Wait(271, 73, 2),
-    "epoll_wait": _Wait(232, None, 3, is_timeout_pointer=False),
-    "epoll_pwait": _Wait(281, 22, 3, is_timeout_pointer=False),
-    "epoll_pwait2": _Wait(441, 441, 3),
-}
+#: The numbers of ``nanosleep`` and ``clock_nanosleep``, and that of ``futex``.
+_SLEEP_CALLS: Final = {"x86_64": (35, 230), "aarch64": (101, 115)}.get(_MACHINE, ())
+_FUTEX_CALL: Final = {"x86_64": 202, "aarch64": 98}.get(_MACHINE)
+_FUTEX_TIMEOUT_POSITION: Final = 3
 
 
 class _Thread:
@@ -124,6 +105,7 @@ class _Thread:
         if self._library is None and self._stack_pointer is not None:
             with suppress(OSError):
                 self._library = _innermost_library(self._stack_pointer)
+            self._stack_pointer = None  # searching the same stack again would be slow and useless
         return self._library or "C code"
 
     def _name(self) -> str:
@@ -166,6 +148,9 @@ class NativeThreads:
         self._turns_at_last_look = self._table.turns
         self._next_look_ns = next_time_ns + _INTERVAL_NS
         self.wait_until_idle()
+        self._check_releases()
+
+    def _check_releases(self) -> None:
         while self._releases:
             subject, call = self._releases.popleft()
             if self.has_lost_wakeup(subject):
@@ -197,8 +182,14 @@ class NativeThreads:
     def _must_report(self, thread: _Thread) -> bool:
         return thread.is_overtaken and thread.native_id not in self._older_native_ids
 
-    def refuse_if_working(self) -> None:
-        """Fail the run with ``Escape`` if a native thread still works. Call this at the run's time limit."""
+    def check_at_time_limit(self) -> None:
+        """Fail the run with ``Escape`` if an overtaken thread may be why it has reached its time limit."""
+        with harness():
+            # Wait once more. A thread that then tries to wake the program is known to be the cause.
+            for thread in filter(self._must_report, _look_at_threads()):
+                thread.waited[thread.state] -= WAIT_SECONDS_MAX[_State.WORKING]
+        self.wait_until_idle()
+        self._check_releases()
         with harness():
             overtaken = filter(self._must_report, _look_at_threads())
             libraries = {thread.library() for thread in overtaken if thread.state is _State.WORKING}
@@ -234,7 +225,7 @@ class NativeThreads:
     def _record_escape(self, call: str, reason: str) -> None:
         escapes = self._table.sim.engine.escapes
         if len(escapes) < _ESCAPES_MAX:
-            escapes.append(f"{call} in a thread that C code has started: {reason}. {REMEDY}")
+            escapes.append(f"{call}: {reason}. {REMEDY}")
 
 
 def is_native_thread() -> bool:
@@ -253,7 +244,13 @@ def _is_python_thread(thread: threading.Thread | None) -> bool:
 
 
 def _describe_call(call: str) -> str:
-    return f"{call} called from {describe_callers(sys._getframe())}"
+    """Return the start of a message about a call of the calling native thread."""
+    thread = _threads.get(get_native_id())  # missing if the clock has not looked since it started
+    library = "C code" if thread is None else thread.library()
+    caller = describe_callers(sys._getframe())
+    if caller != "?":  # otherwise the callback is a function of the standard library
+        call += f" called from {caller}"
+    return f"{call} in a thread that {library} has started"
 
 
 def _native_ids() -> set[int]:
@@ -291,16 +288,12 @@ def _filter_count(directory: str) -> int:
 def _state_of(fields: list[str]) -> _State:
     """Interpret the file "syscall" of a thread: the call's number, its arguments, and two addresses."""
     is_in_system_call = fields[0] not in ("running", "-1")
-    if not is_in_system_call:
+    if not is_in_system_call or int(fields[0]) in _SLEEP_CALLS:
         return _State.WORKING
-    wait = next((wait for wait in _WAITS.values() if getattr(wait, _MACHINE, None) == int(fields[0])), None)
-    if wait is None:  # such as ``read``, of a file or of a timer
-        return _State.TIMED_WAIT
-    if wait.timeout_position is None:
-        return _State.WORKING
-    timeout = int(fields[1 + wait.timeout_position], 16)
-    has_timeout = timeout != 0 if wait.is_timeout_pointer else ctypes.c_int(timeout).value >= 0
-    return _State.TIMED_WAIT if has_timeout else _State.IDLE
+    if int(fields[0]) == _FUTEX_CALL and int(fields[1 + _FUTEX_TIMEOUT_POSITION], 16) == 0:
+        return _State.IDLE
+    # Even without a timeout, a call such as ``epoll_wait`` or ``read`` can wait for a timer.
+    return _State.TIMED_WAIT
 
 
 def _innermost_library(stack_pointer: int) -> str | None:

@@ -497,7 +497,7 @@ class SimulatedWorld:
             raise
 
     def _time_out(self, _: object) -> None:
-        self._kernel.native_threads.refuse_if_working()
+        self._kernel.native_threads.check_at_time_limit()
         stacks = "\n  ".join(["", *blocked_tasks()])
         self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
         self._on_test_end()

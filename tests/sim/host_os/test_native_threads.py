@@ -22,11 +22,13 @@ pytestmark = [
 ]
 
 LIBRARY = """
+#include <poll.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <sys/syscall.h>
+#include <sys/timerfd.h>
 #include <unistd.h>
 
 static pthread_t thread;
@@ -39,11 +41,20 @@ static void *call_later(void *callback) {
     is_done = 1;
     return 0;
 }
+static void *wait_for_timer(void *unused) {
+    struct pollfd timer = {timerfd_create(CLOCK_MONOTONIC, 0), POLLIN};
+    timerfd_settime(timer.fd, 0, &(struct itimerspec){.it_value.tv_nsec = 50000000}, 0);
+    poll(&timer, 1, -1);
+    close(timer.fd);
+    is_done = 1;
+    return 0;
+}
 static void *write_later(void *descriptor) { usleep(20000); return (void *)write((long)descriptor, "x", 1); }
 static void *sleep_forever(void *unused) { sleeper = syscall(SYS_gettid); for (;;) sleep(1000); }
 static void *wait_for_job(void *unused) { sem_wait(&jobs); return 0; }
 
 void start(void *callback) { is_done = 0; pthread_create(&thread, 0, call_later, callback); }
+void start_timer(void *unused) { is_done = 0; pthread_create(&thread, 0, wait_for_timer, 0); }
 void start_writer(long descriptor) { pthread_create(&thread, 0, write_later, (void *)descriptor); }
 void start_sleeper(void) {
     char path[64];
@@ -108,9 +119,10 @@ def run(library: Path, source: str, world: SimulatedWorld | None = None) -> str:
     return (world or SimulatedWorld(0, limit=30)).run(test)
 
 
-def test_timeout_does_not_expire_while_a_thread_works(library: Path) -> None:
-    source = """
-        library.start(None)
+@pytest.mark.parametrize("function", ["start", "start_timer"])
+def test_timeout_does_not_expire_while_a_thread_is_busy(library: Path, function: str) -> None:
+    source = f"""
+        library.{function}(None)
         time.sleep(0.01)
         print(library.done())
         library.join()
@@ -178,7 +190,7 @@ def test_waking_a_simulated_wait_is_refused(library: Path, wake: str, wait: str,
         threading.Timer(1, library.start, [callback]).start()  # when the main thread already waits
         {wait}
     """
-    with pytest.raises(Escape, match=call + r".* in a thread that C code has started: .* asyncio\.to_thread"):
+    with pytest.raises(Escape, match=call + r".* in a thread that .* has started: .* asyncio\.to_thread"):
         run(library, source)
     ctypes.CDLL(str(library)).join()
 
