@@ -565,7 +565,15 @@ def _reason_for_blocking(call: str, subject: str) -> str:
     if subject == SIMULATED_DESCRIPTOR:
         return "C code cannot use a simulated file or socket; pass it an io.BytesIO, or bytes"
     if call in _PROCESS_STARTING_CALLS:
-        return "C code tried to start a real process; subprocesses are not simulated"
+        return (
+            "C code tried to start a real process; use threads, subprocess or multiprocessing, as with"
+            ' backend="multiprocessing" for joblib'
+        )
+    if call == "inotify_add_watch":
+        return (
+            "inotify is not simulated; turn off reloading, as with --no-reload for Flask, or poll the files,"
+            " as with watchdog's PollingObserver"
+        )
     if call == "connect" and subject.endswith(_DNS_PORT_SUFFIX):
         return (
             "C code tried to look up a name in the real DNS; for PostgreSQL, declare the host with"

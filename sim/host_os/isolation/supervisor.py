@@ -90,6 +90,8 @@ CALLS: Final = (
     Call("chroot", 161, 51, "path"),
     Call("mount", 165, 40, "path", subject_position=1),
     Call("umount2", 166, 39, "path"),
+    # This changes nothing, but a watch of the real disk would miss all changes of the host.
+    Call("inotify_add_watch", 254, 27, "path", subject_position=1),
     Call("write", 1, 64, "descriptor"),
     Call("writev", 20, 66, "descriptor"),
     Call("pwrite", 18, 68, "descriptor"),

@@ -126,6 +126,18 @@ def test_starting_a_process_is_blocked(real: Path) -> None:
         run(lambda: libc.system(b"rm " + bytes(real)))
 
 
+def test_watch_of_the_real_disk_is_refused(real: Path) -> None:
+    in_modify = 2
+
+    def program() -> None:
+        descriptor = libc.inotify_init()
+        libc.inotify_add_watch(descriptor, bytes(real), in_modify)
+        libc.close(descriptor)
+
+    with pytest.raises(Escape, match="inotify is not simulated; turn off reloading"):
+        run(program)
+
+
 def test_c_code_can_read_files_and_look_up_users(real: Path) -> None:
     def program() -> tuple[bytes, object]:
         buffer = ctypes.create_string_buffer(10)
