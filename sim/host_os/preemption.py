@@ -336,7 +336,10 @@ class Preemptor:
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._trace_loops(thread, frame)
             # Python calls the trace function of a frame only while its thread has one too.
-            sys.settrace(_enable_frame_tracing)
+            tracer = sys.gettrace()
+            is_tracer_of_program = ORIGINS[getattr(tracer, "__module__", "builtins")] == TESTED
+            if not is_tracer_of_program:
+                sys.settrace(_enable_frame_tracing)
         sys.setprofile(self._profile_function(thread))
 
     def _profile_function(self, thread: Preemptible) -> Callable[[FrameType, str, Any], None]:
@@ -394,7 +397,8 @@ class Preemptor:
 
     def stop_preempting_in_code(self) -> None:
         """Undo ``start_preempting_in_code`` for the calling thread."""
-        sys.setprofile(None)
+        if getattr(sys.getprofile(), "__module__", None) == __name__:  # otherwise it is the program's own
+            sys.setprofile(None)
         if sys.gettrace() is _enable_frame_tracing:
             sys.settrace(None)
 

@@ -168,6 +168,24 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
     kernel = current_kernel()
+    # A run watches only a limited amount of code for places to preempt, and the start would use all of that.
+    with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
+        source = _start_python(command, target, open_streams)
+
+    run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
+    if source is not None:
+        _run_source(target, source, vars(sys.modules["__main__"]))
+    elif target.kind is TargetKind.MODULE:
+        run_module_as_main(target.source)
+    else:  # a directory or an archive
+        run_module_as_main("__main__", alter_argv=False)
+
+
+def _start_python(
+    command: Command, target: Target, open_streams: Callable[[], tuple[int, int, int]]
+) -> str | bytes | None:
+    """Do all that precedes the main module, and return the result of ``_read_source``."""
+    kernel = current_kernel()
     path_of_test = list(sys.path)  # the command finds the same packages as the test
     # Keep the system calls below out of a failure report. They are not the program's own.
     kernel.state().is_starting = True
@@ -182,11 +200,10 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     sys.path = startup.module_search_path(target.options, path_of_test)
     first_entry = _first_path_entry(target, command.directory)
     source = _read_source(target)
-    namespace = _initialize_main_module()
+    _initialize_main_module()
     kernel.state().is_starting = False
 
-    with kernel.preemptor.preempting_only_at_calls(kernel.running_thread):
-        startup.import_site(target.options)
+    startup.import_site(target.options)
     is_application_archive = target.kind is TargetKind.SCRIPT and source is None
     if is_application_archive:
         sys.path.insert(0, os.path.abspath(target.source))
@@ -195,14 +212,7 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     own_entries = [entry for entry in sys.path if entry not in path_of_test or entry == first_entry]
     current_commands().prefer_to_standard_library([entry or command.directory for entry in own_entries])
     current_commands().hide_patches_of_caller()  # the main module is not imported, but can patch too
-
-    run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
-    if is_application_archive:
-        run_module_as_main("__main__", alter_argv=False)
-    elif source is None:
-        run_module_as_main(target.source)
-    else:
-        _run_source(target, source, namespace)
+    return source
 
 
 def _first_path_entry(target: Target, working_directory: str) -> str:
@@ -236,14 +246,13 @@ def _read_source(target: Target) -> str | bytes | None:
     return None if zipfile.is_zipfile(io.BytesIO(source)) else source
 
 
-def _initialize_main_module() -> dict[str, Any]:
-    """Give the empty main module of the calling command its first attributes, and return its namespace."""
+def _initialize_main_module() -> None:
+    """Give the empty main module of the calling command its first attributes."""
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
     namespace["__loader__"] = BuiltinImporter
     if sys.version_info < (3, 14):
         namespace["__annotations__"] = {}
-    return namespace
 
 
 def _run_source(target: Target, source: str | bytes, namespace: dict[str, Any]) -> None:
