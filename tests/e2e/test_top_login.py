@@ -8,10 +8,13 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner, Result
 
+from tercet import LocalCluster
+from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.cli.ctl import top
+from tercet.net.cli.ctl.blocking_client import call_once
 from tercet.net.cli.ctl.settings import Settings
 
-from .processes import TIMEOUT, Cluster
+from .processes import TIMEOUT, Cluster, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -76,3 +79,24 @@ def test_poller_replaces_an_invalid_token_and_keeps_the_new_one(cluster: Cluster
     assert before
     assert poller.poll().health().leader
     assert logins() == before
+
+
+@pytest.mark.costly
+def test_poller_logs_in_at_another_member_if_the_first_is_cut_off() -> None:
+    with LocalCluster(flags=["--bcrypt-cost=4"]) as local:
+        leader = local.leader
+        isolated = next(name for name in local.members if name != leader)
+        others = tuple(local.endpoint(name) for name in local.members if name != isolated)
+        admin = Settings(others, TIMEOUT, None, None)
+        user = rpc.AuthUserAddRequest(name="root", password="secret")
+        call_once(admin, "/etcdserverpb.Auth/UserAdd", user, rpc.AuthUserAddResponse)
+        grant = rpc.AuthUserGrantRoleRequest(user="root", role="root")
+        call_once(admin, "/etcdserverpb.Auth/UserGrantRole", grant, rpc.AuthUserGrantRoleResponse)
+        call_once(admin, "/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
+        anonymous = Settings((local.endpoint(isolated),), TIMEOUT, None, None)
+        wait_until("the member requires a login", lambda: top.StatusPoller(anonymous).poll().is_rejected)
+
+        local.cut(isolated)
+        settings = Settings((local.endpoint(isolated), *others), 1.0, None, ("root", "secret"))
+        # Each attempt is a first poll, as with --once. Only a busy machine needs more than one.
+        wait_until("a first poll lists the members", lambda: top.StatusPoller(settings).poll().members)

@@ -25,6 +25,7 @@ from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.cluster_health_pb2 import MemberReport, ReportsRequest, ReportsResponse
 from tercet.net.cli.password_prompt import read_password
+from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
 from tercet.net.common.cluster_health import Health, State, assess
@@ -84,11 +85,8 @@ class StatusPoller:
     def poll(self) -> ClusterStatus:
         """Query all members concurrently. Members that time out count as unreachable."""
         list_error: TercetError | None = None
-        known = tuple(url for member in self._members for url in member.clientURLs)
         try:
-            endpoints = known or self._settings.endpoints
-            path = "/etcdserverpb.Cluster/MemberList"
-            response = self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
+            response = self._list_members()
             self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
             list_error = error
@@ -116,6 +114,24 @@ class StatusPoller:
                 return ClusterStatus((), error_message=_describe(failure), is_rejected=True)
         error_message = "" if list_error is None else _describe(list_error)
         return ClusterStatus(self._members, error_message=error_message, errors=errors)
+
+    def _list_members(self) -> rpc.MemberListResponse:
+        """Return the member list. Raises ``TercetError``.
+
+        A member that is cut off from its peers accepts the connection, but cannot complete a login. That says
+        nothing about the others, so each endpoint is the first one in turn.
+        """
+        known = tuple(url for member in self._members for url in member.clientURLs)
+        endpoints = known or self._settings.endpoints
+        path = "/etcdserverpb.Cluster/MemberList"
+        for _ in endpoints[1:]:
+            try:
+                return self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
+            except RequestTimedOut as error:
+                if self._login is None or isinstance(error.__cause__, Unreachable):  # all were dialed
+                    raise
+            endpoints = (*endpoints[1:], endpoints[0])
+        return self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
 
     def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | TercetError | None:
         """Return the member's status, the request's error, or None if the member has not started yet."""
