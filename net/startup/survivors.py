@@ -231,9 +231,11 @@ class Survey:
         for member_id, peer in sorted(self.running.items()):
             name = self.name_of(member_id)
             if peer.has_leader:
+                advice = f'Start {own_name} as usual, or follow the runbook "Replace a dead member"'
+                if own_id in peer.removed_ids:
+                    advice = f"{own_name} was removed: move its data aside, and add it as a new member"
                 raise RecoveryRejected(
-                    f"the cluster still has a quorum: {name} is running and has a leader. Start {own_name} "
-                    'as usual, or follow the runbook "Replace a dead member"'
+                    f"the cluster still has a quorum: {name} is running and has a leader. {advice}"
                 )
             if own_id in peer.removed_ids:
                 raise RecoveryRejected(f"{name} reports that {own_name} was removed. Recover {name} instead")

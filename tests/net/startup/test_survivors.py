@@ -123,7 +123,9 @@ def test_last_survivor_can_be_recovered_although_it_was_excluded() -> None:
         await reboot(sim, "n1")
         await reboot(sim, "n2")
         assert not sim.running("n2")
-        assert "still has a quorum" in await recover(sim, cluster, "n2")
+        output = await recover(sim, cluster, "n2")
+        assert "still has a quorum" in output
+        assert "n2 was removed" in output and "Start n2" not in output
         sim.crash("n1")
         assert "Warning: a snapshot may be better" in await recover(sim, cluster, "n2")
         await reboot(sim, "n2")
