@@ -36,7 +36,17 @@ def test_command_rejects_mistakes_and_recovers_the_newest_directory(
         revision = second.http("/v3/kv/put", {"key": "YQ==", "value": "Yg=="})["header"]["revision"]
         second.stop(signal.SIGKILL)
         third.stop(signal.SIGKILL)
-        shutil.rmtree(third.data_dir)
+        # Neither mistake may hide the newer data of n2, or lead to a snapshot.
+        assert_rejected("does not exist", first.data_dir, tmp_path / "mistyped")
+        wal_dir = Path(second.data_dir, "member", "wal")
+        separate_wal_dir = wal_dir.rename(tmp_path / "wal")
+        assert_rejected("--wal-dir", second.data_dir)
+        assert_rejected("--wal-dir", first.data_dir, second.data_dir)
+        status, output = recover(second.data_dir, "--wal-dir", separate_wal_dir, "--dry-run")
+        assert status == 0 and f"survivors: revision {revision}." in output
+        separate_wal_dir.rename(wal_dir)
+
+        shutil.rmtree(Path(third.data_dir, "member"))
         assert_rejected("restore a snapshot", third.data_dir)
         assert_rejected("2 of 3 voters have their data (n1, n2)", first.data_dir, second.data_dir)
         status, output = recover(first.data_dir, "--dry-run")

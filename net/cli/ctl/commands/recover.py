@@ -7,10 +7,12 @@ from contextlib import ExitStack
 
 from tercet.net.config import MemberConfig
 from tercet.net.dial import Dialer
+from tercet.net.startup.discovery_srv import has_log
 from tercet.net.startup.recovery_hints import describe
 from tercet.net.startup.survivors import RecoveryRejected, open_survivors
 from tercet.net.storage.wal import DirectoryLocked, StorageFailed
 from tercet.net.tls.settings import ClientTls
+from tercet.net.world import World
 
 from ..connect import world
 from ..context import Context
@@ -41,6 +43,8 @@ def recover(context: Context) -> None:
 async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls) -> None:
     host = world()
     try:
+        for config in configs:
+            _check_paths(host, config)
         with ExitStack() as resources:
             survey = await open_survivors(host, configs, resources)
             newest = survey.newest
@@ -66,6 +70,23 @@ async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls
         f"Recovered: {name} is now the only member. Start it on {newest.data_dir} with its usual settings, "
         "and add new members. Never start the other members on their old data.\n"
     )
+
+
+def _check_paths(host: World, config: MemberConfig) -> None:
+    """Reject a mistyped path or a missing ``--wal-dir``.
+
+    The survey would skip such a directory, and recover another one although its data may be older.
+    """
+    data_dir = config.data_dir
+    if_lost = "pass only the directories of other members, or restore a snapshot if none has data"
+    if not host.disk.exists(data_dir):
+        raise RecoveryRejected(f"{data_dir} does not exist. Correct the path. If the data is lost, {if_lost}")
+    has_backend = host.disk.exists(os.path.join(data_dir, "member", "backend"))
+    if has_backend and not has_log(host, config.wal_directory):
+        raise RecoveryRejected(
+            f"there is no WAL in {config.wal_directory}: specify its directory with --wal-dir, for one data "
+            f"directory at a time. If the WAL is lost, {if_lost}"
+        )
 
 
 def _write_lines(lines: list[str]) -> None:
