@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
@@ -11,13 +12,14 @@ from tercet.net.world import UserJob, World
 from .conftest import Machine
 
 
-@dataclass(frozen=True)
+@dataclass
 class Square:
     """A ``UserCall``."""
 
     number: int
     name: str = "square"
     attempt: str = ""
+    on_unawaited_error: Callable[[str, BaseException], None] | None = None
 
     def run(self) -> object:
         return self.number**2
