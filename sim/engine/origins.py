@@ -1,4 +1,4 @@
-"""Tell whose code a frame runs, by the name of its module.
+"""Determine whose code a frame runs, by the name of its module.
 
 This is the only module that lists packages for that purpose; ``tests/test_layout.py`` checks that. The
 functions take the ``__name__`` in a frame's globals, which can be missing or any object.

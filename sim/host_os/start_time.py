@@ -1,4 +1,4 @@
-"""What the clocks of a simulated test show at its start.
+"""The time that the clocks of a simulated test show at its start.
 
 Invariant: they are ahead of every real reading. A test's modules are imported, and its fixtures run, on the
 real clocks, so nothing that they compute lies in a run's future. The start is fixed, because a plan must

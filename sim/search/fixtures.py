@@ -35,7 +35,7 @@ _SKIP_EXCEPTIONS: Final = (pytest.skip.Exception, pytest.xfail.Exception, unitte
 
 
 class ItemChanges(NamedTuple):
-    """What a forked run has recorded in its pytest item, in picklable form."""
+    """The data that a forked run has recorded in its pytest item, in picklable form."""
 
     expected_failures: list[pytest.Mark]  # the marks ``xfail``
     properties: list[tuple[str, str]]  # from ``record_property``
@@ -98,7 +98,7 @@ class Fixtures:
     def tear_down(
         self, run_error: BaseException | None, checked_names: Collection[str] | None = None
     ) -> BaseException | None:
-        """End a run as pytest ends a test: tell the plugins its outcome, and tear the fixtures down.
+        """End a run as pytest ends a test: report its outcome to the plugins, and tear the fixtures down.
 
         Args:
             run_error: The error of the run itself, or None if it has passed.
@@ -182,7 +182,7 @@ class Fixtures:
     # -- forked runs ------------------------------------------------------------------------------
 
     @contextmanager
-    def refusing_lost_checks(self) -> Iterator[None]:
+    def rejecting_lost_checks(self) -> Iterator[None]:
         """Surround a forked run, which the teardown of a fixture with a wider scope cannot see.
 
         Raises:

@@ -516,7 +516,7 @@ class Runner:
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
-                with fixtures.refusing_lost_checks():
+                with fixtures.rejecting_lost_checks():
                     finished_run = self._run_with_fixtures(run, request.plan)
                 if finished_run.error is None:
                     fixtures.report_unraisable_errors()

@@ -76,7 +76,7 @@ class _SearchAborted(BaseException):
 
 
 class _Verdict(NamedTuple):
-    """What Hypothesis learns from the run of one plan."""
+    """The outcome of the run of one plan, for Hypothesis."""
 
     is_rejected: bool
     scores: dict[str, float]  # for ``hypothesis.target``, by label

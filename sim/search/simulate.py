@@ -332,7 +332,7 @@ class DecoratedTest:
                 raise stopped.with_traceback(None) from None
 
     def _apply_time_limit(self, runner: Runner) -> None:
-        """Tell the runner when to stop its runs.
+        """Set the time at which the runner stops its runs.
 
         Raises:
             TimeIsUp: This is a further example of ``@given``, for which no time is left.

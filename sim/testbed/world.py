@@ -391,7 +391,7 @@ class SimulatedWorld:
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated. Any other error becomes its cause.
             ServerError: A real server is not installed, cannot be started, or has exited.
-            Exception: Raised by the test, or by a program or a state machine when nobody was waiting for it.
+            Exception: Raised by the test, or by a program or a state machine that had no waiter.
         """
         if not self._is_generated:
             require_valid_schedule(self._schedule, seconds=self._limit)
@@ -562,7 +562,7 @@ class SimulatedWorld:
 
 
 class WorldControl:
-    """What a search needs from a world, beyond the API that ``SimulatedWorld`` offers to the test."""
+    """The operations on a world that a search needs, beyond the API that ``SimulatedWorld`` offers to the test."""
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world

@@ -1,4 +1,4 @@
-"""Fail a test for the exceptions that Python only logs, or keeps for a caller that never asks.
+"""Fail a test for the exceptions that Python only logs, or stores until a caller retrieves them.
 
 These are the exceptions of asyncio's tasks and callbacks, of the futures of ``concurrent.futures`` and their
 callbacks, of the handlers of ``socketserver``, and of finalizers. A real program goes on after them, and may
@@ -33,9 +33,9 @@ __all__ = [
 
 #: A peer causes these by closing its connection, which it may do at any time.
 _ERRORS_OF_CLOSED_CONNECTIONS: Final = (ConnectionError, EOFError)
-#: The attribute that marks a future whose program has asked for its outcome, or has given it up.
+#: The attribute that marks a future whose program has retrieved its outcome, or has given it up.
 _IS_OBSERVED: Final = "_tercet_is_observed"
-_UNAWAITED_TASK: Final = "an asyncio task that nobody has awaited"
+_UNAWAITED_TASK: Final = "an asyncio task that was never awaited"
 
 _real_asyncio_handler = asyncio.BaseEventLoop.default_exception_handler
 _real_server_handler = socketserver.BaseServer.handle_error
@@ -112,7 +112,7 @@ def report(source: str, error: BaseException | None) -> None:
     """Fail the test if an ignored exception of the calling process counts. None is no exception.
 
     Args:
-        source: What has raised it, such as "a finalizer".
+        source: The origin of the exception, such as "a finalizer".
     """
     if error is not None:
         with suppress(ProcessDied):  # the caller belongs to no process
@@ -122,7 +122,7 @@ def report(source: str, error: BaseException | None) -> None:
 
 
 def report_unretrieved() -> None:
-    """At the end of the test, report the exceptions of tasks and futures that nobody has asked for.
+    """At the end of the test, report the exceptions of tasks and futures that were never retrieved.
 
     asyncio logs such an exception only when the task is freed, which a server may never do.
     """
@@ -139,7 +139,7 @@ def report_unretrieved() -> None:
         # ``[future.result() for future in batch]`` raises the first error, and never retrieves the others.
         is_known = _kind(process, error) in kernel.singleton(_RetrievedErrors)
         if not is_known or _is_failed_assertion(only_leaf(error)):
-            _report_for(process, "a future whose result nobody has asked for", error)
+            _report_for(process, "a future whose result was never retrieved", error)
 
 
 def _unretrieved_error(future: asyncio.Future[Any]) -> BaseException | None:

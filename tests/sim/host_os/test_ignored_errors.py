@@ -1,4 +1,4 @@
-"""An error that nobody awaits fails the test, although a real program would only log it or retry."""
+"""An error that no caller awaits fails the test, although a real program would only log it or retry."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Raise = Callable[..., None]
 
 
 def raise_error(kind: type[BaseException], *_: object) -> None:
-    raise kind("nobody waits for this")
+    raise kind("no caller waits for this")
 
 
 async def call(function: Raise) -> None:
@@ -110,13 +110,13 @@ def destructor(fail: Raise) -> None:
 
 
 SOURCES = {
-    dropped_task: "an asyncio task that nobody has awaited",
-    kept_task: "an asyncio task that nobody has awaited",
-    kept_gathering: "an asyncio task that nobody has awaited",
-    kept_executor_call: "an asyncio task that nobody has awaited",
-    task_that_outlives_its_loop: "an asyncio task that nobody has awaited",
+    dropped_task: "an asyncio task that was never awaited",
+    kept_task: "an asyncio task that was never awaited",
+    kept_gathering: "an asyncio task that was never awaited",
+    kept_executor_call: "an asyncio task that was never awaited",
+    task_that_outlives_its_loop: "an asyncio task that was never awaited",
     loop_callback: "an asyncio callback",
-    dropped_future: "a future whose result nobody has asked for",
+    dropped_future: "a future whose result was never retrieved",
     future_callback: "the callback of a future",
     request_handler: "a request handler",
     destructor: "a finalizer",
@@ -138,7 +138,7 @@ def test_ignored_error_fails_the_test_until_a_fault_may_explain_it(program: Call
     with pytest.raises(KeyError) as caught:
         run(program, KeyError)
     assert caught.value.__notes__[0].startswith(f"{SOURCES[program]} on app raised this")
-    with pytest.raises(AssertionError, match="nobody waits"):
+    with pytest.raises(AssertionError, match="no caller waits"):
         run(program, AssertionError, has_fault=True)
     run(program, KeyError, has_fault=True)
     run(program, ConnectionResetError)
@@ -152,14 +152,14 @@ def test_neither_a_kill_nor_a_late_cancellation_hides_a_failed_assertion(is_kill
         program.kill()
         await trio.sleep(0.01)
 
-    with pytest.raises(AssertionError, match="nobody waits"):
+    with pytest.raises(AssertionError, match="no caller waits"):
         SimulatedWorld(1).run(partial(test, AssertionError))
     SimulatedWorld(1).run(partial(test, KeyError))
 
 
 @pytest.mark.parametrize("program", [kept_task, dropped_future])
 def test_failure_of_pytest_counts_as_a_failed_assertion(program: Callable[[Raise], None]) -> None:
-    with pytest.raises(pytest.fail.Exception, match="nobody waits"):
+    with pytest.raises(pytest.fail.Exception, match="no caller waits"):
         run(program, pytest.fail.Exception, has_fault=True)
 
 
@@ -174,7 +174,7 @@ def test_first_error_of_a_batch_stands_for_the_others_of_its_kind() -> None:
     run(partial(program, None), KeyError)
     with pytest.raises(KeyError, match="another function"):
         run(partial(program, lambda: dict[str, int]()["another function"]), KeyError)
-    with pytest.raises(AssertionError, match="nobody waits"):
+    with pytest.raises(AssertionError, match="no caller waits"):
         run(partial(program, None), AssertionError)
 
 
