@@ -562,7 +562,7 @@ class SimulatedWorld:
 
 
 class WorldControl:
-    """The operations on a world that a search needs, beyond the API that ``SimulatedWorld`` offers to the test."""
+    """The operations on a world that a search needs, beyond those that ``SimulatedWorld`` offers."""
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
