@@ -98,5 +98,11 @@ def test_poller_logs_in_at_another_member_if_the_first_is_cut_off() -> None:
 
         local.cut(isolated)
         settings = Settings((local.endpoint(isolated), *others), 1.0, None, ("root", "secret"))
+
+        def first_poll() -> top.ClusterStatus | None:
+            status = top.StatusPoller(settings).poll()
+            return status if status.health().accepts_writes else None
+
         # Each attempt is a first poll, as with --once. Only a busy machine needs more than one.
-        wait_until("a first poll lists the members", lambda: top.StatusPoller(settings).poll().members)
+        status = wait_until("a first poll finds the quorum", first_poll)
+        assert "tercetutl recover" not in " ".join(status.errors.values())

@@ -29,6 +29,7 @@ from tercet.net.client.rpc.errors import RequestTimedOut, Unreachable
 from tercet.net.client.rpc.identity import LOCAL_FALLBACKS, ClusterIdentity
 from tercet.net.client.rpc.retry import wants_token
 from tercet.net.common.cluster_health import Health, State, assess
+from tercet.net.common.quorum_advice import LOST_QUORUM_ADVICE
 from tercet.net.tls.settings import ClientTls
 
 from .blocking_client import BlockingClient
@@ -101,7 +102,7 @@ class StatusPoller:
             if isinstance(result, rpc.StatusResponse):
                 states[member.ID] = result
             else:
-                errors[member.ID] = "it has not started yet" if result is None else _describe(result)
+                errors[member.ID] = _describe_member_error(result)
         writes = self._rate(states)
         if states:
             responding = [member for member in self._members if member.ID in states]
@@ -196,6 +197,15 @@ def _describe(error: TercetError) -> str:
     if isinstance(error, RpcError) and error.message == USER_EMPTY.message:
         return "authentication is enabled: pass --user, or a user's certificate with --cert and --key"
     return with_advice(cause_of(error)) or error_text(error)
+
+
+def _describe_member_error(error: TercetError | None) -> str:
+    """Return why one member has no status. None means that it has not started."""
+    if error is None:
+        return "it has not started yet"
+    description = _describe(error)
+    # One member may be cut off from a working cluster. Only the summary can say that the quorum is lost.
+    return "the request timed out" if LOST_QUORUM_ADVICE in description else description
 
 
 def _read_login(user: str, password: str) -> tuple[str, str] | None:
