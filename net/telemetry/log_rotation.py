@@ -91,9 +91,10 @@ class RotatingFile:
         if not self._is_regular:
             return
         with contextlib.suppress(OSError):  # another user owns it
-            os.fchmod(self._descriptor, 0o600)
+            os.chmod(self._path, 0o600)
         with contextlib.suppress(OSError), open(self._path, "rb") as file:
-            if self._size and os.pread(file.fileno(), 1, self._size - 1) != b"\n":
+            file.seek(max(self._size - 1, 0))
+            if file.read(1) not in (b"", b"\n"):
                 self.write_whole(b"\n")
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from os import close, listdir, pread, read  # a test may have mocked the names in ``os`` and ``time``
+from os import close, listdir, lseek, read  # a test may have mocked the names in ``os`` and ``time``
 from os import open as open_descriptor
 from threading import get_native_id
 from time import monotonic, sleep
@@ -304,7 +304,8 @@ def _innermost_library(stack_pointer: int) -> str | None:
         if not _RUNTIME_FILES.match(name):
             code_ranges.append((range(int(start, 16), int(end, 16)), name))
     with _opened("/proc/self/mem") as memory:
-        stack = pread(memory, _STACK_BYTES_MAX, stack_pointer & ~7)
+        lseek(memory, stack_pointer & ~7, os.SEEK_SET)
+        stack = read(memory, _STACK_BYTES_MAX)
     for (word,) in struct.iter_unpack("P", stack):
         for addresses, name in code_ranges:
             if word in addresses:

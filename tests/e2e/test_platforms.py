@@ -64,7 +64,14 @@ ALLOWED = {
 }
 #: These simulate calls that no program can make on Windows, such as ``sendfile`` and ``waitid``.
 ALLOWED |= {
-    "sim/host_os/stand_ins.py: os.wait4",
+    *(
+        f"sim/host_os/stand_ins.py: os.{name}"
+        for name in ("wait4", "PRIO_PROCESS", "getpriority", "setpriority")
+    ),
+    *(
+        f"sim/host_os/process/limits.py: {name}"
+        for name in ("os.geteuid", "os.getgid", "os.getuid", "resource")
+    ),
     "sim/host_os/process/family.py: os.getuid",
     "sim/host_os/process/family.py: os.waitid_result",
     "sim/host_os/io/descriptors.py: os.pread",
@@ -75,6 +82,8 @@ ALLOWED |= {
 ALLOWED |= {
     "sim/host_os/commands/output.py: os.open",
     "sim/host_os/fs/procfs.py: /proc",
+    "sim/host_os/native_threads.py: /proc",
+    "sim/host_os/native_threads.py: os.open",
     "sim/search/fork_server.py: /proc",
 }
 #: Simulated servers raise an error on other systems before these modules run.

@@ -11,6 +11,10 @@ import importlib
 import json
 import os
 
+# A simulated command has the test's path, but not its environment. ``site`` ignores this error.
+if "OTHER_PLATFORM" not in os.environ:
+    raise ModuleNotFoundError(name="sitecustomize")
+
 SETTINGS = json.loads(os.environ["OTHER_PLATFORM"])
 MISSING = frozenset(SETTINGS["missing"])
 F_FULLFSYNC = 51
