@@ -94,6 +94,8 @@ def _frozen_heap() -> Iterator[None]:
     try:
         yield
     finally:
+        # Otherwise the next search would freeze this one's garbage, and a session would grow without bound.
+        gc.collect()
         gc.unfreeze()
 
 

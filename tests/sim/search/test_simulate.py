@@ -7,6 +7,7 @@ import re
 import shlex
 import time
 from pathlib import Path
+from weakref import WeakSet
 
 import pytest
 import trio
@@ -383,3 +384,15 @@ def test_outcome_of_a_plan_does_not_depend_on_the_plans_before_it() -> None:
         with pytest.raises(KeyError):
             test(TestPlan(seed=2, schedule=schedule))
     assert len(ran) == 4
+
+
+def test_search_frees_the_worlds_of_its_runs() -> None:
+    worlds: WeakSet[tercet.SimulatedWorld] = WeakSet()
+
+    @settings(max_examples=3, database=None)
+    @tercet.simulate(clients=1)
+    async def test(world: tercet.SimulatedWorld) -> None:
+        worlds.add(world)
+
+    test()
+    assert len(worlds) <= 1  # the first run is older than the search
