@@ -30,4 +30,8 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
-    assert differences(recorded, group) == {}
+    different = differences(recorded, group)
+    if group == "c3_misc":  # etcdctl waits forever for a member that is down, but every wait of a backup ends
+        _, outcome = different.pop("c3_misc/refused-snapshot")
+        assert (outcome["exit"], outcome["stderr"]) == (5, "Error: context deadline exceeded\n")
+    assert different == {}

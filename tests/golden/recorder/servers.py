@@ -58,7 +58,9 @@ class Cluster:
                     ep, context = f"127.0.0.1:{self.base + 10 * i}", self.tls()
                     _, _, health = simple_http(ep, "GET", "/health", context=context)
                     _, _, version = simple_http(ep, "GET", "/version", context=context)
-                    if b'"true"' in health and b"not_decided" not in version:
+                    # A new etcd 3.7 reports this storage version until its monitor has run.
+                    has_versions = b"not_decided" not in version and b'"storage":"3.5' not in version
+                    if b'"true"' in health and has_versions:
                         break
                 except OSError:
                     pass
