@@ -115,8 +115,8 @@ class Harness:
         return {name: dict(rows) for name, rows in self.member.custom.groups.items() if name[0] != "*"}
 
 
-def world_for_broken_class(members: int, machine: type[Any]) -> SimulatedWorld:
+def world_for_broken_class(members: int, machine: type[Any], seed: int = 1) -> SimulatedWorld:
     """Return a world in which a member only logs the exception of an upgrade, as a real one does."""
-    world = SimulatedWorld(1, members=members, machines=[machine])
+    world = SimulatedWorld(seed, members=members, machines=[machine])
     world._sim.on_unawaited_error = None
     return world

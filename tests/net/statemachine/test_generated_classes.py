@@ -28,7 +28,7 @@ import tercet
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 
-from .harness import Harness
+from .harness import Harness, world_for_broken_class
 
 
 class Level(IntEnum):
@@ -296,4 +296,4 @@ def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Relea
                 await trio.sleep(0.013)
 
     assert definition_of(found[0].machine).name == "generated"
-    tercet.SimulatedWorld(seed, members=3, machines=[found[0].machine]).run(test)
+    world_for_broken_class(3, found[0].machine, seed).run(test)
