@@ -28,6 +28,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
+from importlib.metadata import MetadataPathFinder
 from types import ModuleType
 from typing import Any, Final
 
@@ -151,6 +152,9 @@ class Switcher(trio.abc.Instrument):
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
         _hide_shared_process_pool(interpreter)
         interpreter.overrides[Attribute(sys, "tracebacklimit")] = MISSING
+        # The backport ``importlib_metadata`` deletes this method, and adds a finder to its own process only.
+        find_distributions = staticmethod(MetadataPathFinder.find_distributions)
+        interpreter.overrides[Attribute(PathFinder, "find_distributions")] = find_distributions
         self._interpreters[process] = interpreter
         self.activate(interpreter)
 

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import zipapp
+from importlib.machinery import PathFinder
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -397,3 +398,16 @@ def test_cached_password_hashes_are_those_of_hashlib(tmp_path: Path) -> None:
     write(tmp_path, app=source)
     real = subprocess.check_output([sys.executable, "app.py"], cwd=tmp_path, text=True)
     assert run_side_by_side(tmp_path, "python app.py") == [real.strip()]
+
+
+def test_commands_find_packages_after_the_backport_of_importlib_metadata_is_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backport removes this method, and adds its own finder to ``sys.meta_path``."""
+    monkeypatch.delattr(PathFinder, "find_distributions", raising=False)
+    write(
+        tmp_path,
+        remover="import sys; del sys.meta_path[-1].find_distributions",
+        reader="import importlib.metadata, time; time.sleep(1); print(importlib.metadata.version('trio'))",
+    )
+    assert run_side_by_side(tmp_path, "python remover.py", "python reader.py") == ["", trio.__version__]
