@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from tercet.net.config import AUDIT_LOG_ROTATION
+from tercet.net.real.log_file import RealLogFile
 from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.real.watchdog import Watchdog
 from tercet.net.real.world import real_world
@@ -37,6 +39,7 @@ class Machine:
 def _run_real(folder: Path, body: Body) -> None:
     async def main() -> None:
         world = real_world("real", seed=1, log_level="fatal", environment={})
+        world = replace(world, open_log=lambda _, path: RealLogFile(path, AUDIT_LOG_ROTATION))
         if hasattr(os, "register_at_fork"):  # Windows runs no state machines
             world = replace(world, user_code=ThreadedUserCode(folder / "attempts", Watchdog(60, exits=False)))
         with trio.fail_after(60):

@@ -19,12 +19,14 @@ from .conftest import Body, Machine
 
 #: The callers of a ``World`` implement these protocols; the host does not.
 _NOT_OF_THE_HOST = (interfaces.Receiver, interfaces.UserCall)
+#: Only real hosts implement this, so there is nothing to compare. Its test uses a real receiver of spans.
+_ONLY_REAL = (interfaces.SpanExporter,)
 _INTERFACES = [
     value
     for value in vars(interfaces).values()
     if getattr(value, "_is_protocol", False)
     and value.__module__ == interfaces.__name__
-    and value not in _NOT_OF_THE_HOST
+    and value not in (*_NOT_OF_THE_HOST, *_ONLY_REAL)
 ]
 
 
@@ -76,6 +78,7 @@ def test_every_method_of_the_world_has_a_contract_test() -> None:
                 if interface in _INTERFACES
             }
             recorders["new_waker"] = lambda: _Recorder(world.new_waker(), interfaces.IoWaker, used)
+            recorders["open_log"] = lambda *args: _Recorder(world.open_log(*args), interfaces.LogFile, used)
             return body(replace(world, **recorders))
 
         run_in_world(recorded, seed=11)
