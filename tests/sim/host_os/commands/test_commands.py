@@ -407,7 +407,7 @@ def test_commands_find_packages_after_the_backport_of_importlib_metadata_is_impo
     monkeypatch.delattr(PathFinder, "find_distributions", raising=False)
     write(
         tmp_path,
-        remover="import sys; del sys.meta_path[-1].find_distributions",
+        remover="from importlib.machinery import PathFinder; del PathFinder.find_distributions",
         reader="import importlib.metadata, time; time.sleep(1); print(importlib.metadata.version('trio'))",
     )
     assert run_side_by_side(tmp_path, "python remover.py", "python reader.py") == ["", trio.__version__]
