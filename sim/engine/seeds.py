@@ -33,6 +33,7 @@ _NURSERY_END = "_nested_child_finished"
 
 Shuffle: TypeAlias = Callable[[MutableSequence[Any]], None]
 _checked = False
+_UNSEEDED = random.Random()
 
 
 class SchedulerChanged(RuntimeError):
@@ -123,6 +124,10 @@ class _Order(random.Random):
         if len(x) > 1 and get_ident() == self.thread:
             super().shuffle(x)
 
+    def uniform(self, a: float, b: float) -> float:
+        # A Trio loop that starts with the system's clock draws its offset from this generator.
+        return _UNSEEDED.uniform(a, b)
+
 
 class _HookedOrder(random.Random):
     def __init__(self, order: _Order, scheduler_hook: SchedulerHook) -> None:
@@ -187,6 +192,6 @@ def _sample_order(text: str) -> list[int]:
             await trio.lowlevel.checkpoint()
             event.set()
 
-    with _seeded(random.Random(text)):
+    with _seeded(_Order(text)):
         trio.run(main, instruments=[_WithoutSignalWakeups()])
     return order

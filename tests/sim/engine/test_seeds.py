@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import signal
+import threading
 
 import pytest
 import trio
@@ -72,3 +73,22 @@ def test_a_signal_does_not_change_the_order_in_the_self_test(monkeypatch: pytest
         assert seeds._sample_order("text") == quiet
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+
+def test_loop_of_another_thread_does_not_change_the_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    quiet = seeds._sample_order("text")
+    checkpoint = trio.lowlevel.checkpoint
+
+    async def run_two_tasks() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(checkpoint)
+            nursery.start_soon(checkpoint)
+
+    async def run_other_loop_and_checkpoint() -> None:
+        thread = threading.Thread(target=trio.run, args=(run_two_tasks,))
+        thread.start()
+        thread.join()
+        await checkpoint()
+
+    monkeypatch.setattr(trio.lowlevel, "checkpoint", run_other_loop_and_checkpoint)
+    assert seeds._sample_order("text") == quiet
