@@ -39,8 +39,6 @@ IDLE_PROCESSES = {
     "multiprocessing.resource_tracker": "multiprocessing starts one, which ends with its parent",
     "multiprocessing.forkserver": "multiprocessing starts one, which ends with its parent",
 }
-#: Fixtures that keep threads and processes for the whole session, with the reasons. Their tests are exempt.
-SESSION_FIXTURES = {"tercet_spare_cluster": "it keeps a running cluster for the next test"}
 #: Fixtures with module scope that start nothing, and so do not delay the check.
 _INERT_FIXTURES = {"_freeze_earlier_objects"}
 
@@ -123,7 +121,7 @@ class LeakCheck:
         self._unchecked = []
         self._has_shared_fixture = False
         yield
-        if not any(map(_is_exempt, tests)):
+        if not any(test.get_closest_marker("leaks") for test in tests):
             self._check(item, tests)
 
     def _check(self, item: pytest.Item, tests: list[pytest.Item]) -> None:
@@ -154,8 +152,3 @@ class LeakCheck:
             if command and not any(part in command for part in IDLE_PROCESSES):
                 leftovers.append(f"process {pid}: {command[:200]}")
         return leftovers
-
-
-def _is_exempt(test: pytest.Item) -> bool:
-    fixtures = getattr(test, "fixturenames", ())
-    return bool(test.get_closest_marker("leaks")) or any(name in SESSION_FIXTURES for name in fixtures)

@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
+
 import pytest
 import trio
 
 import tercet
+from tercet.jepsen_like.testing.local_cluster import SpareCluster
+
+
+@pytest.fixture(scope="module")
+def tercet_spare_cluster() -> Iterator[SpareCluster]:
+    """Like the plugin's fixture, but its members do not use CPU time for the rest of the session."""
+    with closing(SpareCluster()) as spare:
+        yield spare
 
 
 async def put(cluster: tercet.LocalCluster, excluded: str) -> int:
