@@ -144,6 +144,7 @@ def test_each_host_has_its_own_name_and_process_id() -> None:
 
 
 async def future() -> None:
+    asyncio.set_event_loop(None)  # otherwise Python 3.12 and 3.13 create a loop, with a warning
     await asyncio.Future()
 
 
