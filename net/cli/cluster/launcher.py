@@ -181,12 +181,15 @@ class Launcher:
         return (await self._settled_health(started)).summary
 
     async def _settled_health(self, started: str = "") -> Health:
-        """Return the health once no election is due and the member ``started`` counts, or after a timeout."""
+        """Return the health once no election is due and ``started`` has joined, or after a timeout."""
         deadline = trio.current_time() + SETTLE_SECONDS
         while True:
             health = await self._health()
-            started_ids = [row["id"] for row in self._listed if row.get("name", "") in (started, "")]
-            is_joining = started and any(health.problems.get(member_id) for member_id in started_ids)
+            # While a started member connects to another follower, either of the two may be the one that
+            # does not count. A new member has no name yet.
+            running = {"", *(name for name, member in self.members.items() if member.is_running())}
+            running_ids = [row["id"] for row in self._listed if row.get("name", "") in running]
+            is_joining = started and any(health.problems.get(member_id) for member_id in running_ids)
             is_electing = health.state in (State.NO_LEADER, State.OUT_OF_REACH)
             if not (is_electing or (is_joining and health.leader)) or trio.current_time() > deadline:
                 return health
