@@ -341,7 +341,8 @@ class SimulatedWorld:
 
         Call it after the workload, because ``simulate`` places its faults in the time before this call.
         Crashed hosts have then been restarted, but their programs may need time to recover, and TCP may take
-        3 s to retransmit. This does not wait for a fault that the test heals itself, such as that of ``cut``.
+        as long as the fault has lasted to retransmit, up to 120 s. This does not wait for a fault that the
+        test heals itself, such as that of ``cut``.
         """
         await self._nemesis.wait_until_healed()
 
