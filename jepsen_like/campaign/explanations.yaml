@@ -120,7 +120,7 @@ properties:
     - A member that falls behind must stop accepting entries, so that its log and its send queues stay within their limits.
   true health:
     - The reported health was false
-    - A cluster that is said to tolerate N failures must accept writes after the loss of any N voters, and one that is said to be unavailable must accept none.
+    - A cluster that is reported to tolerate N failures must accept writes after the loss of any N voters, and one that is reported as unavailable must accept none.
   no quorum defragments:
     - A quorum defragmented at once
     - A copy competes with the WAL for the disk, so members must defragment one after another.

@@ -14,7 +14,7 @@ WARNING_INTERVAL: Final = 30.0  # Fixed: it only limits the size of the log.
 
 
 class RepeatedWarning:
-    """Logs ``message`` at once, and then at most once in each ``WARNING_INTERVAL``.
+    """Logs ``message`` immediately, and then at most once in each ``WARNING_INTERVAL``.
 
     The field ``suppressed`` of a line counts the occurrences that were not logged since the previous one.
     """

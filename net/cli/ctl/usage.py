@@ -27,7 +27,7 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
     """Return the usage line, subcommands and flags of the last command in ``path``."""
     command, is_root = path[-1], len(path) == 1
     program_name = path[0].name.replace("etcd", "tercet") if command.is_ours else path[0].name
-    names = [program_name, *(one.name for one in path[1:])]
+    names = [program_name, *(ancestor.name for ancestor in path[1:])]
     if command.children:
         use = [*names, "[command]"]
     else:
@@ -35,7 +35,8 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
     width = max([_NAME_WIDTH, *(len(one.name) for one in command.visible())])
     listed = {one.name: f"  {one.name:{width}} {one.short}\n" for one in command.visible()}
     sections = {"Usage:": f"  {' '.join(use)}\n"}
-    extensions = "".join(f"  {one.name:{width}} {one.short}\n" for one in command.children if one.is_ours)
+    own_commands = [child for child in command.children if child.is_ours]
+    extensions = "".join(f"  {child.name:{width}} {child.short}\n" for child in own_commands)
     if is_root and program.groups:
         sections |= {
             title: "".join(map(listed.__getitem__, group.split())) for title, group in program.groups

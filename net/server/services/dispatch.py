@@ -142,7 +142,7 @@ class Dispatcher:
             status = status_of(self._probe, error)
             raise status.with_traceback(None) from None
         finally:
-            if status is not None:  # the audit log says that a download has failed, even if it had begun
+            if status is not None:  # the audit log records a failed download, even if it had begun
                 record.is_audited = False
             self._recorder.end(record, status)
 

@@ -135,7 +135,7 @@ def _call_in_native_thread(state: _FileState, method: str, *args: Any) -> Any:
     """
     file = state.description
     if method == "write" and file.is_command_output:
-        context = Context()  # tells the timeline whose output this is
+        context = Context()  # identifies the process of this output for the timeline
         context.run(CURRENT_PROCESS.set, state.process)
         return context.run(file.write, bytes(args[0]))
     if not isinstance(file, OpenFile) or method in ("write", "truncate"):

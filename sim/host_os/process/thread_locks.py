@@ -663,7 +663,7 @@ def _classify_call(caller: FrameType | None) -> _CallKind:
 
 
 def _note_if_native(subject: Any, method: str) -> None:
-    """Tell the run if a thread of C code has made a lock or queue ready, which wakes no simulated thread."""
+    """Report that a thread of C code has made a lock or queue ready, which wakes no simulated thread."""
     table = _table
     if table is not None and not is_guarded_thread() and is_native_thread():
         table.kernel.native_threads.note_release(subject, method)
