@@ -425,7 +425,7 @@ class _Patches:
         distinct_classes = dict.fromkeys([*self._stably_hashed_classes, *self._search_result.classes])
         for kind in distinct_classes:
             yield _Attribute(kind, "__hash__", hashes.numbered_hash)
-            yield _Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"]))
+            yield _Attribute(kind, "__init__", hashes.NumberingInit(vars(kind)["__init__"]))
 
     def _stand_in_changes(self) -> list[_Attribute]:
         """Return the replacement of each function and class, and a new value for each replaced variable."""

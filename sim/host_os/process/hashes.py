@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Callable, Iterable
-from functools import partial, wraps
+from functools import partial, update_wrapper
 from itertools import count
+from types import MethodType
 from typing import Any
 from zlib import crc32
 
@@ -27,7 +28,8 @@ from . import ignored_errors
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "AssignedHash", "Future", "Task", "as_completed", "can_number", "next_hash", "numbered_hash", "numbering",
+    "AssignedHash", "Future", "NumberingInit", "Task", "as_completed", "can_number", "next_hash",
+    "numbered_hash",
 ]  # fmt: skip
 
 
@@ -112,16 +114,32 @@ def can_number(kind: Any) -> bool:
     return has_own_python_init and supports_weak_references
 
 
-def numbering(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Wrap an ``__init__`` method, so that the objects that a run creates get deterministic hashes."""
+class NumberingInit:
+    """Wraps an ``__init__`` method, so that the objects that a run creates get deterministic hashes.
 
-    @wraps(initialize)
-    def __init__(self: object, /, *args: Any, **options: Any) -> None:
+    It has the type and the attributes of that method. A wrapper function would have its own ``__code__``,
+    from which SQLAlchemy and ``inspect.getfullargspec`` would conclude that the class has no named parameter.
+    """
+
+    __wrapped__: Callable[..., None]
+
+    def __init__(self, initialize: Callable[..., None]) -> None:
+        update_wrapper(self, initialize)
+
+    def __call__(self, instance: object, /, *args: Any, **options: Any) -> None:
         if is_guarded_thread():  # the caller is inside a simulation
-            _assign_hash(self)
-        initialize(self, *args, **options)
+            _assign_hash(instance)
+        self.__wrapped__(instance, *args, **options)
 
-    return __init__
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., None]:
+        return self if instance is None else MethodType(self, instance)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return self.__wrapped__.__class__
 
 
 class Future(asyncio.Future[Any]):

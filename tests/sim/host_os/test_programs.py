@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import gc
 import http.server
+import inspect
 import logging
 import os
 import queue
@@ -256,6 +257,21 @@ def test_sets_of_tasks_and_objects_have_the_same_order_in_every_run() -> None:
     garbage = [Peer(n) for n in range(1001)]
     assert run(lambda: asyncio.run(main()))[0] == first, len(garbage)
     assert run(lambda: next(iter(earlier)) in earlier)[0]
+
+
+def test_constructor_has_its_own_parameters_in_a_run() -> None:
+    # SQLAlchemy reads the code object to choose the arguments of a pool, or to copy a column type.
+    def describe() -> list[object]:
+        constructor = vars(Peer)["__init__"]
+        return [
+            inspect.isfunction(constructor),
+            constructor.__code__.co_varnames,
+            inspect.getfullargspec(Peer.__init__),
+            inspect.signature(Peer),
+            inspect.signature(Peer(1).__init__),
+        ]
+
+    assert run(describe)[0] == describe()
 
 
 async def spin_on_asyncio(done: Callable[[], bool]) -> None:
