@@ -58,6 +58,22 @@ _NAMED = 0.6  # probability that a generated fault of these kinds names a failpo
 _WITH_DNS = 0.25  # probability that a schedule of other faults also gets DNS faults
 #: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
 _FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
+#: Excluding a key also excludes these kinds, because a program could not tell them from it.
+_VARIANTS = {
+    "pause": ("pause-at-step", "long-pause"),
+    "kill": ("kill-process", "new-address", "stale-dns"),
+    "power-cut": (
+        "power-cut-all",
+        "crash-at-disk",
+        "crash-in-sync",
+        "torn-write",
+        "crash-at-point",
+        "crash-at-rare-point",
+        "crash-at-network",
+    ),
+    "partition": ("cut-link",),
+    "loss": ("loss-all",),
+}
 
 Schedule: TypeAlias = tuple[Fault, ...]
 
@@ -97,32 +113,62 @@ def has_trait(fault: Fault, traits: Trait) -> bool:
 
 
 def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> tuple[str, ...]:
-    """Parse ``all``, ``none``, or a comma-separated list of kinds and families into a tuple of kinds.
+    """Parse ``none``, or a comma-separated list of ``all``, kinds and families, into a tuple of kinds.
 
     The environment determines the result for ``all``. With programs, ``disk-errors`` and ``disk-full`` also
     select the kinds that fail single calls with the same errors.
 
+    A minus sign excludes a kind or a family, as in ``all,-pause``, wherever it stands in the list. It also
+    excludes the kinds that have the same effect at another moment or on other targets, such as
+    ``pause-at-step``.
+
     Raises:
-        ValueError: A name is unknown. The message lists the valid names.
+        ValueError: A name is unknown, or the list has only exclusions. The message says what is valid.
     """
     if text == "none":
         return ()
-    if text == "all":
-        needs = {name: needs_of(kind) for name, kind in KINDS.items()}
-        return tuple(name for name, needed in needs.items() if needed is not None and needed in environment)
-    chosen: dict[str, None] = {}
+    selected: list[str] = []
+    excluded: list[str] = []
     for part in (word.strip() for word in text.split(",")):
-        found = [name for name, kind in KINDS.items() if part in (name, kind.family)]
-        if not found and part in KINDS:
-            found = [part]
-        if not found:
-            families = dict.fromkeys(kind.family for kind in KINDS.values())
-            raise ValueError(unknown_name_message("fault", part, (*families, *KINDS)))
-        chosen |= dict.fromkeys(found)
+        if part.startswith("-"):
+            excluded += _kinds_named(part.removeprefix("-"))
+        elif part == "all":
+            selected += _all_kinds(environment)
+        else:
+            selected += _kinds_named(part)
+    if excluded and not selected:
+        raise ValueError(f"the faults {text!r} only exclude kinds; to keep all others, write 'all,{text}'")
     if Environment.PROGRAMS in environment:
-        for name in list(chosen):
-            chosen |= dict.fromkeys(_FOR_PROGRAMS.get(name, ()))
-    return tuple(chosen)
+        selected = _with_related_kinds(selected, _FOR_PROGRAMS)
+        excluded = _with_related_kinds(excluded, _FOR_PROGRAMS)
+    excluded = _with_related_kinds(excluded, _VARIANTS)
+    # "crash-at-point:NAME" is excluded together with "crash-at-point".
+    return tuple(name for name in selected if name not in excluded and name.partition(":")[0] not in excluded)
+
+
+def _all_kinds(environment: Environment) -> list[str]:
+    """Return the kinds that "all" selects."""
+    needs = {name: needs_of(kind) for name, kind in KINDS.items()}
+    return [name for name, needed in needs.items() if needed is not None and needed in environment]
+
+
+def _kinds_named(word: str) -> list[str]:
+    """Return the kind and the members of the family that have this name, or raise ``ValueError``."""
+    names = [name for name, kind in KINDS.items() if word in (name, kind.family)]
+    if names:
+        return names
+    if word in KINDS:  # it has the suffix of a failpoint
+        return [word]
+    families = dict.fromkeys(kind.family for kind in KINDS.values())
+    raise ValueError(unknown_name_message("fault", word, (*families, *KINDS)))
+
+
+def _with_related_kinds(names: list[str], related: Mapping[str, tuple[str, ...]]) -> list[str]:
+    """Return the names, followed by the kinds that ``related`` lists for them, without repetitions."""
+    extended = list(names)
+    for name in names:
+        extended += related.get(name, ())
+    return list(dict.fromkeys(extended))
 
 
 def require_campaign_kinds(kinds: Iterable[str]) -> None:

@@ -11,7 +11,7 @@ from .hosts import Hosts
 from .kind import Fault
 from .operator import Job
 
-__all__ = ["FaultContext", "Heal", "cut", "others"]
+__all__ = ["FaultContext", "Heal", "affected_hosts", "cut", "others"]
 
 Heal: TypeAlias = Callable[[], None]
 HostsT_co = TypeVar("HostsT_co", bound=Hosts, covariant=True)
@@ -30,6 +30,10 @@ class FaultContext(Protocol[HostsT_co]):
     @property
     def nodes(self) -> tuple[str, ...]:
         """The hosts that faults may target."""
+
+    @property
+    def exempt_hosts(self) -> frozenset[str]:
+        """A fault affects these hosts, their links and their lookups only if it has them as targets."""
 
     @property
     def overrides(self) -> Overrides:
@@ -55,6 +59,11 @@ class FaultContext(Protocol[HostsT_co]):
 def others(context: FaultContext[Hosts], names: tuple[str, ...]) -> list[str]:
     """Return the hosts that faults may target, excluding ``names``."""
     return [name for name in context.nodes if name not in names]
+
+
+def affected_hosts(context: FaultContext[Hosts]) -> list[str]:
+    """Return all hosts, including clients, except the exempt ones."""
+    return [name for name in context.sim.hosts if name not in context.exempt_hosts]
 
 
 def cut(links: list[Link]) -> Heal:

@@ -14,7 +14,7 @@ from ..engine.engine import SECOND
 from ..world.link import Link, MessageFault
 from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
-from .context import FaultContext, Heal, cut, others
+from .context import FaultContext, Heal, affected_hosts, cut, others
 from .hosts import Hosts
 from .kind import (
     DNS,
@@ -133,7 +133,7 @@ def _bandwidth(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 @fault_kind("clog", "clog", "one", Trait.REAL)
 def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Hold traffic to the host, then deliver it in a burst."""
-    links = context.sim.network.links(list(context.sim.hosts), targets)
+    links = context.sim.network.links(affected_hosts(context), targets)
     for link in links:
         link.clogged += 1
 
@@ -215,7 +215,7 @@ def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str
 @fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80))
 def _tcp_split(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Split deliveries into two parts, 50 us apart."""
-    hosts = list(context.sim.hosts)
+    hosts = affected_hosts(context)
     links = context.sim.network.links(hosts, hosts)
     return _set_on_links(context, links, "split_rate", fault.amount / 100)
 
@@ -225,7 +225,7 @@ def _reset(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...])
     """Reset all connections of the host."""
     sim = context.sim
     host = sim.host(targets[0])
-    count = sum(sim.network.reset_between(host, other) for other in list(sim.hosts.values()))
+    count = sum(sim.network.reset_between(host, sim.host(other)) for other in affected_hosts(context))
     return _noop if count else None
 
 
@@ -234,7 +234,7 @@ def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
     """Drop the host's connections without notifying the other ends."""
     sim = context.sim
     host = sim.host(targets[0])
-    count = sum(sim.network.half_open_between(host, other) for other in list(sim.hosts.values()))
+    count = sum(sim.network.half_open_between(host, sim.host(other)) for other in affected_hosts(context))
     return _noop if count else None
 
 
@@ -719,13 +719,13 @@ def _slow_link(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 @fault_kind("slow-sender", "link", "one", Trait.TESTBED | Trait.ON_SEND, unit="ms", amounts=(1, 4000))
 def _slow_sender(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay everything that the host sends. If this starts within a broadcast, only some copies are late."""
-    return _add_latency(context.sim.network.links(targets, context.sim.hosts), fault)
+    return _add_latency(context.sim.network.links(targets, affected_hosts(context)), fault)
 
 
 @fault_kind("loss-all", "link", "all", Trait.TESTBED, unit="%", amounts=(10, 40))
 def _loss_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Like ``loss``, on all links. A datagram is dropped."""
-    hosts = context.sim.hosts
+    hosts = affected_hosts(context)
     return _set_on_links(context, context.sim.network.links(hosts, hosts), "loss", fault.amount / 100)
 
 
@@ -804,20 +804,20 @@ def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 )  # fmt: skip
 def _slow_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay every forward and reverse lookup, including those of clients."""
-    return context.overrides.put(context.sim.network.names, "delay", fault.amount / 1000, 0.0)
+    return _change_dns(context, context.sim.network.names, "delay", fault.amount / 1000, 0.0)
 
 
 @fault_kind("dns-outage", DNS, "all", Trait.LOCAL)
 def _dns_outage(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Fail every lookup with EAI_AGAIN, including those of clients."""
-    return context.overrides.put(context.sim.network.names, "is_down", True, False)
+    return _change_dns(context, context.sim.network.names, "is_down", True, False)
 
 
 @fault_kind("no-record", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
 def _no_record(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Remove the host's name from DNS and reset its connections, as for a pod that is not ready yet."""
     _reset(context, fault, targets)
-    return context.overrides.put(context.sim.host(targets[0]), "record", "", None)
+    return _change_dns(context, context.sim.host(targets[0]), "record", "", None)
 
 
 @fault_kind("new-address", DNS, "one", Trait.LOCAL)
@@ -845,7 +845,7 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
         return True
 
     context.sim.engine.after(_MS, restart_once)  # a trigger may start this fault within a program's call
-    update_record = context.overrides.put(host, "record", old_address, None)
+    update_record = _change_dns(context, host, "record", old_address, None)
 
     def heal() -> None:
         update_record()
@@ -859,9 +859,18 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 
 def _links_of(context: FaultContext[Hosts], name: str) -> list[Link]:
     """Return all links to and from a host, including those of clients."""
-    hosts = list(context.sim.hosts)
+    hosts = affected_hosts(context)
     network = context.sim.network
     return network.links([name], hosts) + network.links(hosts, [name])
+
+
+def _change_dns(
+    context: FaultContext[SimWorld], owner: object, field: str, value: object, default: object
+) -> Heal:
+    """Override a field of the name server or a host's record, for the lookups of all but the exempt hosts."""
+    names = context.sim.network.names
+    end_exemption = context.overrides.put(names, "exempt_callers", context.exempt_hosts, frozenset())
+    return _both(context.overrides.put(owner, field, value, default), end_exemption)
 
 
 def _on_next_message(

@@ -53,6 +53,8 @@ class Nemesis:
     ) -> None:
         self.sim = sim
         self.nodes = tuple(nodes)
+        #: A fault affects these hosts only if it has them as targets. They are not among ``nodes``.
+        self.exempt_hosts: frozenset[str] = frozenset()
         self.timeline = timeline or Timeline(lambda: sim.now)
         #: The faults that have fired, in order.
         self.events: list[FaultEvent] = []
@@ -146,6 +148,18 @@ class Nemesis:
         self._number += 1
         self._active[self._number] = (event, heal)
         return self._number
+
+    def begin_without_exemptions(self, fault: Fault) -> int | None:
+        """Like ``begin``, but treat the exempt hosts like all others."""
+        nodes = self.nodes
+        exempt_hosts = self.exempt_hosts
+        self.nodes += tuple(name for name in self.sim.hosts if name in exempt_hosts)
+        self.exempt_hosts = frozenset()
+        try:
+            return self.begin(fault)
+        finally:
+            self.nodes = nodes
+            self.exempt_hosts = exempt_hosts
 
     def _count(self, event: FaultEvent) -> None:
         self.fired[event.fault] = self.fired.get(event.fault, 0) + 1

@@ -207,6 +207,10 @@ class Preemptor:
         self.on_preempt: Callable[[Preemption, str, str], object] = lambda fault, thread, location: None
         #: For each process that has been stalled as a whole, when it continues, in virtual ns.
         self.stalled_until: dict[Process, int] = {}
+        #: The seed chooses no stall on these hosts.
+        self.exempt_hosts: frozenset[str] = frozenset()
+        #: The seed chooses no stall that is longer, in virtual seconds. None leaves their usual range.
+        self.longest_stall_seconds: float | None = None
         self._stalls_left = _STALLS_MAX  # how many more stalls the seed may choose
         self._last_stall_end_ns = -1  # in virtual time; -1 before the first stall
         self._may_stall = True  # False once the test has begun to wait for the end of all faults
@@ -538,7 +542,8 @@ class Preemptor:
             is_call: The site is a call of a lock, queue, file or socket, and not a point in Python code.
         """
         fraction = self._uniform(f"length/{visit}")  # from 0 to 1; selects a length from each range below
-        if is_call and self._can_stall(thread) and self._chooses_stall(visit):
+        is_exempt = thread.process.host.name in self.exempt_hosts
+        if is_call and not is_exempt and self._can_stall(thread) and self._chooses_stall(visit):
             self._stalls_left -= 1
             return self._stall_length(visit, fraction)
         if Preempt.DELAYS in self._mode:
@@ -562,6 +567,8 @@ class Preemptor:
         kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
         shortest_ms, longest_ms = _STALL_MS_RANGE
         milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)
+        if self.longest_stall_seconds is not None:
+            milliseconds = min(milliseconds, int(self.longest_stall_seconds * 1000))
         return _Length(kind, microseconds=1000 * milliseconds)
 
     def _chooses_stall(self, visit: str) -> bool:

@@ -124,6 +124,7 @@ _SCHEDULE_SIZES: Final = (1, 2, 3, 4, 6, 8)
 _SHORT_MS: Final = (4, 256)
 _MEDIUM_MS: Final = (256, 4096)
 _LONG_MS: Final = (4096, 16384)
+_LONGEST_RANGE_RATIO: Final = 4  # of the upper to the lower bound, if the test sets its longest fault
 _WINDOW_FACTOR: Final = 1.5  # faults make a test run longer than its baseline
 _WINDOW_MS_MIN: Final = 20
 _BROADCAST_GAP_MS: Final = 10  # the largest gap between two sends of a broadcast
@@ -337,11 +338,21 @@ class FaultPlacer:
         kinds: The allowed kinds of fault.
         members: The number of cluster members.
         loses_writes: Whether each schedule includes the scenario "lost writes", if that applies to the test.
+        longest_fault_seconds: No duration or delay exceeds this, and the longest ones reach it. With None,
+            they depend on the test.
     """
 
     def __init__(
-        self, baseline: SimulationResult, kinds: Sequence[str], members: int, *, loses_writes: bool = False
+        self,
+        baseline: SimulationResult,
+        kinds: Sequence[str],
+        members: int,
+        *,
+        loses_writes: bool = False,
+        longest_fault_seconds: float | None = None,
     ) -> None:
+        self._longest_fault_ms = None if longest_fault_seconds is None else int(longest_fault_seconds * 1000)
+        self._exempt_hosts = baseline.exempt_hosts
         self._has_members = members > 0
         #: The possible targets of faults.
         self._hosts = baseline.hosts
@@ -462,7 +473,7 @@ class FaultPlacer:
             return kind in io.faults and io.host in self._hosts
         # The test's own host is not in ``_hosts``, so no fault may break it. But its messages may be late.
         if kind in _DELAY_KINDS:
-            return True
+            return self._exempt_hosts.isdisjoint((io.host, io.peer))
         if kind == "kill-process":
             # This kind kills one program and spares the others, so the host must run several.
             return io.host in self._shared_hosts
@@ -497,7 +508,20 @@ class FaultPlacer:
             rule = rng.choice(scenario)
             last_placed = self._place_fault(rng, rule, predecessor)
             faults.append(last_placed.fault)
-        return sorted_by_time(faults)
+        # The kinds for a campaign's clients choose among fixed names, such as c1, which may be exempt.
+        allowed = [fault for fault in faults if self._exempt_hosts.isdisjoint(fault.targets)]
+        return sorted_by_time(allowed)
+
+    def _within_longest_fault(self, fault: Fault) -> Fault:
+        """Return the fault with a duration and a delay that do not exceed the test's longest fault."""
+        if self._longest_fault_ms is None:
+            return fault
+        fault = replace(fault, duration=min(fault.duration, self._longest_fault_ms))
+        kind = KINDS[fault.kind]
+        # The step of a clock and the grace period of "terminate" are in ms too, but are not delays.
+        if kind.unit == "ms" and kind.family != "clock" and fault.kind != "terminate":
+            fault = replace(fault, amount=min(fault.amount, self._longest_fault_ms))
+        return fault
 
     def _pick_scenarios(self, rng: random.Random) -> list[list[_ApplicableRule]]:
         """Return one or two scenarios for a schedule, or none if none applies to the test."""
@@ -559,7 +583,8 @@ class FaultPlacer:
 
         It targets some of ``hosts`` or, in a test with cluster members, possibly the leader.
         """
-        return generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
+        fault = generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
+        return self._within_longest_fault(fault)
 
     def _place_fault(
         self, rng: random.Random, rule: _ApplicableRule, previous: _PlacedFault | None
@@ -609,6 +634,7 @@ class FaultPlacer:
         fault = _with_random_duration_and_amount(
             rng, fault, self._longest_range_ms(), is_broadcast=is_broadcast
         )
+        fault = self._within_longest_fault(fault)
         if rule.kind == "kill-process":
             # For this kind, ``amount`` selects the process to kill. 0 selects the one that performs ``io``.
             return replace(fault, amount=0)
@@ -616,6 +642,8 @@ class FaultPlacer:
 
     def _longest_range_ms(self) -> tuple[int, int]:
         """Return the bounds in ms from which this test's longest fault durations and delays are drawn."""
+        if self._longest_fault_ms is not None:
+            return max(self._longest_fault_ms // _LONGEST_RANGE_RATIO, 1), self._longest_fault_ms
         # A test with a Tercet cluster gets shorter faults, like those of Tercet's own randomized tests.
         if self._has_members:
             return _MEDIUM_MS

@@ -60,6 +60,8 @@ class WorldConfig(msgspec.Struct, frozen=True, kw_only=True):
     machines: tuple[type[StateMachine], ...] = ()
     servers: dict[str, str] = {}  # the kind of each real server, by host
     shared_packages: tuple[str, ...] = ()
+    exempt_hosts: frozenset[str] = frozenset()
+    longest_fault_seconds: float | None = None  # None lets the search choose
 
 
 class Output(NamedTuple):
@@ -77,12 +79,14 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     error: BaseException | None
     digest: str
     seconds: float  # the test's duration in virtual time
-    hosts: tuple[str, ...]  # the possible targets of faults
+    hosts: tuple[str, ...]  # the possible targets of generated faults, the members first
     timeline: list[TimelineEvent]
     #: The timeline with the programs' file, lock and SQL calls, or None if they were not recorded.
     timeline_with_calls: list[TimelineEvent] | None = None
     names: tuple[str, ...] = ()  # all that a fault could name, including "leader" and "test"
-    shared_hosts: tuple[str, ...] = ()  # those that ran several programs at once
+    shared_hosts: tuple[str, ...] = ()  # those of ``hosts`` that ran several programs at once
+    #: No generated fault may have one of these among its targets, not even as the far end of a link.
+    exempt_hosts: frozenset[str] = frozenset()
     servers: tuple[str, ...] = ()  # the hosts of real servers
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
@@ -225,9 +229,12 @@ def create_world(
         machines=config.machines,
         trace=trace,
     )
+    control = WorldControl(world)
     # The search has derived the schedule from another run, so it may name a host that this run does not
     # create.
-    WorldControl(world).accept_generated_schedule()
+    control.accept_generated_schedule()
+    control.exempt(config.exempt_hosts)
+    control.kernel.preemptor.longest_stall_seconds = config.longest_fault_seconds
     return world
 
 
@@ -295,15 +302,17 @@ def _result_from_world(world: SimulatedWorld, config: WorldConfig, plan: TestPla
     # ``active_seconds`` is the time during which faults could start: until the test called
     # ``wait_until_healed``, or else until its end. ``activity`` lists the programs' I/O operations.
     active_seconds, activity = control.activity()
+    program_hosts = [name for name in world.hosts if name not in config.exempt_hosts]
     return SimulationResult(
         plan=plan,
         error=None,
         digest=world.digest,
         seconds=world.now,
-        hosts=(*world.members, *world.hosts),
+        hosts=(*world.members, *program_hosts),
         timeline=world.timeline,
         names=control.fault_targets(),
-        shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
+        shared_hosts=tuple(name for name in program_hosts if world.hosts[name].is_shared),
+        exempt_hosts=config.exempt_hosts,
         servers=tuple(config.servers),
         active_seconds=active_seconds,
         activity=activity,

@@ -112,6 +112,7 @@ class Search:
         summary: Receives each run.
         on_shrink: Called when the search has ended and shrinking begins.
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
+        longest_fault_seconds: The longest duration or delay of a fault. None lets the search choose.
     """
 
     def __init__(
@@ -125,7 +126,9 @@ class Search:
         summary: Summary,
         failures: DistinctFailures | None = None,
         on_shrink: Callable[[], None] = lambda: None,
+        longest_fault_seconds: float | None = None,
     ) -> None:
+        self._longest_fault_seconds = longest_fault_seconds
         self._run = run
         self._baseline = baseline
         self._kinds = kinds
@@ -298,7 +301,13 @@ class Search:
     def _create_placer(self, stage: Stage) -> FaultPlacer:
         """Return a generator of fault schedules for a stage."""
         loses_writes = stage.crash_kind in POWER_CUTS
-        return FaultPlacer(self._baseline, stage.kinds, self._members, loses_writes=loses_writes)
+        return FaultPlacer(
+            self._baseline,
+            stage.kinds,
+            self._members,
+            loses_writes=loses_writes,
+            longest_fault_seconds=self._longest_fault_seconds,
+        )
 
     def _random_plan(
         self, stage: Stage, placer: FaultPlacer, schedule: Schedule, seed: int, *, pct: bool

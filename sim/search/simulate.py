@@ -17,7 +17,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from math import inf
@@ -36,7 +36,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 
 from ..engine.origins import is_internal
-from ..faults.catalog import Environment, parse_kinds
+from ..faults.catalog import LEADER, Environment, parse_kinds
 from ..host_os.isolation.watchdog import RunStopped
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.servers.programs import require_valid_servers
@@ -66,6 +66,7 @@ _GRACE_SECONDS = 5.0
 #: The real seconds after which shrinking stops a run. That is twice the CPU time that shrinking may use.
 _SHRINK_SECONDS_MAX = 120.0
 _SEARCH_SECONDS_MIN = 0.001
+_LONGEST_FAULT_SECONDS_MIN = 0.001  # faults last whole milliseconds
 _STOPPED_RUN_ADVICE = (
     "The test has no verdict. If the run is only slow, allow more time with --tercet-seconds. If its virtual"
     " time hardly advances, a program polls too often. The replay command has no limit, and Ctrl-C ends it."
@@ -87,6 +88,8 @@ def simulate(
     servers: Mapping[str, str] | None = None,
     setup: AsyncTest | None = None,
     faults: str = "all",
+    exempt: Iterable[str] = (),
+    longest_fault: float | None = None,
     file_system: FileSystem = "posix",
     seeds: int | Iterable[int] | None = None,
     limit: float = 600.0,
@@ -131,7 +134,12 @@ def simulate(
             runs once, without faults. Each run starts with a copy of the servers' data and the hosts' files
             that it has left. None starts them empty. It cannot be combined with ``members``.
         faults: The faults to inject: "all", "none", or a comma-separated list of kinds and families. ``tercet
-            sim run --faults '?'`` lists them.
+            sim run --faults '?'`` lists them. A minus sign excludes one, as in "all,-pause,-clock".
+        exempt: The names of hosts that the search leaves alone, such as the test's own client. No generated
+            fault affects such a host, its links or its lookups. It still sees a peer that is down, paused or
+            slow. Members cannot be exempt.
+        longest_fault: The longest pause, partition, downtime or delay that the search generates, in virtual
+            seconds, from 0.001 to below ``limit``. Some faults last that long. None lets the search choose.
         file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
             "common" it ends there, and with "posix" it then tries everything that POSIX allows.
         seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. At
@@ -146,11 +154,13 @@ def simulate(
         A decorator that turns the async test into a synchronous one.
 
     Raises:
-        ValueError: An argument is out of range, or ``faults`` names an unknown fault.
+        ValueError: An argument is out of range, or ``faults`` names an unknown fault. The decorated test
+            raises it if ``exempt`` names a host that the run without faults does not have.
         TypeError: The test or ``setup`` is not async, or has the wrong parameters.
     """
     warn_if_python_is_untested()
     _require_valid_world(members, clients, limit, file_system)
+    _require_valid_longest_fault(longest_fault, limit)
     kinds = _parse_fault_kinds(faults, has_members=members > 0)
     require_valid_servers(servers or {})
     # A string is iterable too, and each of its characters would count as a package.
@@ -165,6 +175,8 @@ def simulate(
         machines=tuple(machines),
         servers=dict(servers or {}),
         shared_packages=tuple(shared_packages),
+        exempt_hosts=_parse_exempt_hosts(exempt, members),
+        longest_fault_seconds=longest_fault,
     )
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
@@ -184,6 +196,42 @@ def _require_valid_world(members: int, clients: int, limit: float, file_system: 
         )
     if file_system not in ("common", "posix"):
         raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
+
+
+def _require_valid_longest_fault(seconds: float | None, limit: float) -> None:
+    """Raise ``ValueError`` unless the argument ``longest_fault`` of ``simulate`` is None or in range."""
+    if seconds is None:
+        return
+    if not seconds >= _LONGEST_FAULT_SECONDS_MIN:  # this also rejects NaN
+        raise ValueError(
+            f"longest_fault must be at least {_LONGEST_FAULT_SECONDS_MIN} s, got {seconds}; "
+            'for a test without faults, use faults="none"'
+        )
+    if seconds >= limit:
+        raise ValueError(
+            f"a fault of longest_fault={seconds:g} s would outlast the test's limit of {limit:g} s; "
+            "set limit to several times longest_fault"
+        )
+
+
+def _parse_exempt_hosts(exempt: Iterable[str], members: int) -> frozenset[str]:
+    """Return the hosts that the argument ``exempt`` of ``simulate`` names, or raise ``ValueError``."""
+    # A string is iterable too, and each of its characters would count as a host.
+    if isinstance(exempt, str):
+        raise ValueError(f"exempt must be a list of host names, such as [{exempt!r}]")
+    hosts = frozenset(exempt)
+    if "test" in hosts:
+        raise ValueError(
+            "the host 'test' cannot be exempt; move the client to a host of its own with "
+            "world.host('client').run(function), and exempt that"
+        )
+    for name in (LEADER, *(f"n{number + 1}" for number in range(members))):
+        if members and name in hosts:
+            raise ValueError(
+                f"the member {name!r} cannot be exempt; exempt only the hosts of programs and servers, "
+                'or exclude kinds of fault, as in faults="all,-crash"'
+            )
+    return hosts
 
 
 def _parse_fault_kinds(faults: str, *, has_members: bool) -> tuple[str, ...]:
@@ -552,6 +600,8 @@ class DecoratedTest:
         summary.add_run(baseline)
         if _is_called_by_given():
             return self._search_one_example(runner, baseline, summary)
+        if not baseline.is_rejected:  # a discarded run may have stopped before it created its hosts
+            _require_known_exempt_hosts(self.world_config, baseline.names)
         return self._search_whole_test(runner, baseline, settings, summary, failures)
 
     def _search_one_example(
@@ -625,6 +675,7 @@ class DecoratedTest:
             summary=summary,
             failures=failures,
             on_shrink=on_shrink,
+            longest_fault_seconds=self.world_config.longest_fault_seconds,
         )
 
     def _replay_plan(self, runner: Runner, plan: TestPlan, summary: Summary) -> SimulationResult | None:
@@ -689,6 +740,13 @@ def _run_baseline(runner: Runner) -> SimulationResult:
     while baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
         baseline = runner.run_plan(TestPlan(seed=baseline.plan.seed + 1))
     return baseline
+
+
+def _require_known_exempt_hosts(config: WorldConfig, known_hosts: Collection[str]) -> None:
+    """Raise ``ValueError`` if an exempt host is unknown. After a typo, faults would hit the intended host."""
+    for name in sorted(config.exempt_hosts):
+        if name not in known_hosts:
+            raise ValueError(f"exempt: {unknown_name_message('host', name, known_hosts)}")
 
 
 def _set_up_error_with_report(result: SimulationResult) -> BaseException:

@@ -242,7 +242,8 @@ class SimulatedWorld:
         if name in self.members or name == _TEST:
             raise ValueError(f"host name {name!r} is reserved; choose another name")
         if name not in self.hosts:
-            self._nemesis.nodes = (*self._nemesis.nodes, name)
+            if name not in self._nemesis.exempt_hosts:
+                self._nemesis.nodes = (*self._nemesis.nodes, name)
             self.hosts[name] = SimulatedHost(
                 self._sim, name, self._on_unhandled, partial(self._log_event, name), self.note
             )
@@ -351,12 +352,13 @@ class SimulatedWorld:
 
     def _begin(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
         names = tuple(str(target) for target in targets)
-        unknown = [name for name in names if name not in self._nemesis.nodes]
+        known = dict.fromkeys((*self._nemesis.nodes, *self.hosts))  # ``nodes`` lacks the exempt hosts
+        unknown = [name for name in names if name not in known]
         if unknown:
-            raise ValueError(unknown_name_message("host", unknown[0], self._nemesis.nodes))
+            raise ValueError(unknown_name_message("host", unknown[0], known))
         if kind not in KINDS:
             raise ValueError(unknown_name_message("fault", kind, KINDS))
-        number = self._nemesis.begin(Fault(0, kind, 0, names, amount))
+        number = self._nemesis.begin_without_exemptions(Fault(0, kind, 0, names, amount))
         return [] if number is None else [number]
 
     # -- running ----------------------------------------------------------------------------------
@@ -571,6 +573,11 @@ class WorldControl:
     def accept_generated_schedule(self) -> None:
         """Let the schedule name a host that this run does not create. Call this before ``run``."""
         self._world._is_generated = True
+
+    def exempt(self, hosts: frozenset[str]) -> None:
+        """Let scheduled faults affect these hosts only as their targets. Call this before ``run``."""
+        self._world._nemesis.exempt_hosts = hosts
+        self._world._kernel.preemptor.exempt_hosts = hosts
 
     def call_before_commands(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` just before the run starts a command. It may raise to abandon the run."""

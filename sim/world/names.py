@@ -41,6 +41,8 @@ class NameServer:
         self.delay = 0.0
         #: Whether every query fails with EAI_AGAIN.
         self.is_down = False
+        #: The hosts whose lookups are immediate and correct, regardless of faults.
+        self.exempt_callers: frozenset[str] = frozenset()
         #: Called with a name that no host has, in the context of the program that looks it up.
         self.on_unknown_name: Callable[[str], None] | None = None
         #: The name of each host that has looked up another host, with the address that it got.
@@ -52,7 +54,21 @@ class NameServer:
         """Return the seconds that a lookup of a name or address by ``caller`` takes now."""
         if not self.delay or name == caller.name or _without_lookup(name) is not None:
             return 0.0
-        return self.delay
+        return self.delay_for(caller)
+
+    def delay_for(self, caller: Host) -> float:
+        """Return the seconds that a query by ``caller`` takes now."""
+        return 0.0 if caller.name in self.exempt_callers else self.delay
+
+    def is_down_for(self, caller: Host) -> bool:
+        """Return whether a query by ``caller`` fails now."""
+        return self.is_down and caller.name not in self.exempt_callers
+
+    def _record_of(self, host: Host, caller: Host) -> str:
+        """Return the address to which the name of ``host`` resolves for ``caller``, or "" if it has none."""
+        if host.record is None or caller.name in self.exempt_callers:
+            return host.address
+        return host.record
 
     def address_of(self, name: str, caller: Host) -> str:
         """Return the IPv4 address of a name or address. Raises ``socket.gaierror``."""
@@ -61,19 +77,19 @@ class NameServer:
         host = self._hosts.get(name)
         if host is None and (address := _without_lookup(name)) is not None:
             return address
-        self._require_up(name)
+        self._require_up(name, caller)
         if host is None and self.on_unknown_name is not None:
             self.on_unknown_name(name)
-        if host is None or host.record == "":
+        address = "" if host is None else self._record_of(host, caller)
+        if not address:
             raise gaierror(EAI_NONAME, f"lookup {name}: no such host")
-        address = host.record or host.address
         self.answers.add((caller.name, address))
         return address
 
     def reverse_delay_of(self, address: str, caller: Host) -> float:
         """Return the seconds that a reverse lookup by ``caller`` takes now."""
         is_own = address in (caller.name, caller.address, *_ALIASES) or is_local(address)
-        return 0.0 if is_own else self.delay
+        return 0.0 if is_own else self.delay_for(caller)
 
     def name_of(self, address: str, caller: Host) -> str:
         """Return the result of a reverse lookup of a name or address. Raises ``socket.gaierror``."""
@@ -82,14 +98,14 @@ class NameServer:
             return "localhost"
         if address == caller.address:
             return caller.name
-        self._require_up(address)
+        self._require_up(address, caller)
         for host in self._hosts.values():
-            if address == (host.address if host.record is None else host.record):
+            if address == self._record_of(host, caller):
                 return host.name
         raise gaierror(EAI_NONAME, f"lookup {address}: no such host")
 
-    def _require_up(self, name: str) -> None:
-        if self.is_down:
+    def _require_up(self, name: str, caller: Host) -> None:
+        if self.is_down_for(caller):
             raise gaierror(EAI_AGAIN, f"lookup {name}: temporary failure in name resolution")
 
     def destination_of(self, name: str, caller: Host) -> str:

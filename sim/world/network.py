@@ -423,9 +423,10 @@ class NetworkPort:
         return await self._process.world.compute.run(lookup)
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
-        await self._wait(self._network.names.delay)
+        caller = self._process.host
+        await self._wait(self._network.names.delay_for(caller))
         records = await self._in_thread(partial(self._network.services.get, name))
-        if not records or self._network.names.is_down:
+        if not records or self._network.names.is_down_for(caller):
             raise OSError(errno.EHOSTUNREACH, f"lookup {name}: no such host")
         return records
 
