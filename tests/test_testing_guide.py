@@ -134,6 +134,17 @@ def test_example_with_fixtures_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.costly
+def test_sometimes_assertion_passes_only_with_faults(tmp_path: Path) -> None:
+    example = block("python", "# test_ping.py")
+    (tmp_path / "test_ping.py").write_text(example)
+    (tmp_path / "test_calm.py").write_text(example.replace('faults="kill"', 'faults="none"'))
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output
+    assert re.search(r'test_ping.py::test_ping_retries: .*reached "a retry happened" in', output)
+    assert 'NeverReached: "a retry happened" was never reached in' in output
+
+
+@pytest.mark.costly
 def test_lost_update_and_summary_of_a_pass_are_printed_as_shown(tmp_path: Path) -> None:
     (tmp_path / "index.py").write_text(INDEX)
     (tmp_path / "test_index.py").write_text(TEST_INDEX)

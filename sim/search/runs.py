@@ -91,6 +91,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
     coverage: frozenset[str] = frozenset()
+    situations: frozenset[str] = frozenset()  # from ``tercet.reached``
     preemptions: tuple[Preemption, ...] = ()  # those that fired
     has_threads: bool = False  # a thread ran beside another one, or a Trio task, on its host
     has_commands: bool = False
@@ -317,6 +318,7 @@ def _result_from_world(world: SimulatedWorld, config: WorldConfig, plan: TestPla
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,
+        situations=frozenset(world.situations),
         preemptions=tuple(control.kernel.preemptor.fired),
         has_threads=control.kernel.preemptor.has_threads,
         has_commands=control.kernel.has_commands,

@@ -50,6 +50,7 @@ from .python_version import warn_if_python_is_untested
 from .runner import AsyncTest, PytestSession, Runner
 from .runs import SimulationResult, WorldConfig
 from .search import Search, settings_for_simulations
+from .sometimes import NeverReached, SituationCounts, parse_situations
 from .summary import Summary
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -71,6 +72,10 @@ _STOPPED_RUN_ADVICE = (
     "The test has no verdict. If the run is only slow, allow more time with --tercet-seconds. If its virtual"
     " time hardly advances, a program polls too often. The replay command has no limit, and Ctrl-C ends it."
 )
+_SOMETIMES_NEEDS_PLUGIN = (
+    "with @given, only Tercet's pytest plugin sees the last example, and so can check the argument sometimes;"
+    " put @given directly above simulate, and let pytest collect that test"
+)
 _FILE_STEM_CHARS_MAX = 200
 #: Faults cause these errors, so the frames of the library that raised one would not help the user.
 _ERRORS_CAUSED_BY_FAULTS = (
@@ -90,6 +95,7 @@ def simulate(
     faults: str = "all",
     exempt: Iterable[str] = (),
     longest_fault: float | None = None,
+    sometimes: Iterable[str] = (),
     file_system: FileSystem = "posix",
     seeds: int | Iterable[int] | None = None,
     limit: float = 600.0,
@@ -140,6 +146,9 @@ def simulate(
             slow. Members cannot be exempt.
         longest_fault: The longest pause, partition, downtime or delay that the search generates, in virtual
             seconds, from 0.001 to below ``limit``. Some faults last that long. None lets the search choose.
+        sometimes: The situations that the search must reach, such as "a retry happened". The test or a
+            program reports one with ``tercet.reached``. If no run reaches it, the test fails with the
+            ``AssertionError`` ``NeverReached``. A replay does not check this.
         file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
             "common" it ends there, and with "posix" it then tries everything that POSIX allows.
         seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. At
@@ -162,6 +171,7 @@ def simulate(
     _require_valid_world(members, clients, limit, file_system)
     _require_valid_longest_fault(longest_fault, limit)
     kinds = _parse_fault_kinds(faults, has_members=members > 0)
+    required_situations = parse_situations(sometimes)
     require_valid_servers(servers or {})
     # A string is iterable too, and each of its characters would count as a package.
     if isinstance(shared_packages, str):
@@ -183,6 +193,7 @@ def simulate(
         _require_valid_functions(test, setup)
         name = f"{test.__module__}.{test.__qualname__}"
         simulation = DecoratedTest(name, world_config, kinds, file_system, seeds, set_up_function=setup)
+        simulation.required_situations = required_situations
         return _synchronous_wrapper(test, simulation)
 
     return decorate
@@ -296,6 +307,8 @@ class DecoratedTest:
         self.kinds = kinds
         #: The rules for what a power cut may lose.
         self.file_system = file_system
+        #: The situations that some run must reach.
+        self.required_situations: tuple[str, ...] = ()
         #: The seeds to run. If None, Hypothesis searches instead.
         self.seeds: Sequence[int] | None = None
         if isinstance(seeds, int):
@@ -316,6 +329,8 @@ class DecoratedTest:
         self.repetition = 0
         #: Collects what the searches have covered, for the plugin. If None, each search prints its own.
         self.summary: Summary | None = None
+        #: With ``@given``, the hosts that any example has had in its run without faults.
+        self.hosts_of_examples: dict[str, None] = {}
         #: The text of the only plan to run. If None, the test makes a search.
         self.replay_plan_text: str | None = None
         #: The directory for the HTML page and the trace of a failure. If None, they are not saved.
@@ -347,6 +362,8 @@ class DecoratedTest:
             arguments: The test's fixtures and generated values, by name.
             settings: The user's settings for Hypothesis, such as the number of examples.
         """
+        if self.required_situations and _is_called_by_given() and not self.generated_names:
+            raise TypeError(_SOMETIMES_NEEDS_PLUGIN)
         with self._server_directory() as directory:
             runner = Runner(
                 test=test,
@@ -416,7 +433,7 @@ class DecoratedTest:
     def _search_and_report(self, runner: Runner, settings: hypothesis.settings) -> None:
         """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
         runner.progress.phase = "searching"
-        summary = self.summary or Summary()
+        summary = self.summary or self.create_summary()
         failures = DistinctFailures()  # only a search with a time limit goes on after its first failure
         try:
             failure = self._find_failure(runner, settings, summary, failures)
@@ -425,6 +442,8 @@ class DecoratedTest:
             self._note_collected_failures(failures, interruption)
             raise
         if failure is None:
+            if not _is_called_by_given():
+                self._require_situations(summary)
             self._print_summary(summary)
             return
 
@@ -443,6 +462,32 @@ class DecoratedTest:
         if leak is not None:
             raise leak from error
         raise error
+
+    def create_summary(self) -> Summary:
+        """Return a summary without runs that knows which situations the test requires."""
+        summary = Summary()
+        summary.situations = SituationCounts(self.required_situations)
+        return summary
+
+    def check_all_examples(self) -> None:
+        """After the last example of ``@given``, check what no single example has to satisfy.
+
+        Raises:
+            ValueError: No example has had one of the exempt hosts.
+            NeverReached: No example has reached one of the required situations.
+        """
+        assert self.summary is not None
+        if self.hosts_of_examples:  # a replay has no run without faults
+            _require_known_exempt_hosts(self.world_config, self.hosts_of_examples)
+        self._require_situations(self.summary)
+
+    def _require_situations(self, summary: Summary) -> None:
+        """Raise ``NeverReached`` if the search has missed a situation that the test requires."""
+        # A replay is no search. A shard makes only a part of one, so the plugin adds up the shards' counts.
+        is_whole_search = self.replay_plan_text is None and self.shard.total == 1
+        if is_whole_search and summary.situations.missing:
+            message = summary.situations.describe_failure(summary.runs, has_faults=bool(self.kinds))
+            raise NeverReached(f"{message}\nThe search covered: {summary}")
 
     def _print_summary(self, summary: Summary) -> None:
         """Print what a passing search has covered, unless the pytest plugin does that."""
@@ -599,6 +644,7 @@ class DecoratedTest:
             return baseline
         summary.add_run(baseline)
         if _is_called_by_given():
+            self.hosts_of_examples |= dict.fromkeys(baseline.names)
             return self._search_one_example(runner, baseline, summary)
         if not baseline.is_rejected:  # a discarded run may have stopped before it created its hosts
             _require_known_exempt_hosts(self.world_config, baseline.names)

@@ -7,12 +7,13 @@ that run only then are never crashed. A fault has *fired* if it has taken effect
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Final
 
 from ..timeline import SourceLine
 from .crash_points import CrashPoint
 from .runs import SimulationResult
+from .sometimes import SituationCounts
 from .stages import POWER_CUTS
 
 __all__ = ["Summary"]
@@ -27,6 +28,8 @@ class Summary:
     def __init__(self) -> None:
         #: The runs that Hypothesis has not discarded.
         self.runs = 0
+        #: How many of those have reached each situation of ``tercet.reached``.
+        self.situations = SituationCounts()
         #: Describes the run that was in progress when the time was up, or is None.
         self.stopped_run: str | None = None
         #: The kinds of fault and preemption that have taken effect in any run.
@@ -49,6 +52,7 @@ class Summary:
         if result.is_rejected:
             return
         self.runs += 1
+        self.situations.add(dict.fromkeys(result.situations, 1))
         self._fired_kinds |= result.fired
         self._fired_kinds.update(preemption.kind for preemption in result.preemptions)
         self._trusted_resources |= result.trusted
@@ -84,6 +88,7 @@ class Summary:
             parts.append(f"{len(self._fired_kinds)} kinds of fault fired")
         else:
             parts.append(f"faults that fired: {', '.join(sorted(self._fired_kinds)) or 'none'}")
+        parts += self._describe_situations(self.situations.required)
         # Warn that no power cut was tried with POSIX's weaker guarantees.
         if self._assumed_file_systems and "posix" not in self._assumed_file_systems:
             parts.append("power cuts assumed ext4 or XFS")
@@ -124,6 +129,10 @@ class Summary:
                 phrases.append(f"{crash} {len(tried):,} of {len(possible):,}")
         return phrases
 
+    def _describe_situations(self, names: Sequence[str]) -> list[str]:
+        """Return a phrase that says how many runs have reached each situation, if there are any names."""
+        return [f"reached {self.situations.describe(names)}"] if names else []
+
     def details(self) -> list[str]:
         """Return the lines for verbose output, which list the crash points, source lines and faults."""
         lines = []
@@ -135,6 +144,7 @@ class Summary:
         missed_lines = source_lines - _lines_of(self._crashed_points)
         if missed_lines:
             lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed_lines)))}")
+        lines += self._describe_situations(self.situations.others)
         # With fewer kinds, the one-line summary already names them.
         if len(self._fired_kinds) > _FAULT_NAMES_MAX:
             lines.append(f"faults that fired: {', '.join(sorted(self._fired_kinds))}")

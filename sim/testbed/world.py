@@ -22,11 +22,12 @@ import trio
 from tercet.core.errors import Rejected
 from tercet.core.suggest import unknown_name_message
 from tercet.net.common.exception_groups import only_leaf
+from tercet.net.common.situations import reporting_situations_to
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import definition_of
 
 from ..engine.engine import SECOND, seconds_to_ns
-from ..engine.escape_guard import Escape, escapes_first, harness
+from ..engine.escape_guard import Escape, escapes_first, harness, is_guarded_thread
 from ..engine.origins import is_user_code
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
@@ -45,7 +46,7 @@ from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
 from ..violation import PropertyViolation
 from ..world.connection import Endpoint
-from ..world.host import CURRENT_PROCESS, Host
+from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 from ..world.journal import MODELS, Model
 from ..world.network import ConnectionAttempt
 from .call_log import CallLog, name_of_caller
@@ -192,6 +193,8 @@ class SimulatedWorld:
         self.hosts: dict[str, SimulatedHost] = {}
         #: A seeded random generator for the test and its programs.
         self.random: random.Random = stream(seed, "test")
+        #: The situations that the test and its programs have passed to ``tercet.reached`` so far.
+        self.situations: set[str] = set()
         #: The timeline of events so far.
         self.timeline: list[TimelineEvent] = self._timeline.events
 
@@ -476,7 +479,11 @@ class SimulatedWorld:
         self._sim.engine.after(seconds_to_ns(self._limit), self._time_out)
         result: list[T] = []
         try:
-            with self._scope, self._timeline.attached_to(self._sim.engine):
+            with (
+                self._scope,
+                self._timeline.attached_to(self._sim.engine),
+                reporting_situations_to(self._on_situation),
+            ):
                 result.append(await self._run_test(test))
         finally:
             ignored_errors.report_unretrieved()
@@ -546,6 +553,21 @@ class SimulatedWorld:
             line=responsible_line(self._kernel),
         )
         self._timeline.add(event)
+
+    def _on_situation(self, situation: str) -> None:
+        """Record a call of ``tercet.reached``, and show the first one for each situation on the timeline."""
+        if not is_guarded_thread():  # a real thread, such as a fixture's, is not part of the run
+            return
+        if not isinstance(situation, str):
+            raise TypeError(f"tercet.reached takes the name of a situation as a string, got {situation!r}")
+        try:
+            process = current_process()
+        except ProcessDied:
+            return
+        # The simulator unwinds a killed process, whose ``finally`` blocks would not run on Linux.
+        if process.alive and situation not in self.situations:
+            self.situations.add(situation)
+            self._timeline.note(process.host.name, f'reaches "{situation}"', thread=self._author())
 
     def _on_paused(self, host: Host, task: trio.lowlevel.Task) -> None:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from tercet.net.client.txn_builder import Key, Prefix, TxnResult
     from tercet.net.client.values import Event, KeyValue, Listing
     from tercet.net.client.watch import WatchStream
+    from tercet.net.common.situations import reached
     from tercet.net.embed.embedded import MemberStopped, member
     from tercet.net.statemachine.base import StateMachine
     from tercet.net.statemachine.declare import command, convert, field, query
@@ -113,6 +114,7 @@ __all__ = [
     "field",
     "member",
     "query",
+    "reached",
     "simulate",
 ]
 
@@ -155,6 +157,7 @@ _EXPORTS = {
     "net.client.values": ("Event", "KeyValue", "Listing"),
     "net.client.observe": ("Observer",),
     "net.client.watch": ("WatchStream",),
+    "net.common.situations": ("reached",),
     "sim.faults.kind": ("Fault",),
     "sim.testbed.host": ("SimulatedHost",),
     "sim.testbed.world": ("SimulatedWorld",),

@@ -15,13 +15,14 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import pytest
 
 if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
     from tercet.sim.search.runner import PytestSession
+    from tercet.sim.search.sometimes import SituationCounts
 
 __all__ = [
     "disable_assert_rewriting",
@@ -41,6 +42,7 @@ __all__ = [
 
 _SHARD = "tercet_shard"  # the parameter of a test that selects its shard
 _SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
+_SHARD_SITUATIONS = "tercet situations"  # the user property that carries a ``_ShardSituations``
 #: The shard in the ID of a test: "[shard1of4]", or "-shard1of4" after other parameters.
 _SHARD_IN_ID = re.compile(r"\[shard\d+of\d+\]$|-shard\d+of\d+(?=\]$)")
 _HASH_SEED_MAX = 2**32 - 1
@@ -139,6 +141,8 @@ def pytest_configure(config: pytest.Config) -> None:
         # The server has no terminal for a debugger.
         config.option.usepdb = False
         config.option.trace = False
+    if config.getoption("--tercet-shards") > 1 and not _is_xdist_worker(config):
+        config.pluginmanager.register(_ShardedSometimes())
     if _can_show_progress(config):
         terminal = os.dup(1)
         config.stash[_TERMINAL] = terminal
@@ -206,7 +210,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         return
     from tercet.sim.host_os import patches
     from tercet.sim.search.budget import Shard
-    from tercet.sim.search.summary import Summary
 
     patches.prepare()
     option = item.config.getoption
@@ -224,7 +227,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     simulation.search_ends_at = None
     simulation.has_failed = False
     simulation.command_line_seed = option("--hypothesis-seed", None)
-    simulation.summary = Summary()
+    simulation.summary = simulation.create_summary()
+    simulation.hosts_of_examples = {}
     simulation.repetition = 0
     cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
     simulation.artifact_directory = None if cache is None else cache.mkdir("tercet")
@@ -311,10 +315,85 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
         while simulation.generated_names and simulation.search_ends_at and not simulation.has_failed:
             simulation.repetition += 1
             item.runtest()
+    if simulation.generated_names and not simulation.has_failed:
+        simulation.check_all_examples()
+    if simulation.required_situations and simulation.shard.total > 1:
+        item.user_properties.append((_SHARD_SITUATIONS, _situations_of_shard(simulation)))
     lines = [str(simulation.summary)]
     if item.config.getoption("verbose") > 0:
         lines += simulation.summary.details()
     item.user_properties.append((_SUMMARY, "\n  ".join(lines)))
+
+
+class _ShardSituations(TypedDict):
+    """What one passing shard has reached. pytest-xdist can send only built-in types."""
+
+    test: str  # the test's ID without the shard
+    shards: int  # of the whole search
+    runs: int
+    has_faults: bool
+    required: list[str]
+    runs_by_situation: dict[str, int]
+
+
+def _situations_of_shard(simulation: Any) -> _ShardSituations:
+    return _ShardSituations(
+        test=simulation.name,
+        shards=simulation.shard.total,
+        runs=simulation.summary.runs,
+        has_faults=bool(simulation.kinds),
+        required=list(simulation.required_situations),
+        runs_by_situation=dict(simulation.summary.situations.runs_by_situation),
+    )
+
+
+class _ShardedSometimes:
+    """A plugin that checks the sometimes assertions of a test over all of its shards.
+
+    It runs in the process that receives the reports of all workers of pytest-xdist.
+    """
+
+    def __init__(self) -> None:
+        #: By test, its shards that have passed so far, by their IDs.
+        self._passed_shards: dict[str, dict[str, _ShardSituations]] = {}
+
+    @pytest.hookimpl(tryfirst=True)  # other plugins must see the changed outcome
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Fail the last shard of a test if no shard has reached a required situation."""
+        shard: Any = dict(report.user_properties).get(_SHARD_SITUATIONS)
+        if shard is None or report.when != "call" or not report.passed:
+            return
+        passed = self._passed_shards.setdefault(shard["test"], {})
+        passed[report.nodeid] = shard
+        if len(passed) < shard["shards"]:
+            return
+        del self._passed_shards[shard["test"]]
+        counts = _add_up_situations(list(passed.values()))
+        if counts.missing:
+            runs = sum(part["runs"] for part in passed.values())
+            message = counts.describe_failure(runs, has_faults=shard["has_faults"])
+            report.outcome = "failed"
+            report.longrepr = f"NeverReached: {message}\nThese are the runs of all {len(passed)} shards."
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        """Name the situations that are undecided, because shards have failed or run in other sessions."""
+        for test, passed in sorted(self._passed_shards.items()):
+            shards = list(passed.values())
+            for name in _add_up_situations(shards).missing:
+                terminalreporter.line(
+                    f'{test}: not checked: "{name}" was not reached in {len(shards)} of {shards[0]["shards"]}'
+                    " shards; only a session in which all shards pass can require it",
+                    yellow=True,
+                )
+
+
+def _add_up_situations(shards: list[_ShardSituations]) -> SituationCounts:
+    from tercet.sim.search.sometimes import SituationCounts
+
+    counts = SituationCounts(shards[0]["required"])
+    for shard in shards:
+        counts.add(shard["runs_by_situation"])
+    return counts
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

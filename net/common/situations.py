@@ -1,0 +1,60 @@
+"""``reached``, with which a program tells a simulated test that a situation has occurred.
+
+Production code may call it, so this module does not import the simulator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+__all__ = ["reached", "reporting_situations_to"]
+
+#: Receives the situations of the simulated run that is in progress. None outside a run.
+_receiver: Callable[[str], None] | None = None
+
+
+def reached(situation: str) -> None:
+    """Record that a situation has occurred, for the sometimes assertions of a simulated test.
+
+    ``simulate(sometimes=[...])`` fails if no run of its search reaches one of the listed situations. The
+    test and every program on a simulated host can call this function. Outside a simulation, it does nothing,
+    so the call can stay in production code.
+
+    Example::
+
+        @tercet.simulate(sometimes=["a worker restarted"], faults="kill", seeds=10)
+        async def test_worker(world):
+            starts = []
+
+            async def work():
+                starts.append(world.now)
+                if len(starts) > 1:
+                    tercet.reached("a worker restarted")
+                await trio.sleep(10)
+
+            await world.host("worker").run(work)
+
+    Args:
+        situation: A fixed name, such as "a retry happened".
+
+    Raises:
+        TypeError: In a simulation, ``situation`` is not a string.
+
+    Source: Antithesis, "Sometimes assertions".
+    """
+    receiver = _receiver  # another thread may end the run between the check and the call
+    if receiver is not None:
+        receiver(situation)
+
+
+@contextmanager
+def reporting_situations_to(receiver: Callable[[str], None]) -> Iterator[None]:
+    """Pass the argument of each call of ``reached`` in the body to ``receiver``."""
+    global _receiver
+    previous = _receiver
+    _receiver = receiver
+    try:
+        yield
+    finally:
+        _receiver = previous
