@@ -22,7 +22,8 @@ def run_pytest(directory: Path, *arguments: str) -> str:
         cwd=directory, capture_output=True, text=True,
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
     )  # fmt: skip
-    return done.stdout + done.stderr
+    # Whether a search shows its progress depends on the speed of the machine.
+    return done.stdout + re.sub(r"\n?.* \[[\w-]+: .* in \d+ s.*\]\n", "", done.stderr)
 
 
 LEAK = """

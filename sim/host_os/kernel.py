@@ -174,6 +174,8 @@ class Kernel(ThreadTable):
         self.on_thread_error = on_thread_error
         #: The real ``time.monotonic()`` after which the watchdog stops the run.
         self.stop_at = math.inf
+        #: Called many times a second in the real thread that waits for the run, outside the simulation.
+        self.on_real_wait: Callable[[], None] = lambda: None
         self.entropy = stream(sim.seed, "entropy")  # the source of ``os.urandom``
         self.durations = Durations(sim.seed)  # of file calls and process starts
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused

@@ -1,44 +1,78 @@
-"""The progress of a long search, at the end of pytest's current line.
+"""Show the progress of a search: in place on a terminal, or as plain lines at growing intervals.
 
-``sim.progress_bar`` does not fit here: it would erase pytest's line, and its thread would draw during a run,
-when clocks and locks are simulated.
+No thread draws it, because a thread would make a fixture's ``fork`` unsafe. The test's own thread does, while
+it waits for the thread of a run or for the fork server. For that reason, ``sim.progress_bar`` does not fit.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
+from contextlib import suppress
+from os import write  # a fixture may replace ``os.write`` with a mock
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
-__all__ = ["ProgressLine"]
+__all__ = ["STANDARD_ERROR", "ProgressLine", "ProgressOutput"]
 
-_FIRST_DRAW_SECONDS: Final = 3.0
+#: A test that ends sooner shows nothing.
+_FIRST_DRAW_SECONDS: Final = 1.5
 _REFRESH_SECONDS: Final = 0.25
-_ERASE_TO_END_OF_LINE: Final = "\x1b[K"
-#: Saves the cursor, prints the text without wrapping it, and restores the cursor.
-_PRINT_AT_CURSOR: Final = "\x1b7\x1b[?7l" + _ERASE_TO_END_OF_LINE + "{}\x1b[?7h\x1b8"
+#: Each plain line doubles the test's age, but the interval between two stays in this range.
+_PLAIN_INTERVAL_SECONDS_MIN: Final = 10.0
+_PLAIN_INTERVAL_SECONDS_MAX: Final = 300.0
+#: Prints a text in the row below the cursor, because pytest's own row may be full. The escape codes move down
+#: and up, which scrolls if there is no such row. They then save the cursor, clear that row, print the text
+#: without wrapping it, and restore the cursor.
+_PRINT_BELOW_CURSOR: Final = "\x1bD\x1bM\x1b7\x1bD\r\x1b[K\x1b[?7l{}\x1b[?7h\x1b8"
+
+
+class ProgressOutput(NamedTuple):
+    """Where progress is shown."""
+
+    descriptor: int
+    #: It is a terminal to which nothing else writes during a test, so one line can be updated in place.
+    is_in_place: bool = False
+    #: pytest may have left its own line unfinished.
+    needs_line_break: bool = False
+
+
+STANDARD_ERROR: Final = ProgressOutput(2)
 
 
 class ProgressLine:
-    """Shows the phase, the number of runs and their rate, once a test has lasted 3 s.
+    """Shows the phase of a search, the number of its runs and their rate.
 
     Args:
-        terminal: A descriptor of the terminal. None shows nothing.
+        output: None shows nothing.
+        test_name: Begins each plain line.
+        clock: Returns real seconds.
     """
 
-    def __init__(self, terminal: int | None, clock: Callable[[], float] = monotonic) -> None:
-        self._terminal = terminal
+    def __init__(
+        self, output: ProgressOutput | None, test_name: str, clock: Callable[[], float] = monotonic
+    ) -> None:
+        self._output = output
+        self._test_name = test_name
         self._clock = clock
         self._started_at = clock()
         #: The earliest time of the next refresh.
         self._next_refresh_at = self._started_at + _FIRST_DRAW_SECONDS
-        #: The terminal shows text of this object.
+        #: The output has text of this object.
         self._is_shown = False
         #: The finished runs of all phases.
         self._runs = 0
         #: Such as "searching".
-        self.phase = "starting"
+        self._phase = "starting"
+        #: With ``@given``, the phases repeat for each example.
+        self._past_phases: set[str] = set()
+
+    def enter_phase(self, phase: str) -> None:
+        """Name the current phase. Once progress is shown, a new phase does not wait for the next interval."""
+        self._phase = phase
+        if self._is_shown and phase not in self._past_phases:
+            # A phase that ends in a moment needs no line.
+            self._next_refresh_at = min(self._next_refresh_at, self._clock() + _FIRST_DRAW_SECONDS)
+        self._past_phases.add(phase)
 
     def add_run(self) -> None:
         """Count a run that has ended."""
@@ -46,27 +80,48 @@ class ProgressLine:
         self.refresh()
 
     def refresh(self) -> None:
-        """Draw the line, unless it was drawn a moment ago or the test has only just begun.
+        """Show the progress, unless it was shown a moment ago or the test has only just begun.
 
-        Call it only between the runs of this process, because a run replaces the real clock with a simulated
-        one.
+        Call it only in the test's own thread, because the threads of a run cannot write to a real descriptor.
         """
-        if self._terminal is None:
-            return
-        now = self._clock()
-        if now < self._next_refresh_at:
-            return
-        self._next_refresh_at = now + _REFRESH_SECONDS
-        seconds = now - self._started_at
-        runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
-        text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
-        # Write to the terminal directly, because pytest captures ``sys.stdout``. The escape codes put the
-        # cursor back, so pytest's next output continues its own line.
-        os.write(self._terminal, _PRINT_AT_CURSOR.format(text).encode())
-        self._is_shown = True
+        if self._output is not None and self._clock() >= self._next_refresh_at:
+            self._draw(self._output)
+
+    def show_before_slow_step(self) -> None:
+        """Show the progress now unless it has been shown, because no ``refresh`` will come for a while."""
+        if self._output is not None and not self._is_shown:
+            self._draw(self._output)
 
     def close(self) -> None:
-        """Erase the line."""
-        if self._terminal is not None and self._is_shown:
-            os.write(self._terminal, _ERASE_TO_END_OF_LINE.encode())
-            self._is_shown = False
+        """Erase the line if it was updated in place, and show nothing afterward."""
+        if self._output is not None and self._output.is_in_place and self._is_shown:
+            _write_text(self._output, _PRINT_BELOW_CURSOR.format(""))
+        self._output = None
+
+    def _draw(self, output: ProgressOutput) -> None:
+        now = self._clock()
+        seconds = now - self._started_at
+        if output.is_in_place:
+            text = _PRINT_BELOW_CURSOR.format(f"[{self._describe(seconds)}]")
+            interval = _REFRESH_SECONDS
+        else:
+            text = f"{self._test_name} [{self._describe(seconds)}]\n"
+            if output.needs_line_break and not self._is_shown:
+                text = "\n" + text
+            interval = min(max(seconds, _PLAIN_INTERVAL_SECONDS_MIN), _PLAIN_INTERVAL_SECONDS_MAX)
+        self._next_refresh_at = now + interval
+        self._is_shown = True
+        _write_text(output, text)
+
+    def _describe(self, seconds: float) -> str:
+        """Return text such as "searching: 12 runs in 4 s, 3.0 runs/s"."""
+        if self._runs == 0:
+            return f"{self._phase}: no run has ended in {seconds:.0f} s"
+        runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
+        return f"{self._phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+
+
+def _write_text(output: ProgressOutput, text: str) -> None:
+    """Write to the descriptor itself, because pytest captures ``sys.stderr``, and a run replaces it."""
+    with suppress(OSError):  # a pipe whose reader has exited must not fail the test
+        write(output.descriptor, text.encode(errors="replace"))

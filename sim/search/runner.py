@@ -148,6 +148,7 @@ class Runner:
         generated_names: The names of those that ``@given`` supplies.
         session: None outside pytest. All runs then happen in this process.
         directory: A real directory for the data of servers, if this process makes runs with them.
+        progress: Shows the phase and the number of runs.
     """
 
     def __init__(
@@ -159,6 +160,7 @@ class Runner:
         generated_names: tuple[str, ...],
         session: PytestSession | None,
         directory: Path | None,
+        progress: ProgressLine,
     ) -> None:
         self._set_up_function = set_up_function
         self._server_directory = directory
@@ -167,8 +169,7 @@ class Runner:
         self._arguments = arguments
         self._generated_names = generated_names
         self._session = session
-        #: Shows the phase and the number of runs on the terminal.
-        self.progress = ProgressLine(None) if session is None else session.progress
+        self.progress = progress
         #: The real ``time.monotonic()`` after which runs are stopped. With None, each may take 10 minutes.
         self.stop_at: float | None = None
         # The fork server is a helper process that forks a child for each run. A test needs it if it has a
@@ -218,7 +219,7 @@ class Runner:
         if server is not None and server.is_set_up:
             return None
         _require_no_generated_parameters(self._set_up_function, self._generated_names)
-        self.progress.phase = "set-up"
+        self.progress.enter_phase("set-up")
         result = self._run_here_or_forked(_SET_UP_PLAN, trace=None, records_calls=False)
         if result.is_rejected:
             raise ValueError("assume() has discarded the set-up, which runs only once")
@@ -372,6 +373,10 @@ class Runner:
         world = create_world(self._world_config, plan, trace)
         control = WorldControl(world)
         control.kernel.stop_at = self._stop_time_of_next_run()
+        control.kernel.on_real_wait = self.progress.refresh
+        # The test's thread itself starts the servers, and cannot show progress meanwhile.
+        if self._world_config.servers:
+            self.progress.show_before_slow_step()
         control.call_before_commands(on_command)
         # The data that the set-up leaves in the real servers becomes their initial data in later runs.
         control.use_server_directory(self._server_directory, saves_data=runs_set_up)

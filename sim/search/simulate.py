@@ -46,6 +46,7 @@ from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
 from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
+from .progress_line import STANDARD_ERROR, ProgressLine
 from .python_version import warn_if_python_is_untested
 from .runner import AsyncTest, PytestSession, Runner
 from .runs import SimulationResult, WorldConfig
@@ -352,6 +353,9 @@ class DecoratedTest:
         #: Whether ``register_with_hypothesis`` has processed the test.
         self.is_registered = False
 
+        #: The progress line of the latest call, if pytest provides none.
+        self._progress_without_plugin: ProgressLine | None = None
+
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
         """Execute the decorated test: run its set-up, and then search for a failure or replay one.
 
@@ -373,6 +377,7 @@ class DecoratedTest:
                 generated_names=self.generated_names,
                 session=self.session,
                 directory=directory,
+                progress=self._progress_line(),
             )
             # The fork server is a second pytest process that executes the same test, so it gets here too.
             # Only that process has a connection. It does not search, but makes the runs that are requested.
@@ -395,6 +400,14 @@ class DecoratedTest:
                     raise TimeIsUp from None
                 stopped.add_note(_STOPPED_RUN_ADVICE)
                 raise stopped.with_traceback(None) from None
+
+    def _progress_line(self) -> ProgressLine:
+        """Return the plugin's progress line, or else one on standard error that all examples share."""
+        if self.session is not None:
+            return self.session.progress
+        if self._progress_without_plugin is None or not _is_called_by_given():
+            self._progress_without_plugin = ProgressLine(STANDARD_ERROR, self.name)
+        return self._progress_without_plugin
 
     def _apply_time_limit(self, runner: Runner) -> None:
         """Set the time at which the runner stops its runs.
@@ -432,7 +445,7 @@ class DecoratedTest:
 
     def _search_and_report(self, runner: Runner, settings: hypothesis.settings) -> None:
         """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
-        runner.progress.phase = "searching"
+        runner.progress.enter_phase("searching")
         summary = self.summary or self.create_summary()
         failures = DistinctFailures()  # only a search with a time limit goes on after its first failure
         try:
@@ -447,7 +460,7 @@ class DecoratedTest:
             self._print_summary(summary)
             return
 
-        runner.progress.phase = "reporting"
+        runner.progress.enter_phase("reporting")
         self.has_failed = True
         if self.replay_plan_text is None:
             runner.stop_at = None  # the report repeats a run that is known to end
@@ -708,7 +721,7 @@ class DecoratedTest:
         """
 
         def on_shrink() -> None:
-            runner.progress.phase = "shrinking"
+            runner.progress.enter_phase("shrinking")
             runner.stop_at = monotonic() + _SHRINK_SECONDS_MAX
 
         return Search(

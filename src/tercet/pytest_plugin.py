@@ -21,6 +21,7 @@ import pytest
 
 if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
+    from tercet.sim.search.progress_line import ProgressLine
     from tercet.sim.search.runner import PytestSession
     from tercet.sim.search.sometimes import SituationCounts
 
@@ -29,6 +30,7 @@ __all__ = [
     "pytest_addoption",
     "pytest_cmdline_main",
     "pytest_configure",
+    "pytest_enter_pdb",
     "pytest_generate_tests",
     "pytest_itemcollected",
     "pytest_runtest_call",
@@ -46,8 +48,13 @@ _SHARD_SITUATIONS = "tercet situations"  # the user property that carries a ``_S
 #: The shard in the ID of a test: "[shard1of4]", or "-shard1of4" after other parameters.
 _SHARD_IN_ID = re.compile(r"\[shard\d+of\d+\]$|-shard\d+of\d+(?=\]$)")
 _HASH_SEED_MAX = 2**32 - 1
-#: A descriptor of the terminal that pytest does not capture, if searches show their progress.
-_TERMINAL = pytest.StashKey[int]()
+_SILENT_VERBOSITY = -2  # that of ``pytest -qq``, which shows no progress
+#: A descriptor that pytest does not capture, if searches show their progress.
+_PROGRESS_DESCRIPTOR = pytest.StashKey[int]()
+#: Whether that is a terminal on which one line can be updated in place.
+_IS_PROGRESS_IN_PLACE = pytest.StashKey[bool]()
+#: The ``ProgressLine`` of the latest simulated test.
+_PROGRESS = pytest.StashKey[Any]()
 #: The arguments that turn options off when a test runs in a second pytest process.
 _OVERRIDES = {
     "xmlpath": "--junitxml=",
@@ -132,7 +139,7 @@ def pytest_cmdline_main(config: pytest.Config) -> int | None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Prepare this process if it is a fork server, and keep access to the terminal for progress lines."""
+    """Prepare this process if it is a fork server, and keep a descriptor for the progress of searches."""
     address = config.getoption("--tercet-fork-server")
     if address:
         descriptor, _, directory = address.partition(":")
@@ -143,17 +150,51 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.trace = False
     if config.getoption("--tercet-shards") > 1 and not _is_xdist_worker(config):
         config.pluginmanager.register(_ShardedSometimes())
-    if _can_show_progress(config):
-        terminal = os.dup(1)
-        config.stash[_TERMINAL] = terminal
-        config.add_cleanup(partial(os.close, terminal))
+    # The user's process shows the progress of a fork server.
+    if not address and config.getoption("verbose", 0) > _SILENT_VERBOSITY:
+        _keep_descriptor_for_progress(config)
 
 
-def _can_show_progress(config: pytest.Config) -> bool:
-    # Without capturing, the output of the runs would overwrite the progress line.
+def _keep_descriptor_for_progress(config: pytest.Config) -> None:
+    """Duplicate the terminal or standard error, which pytest redirects during a test."""
+    is_in_place = _can_update_progress_in_place(config)
+    try:
+        # A worker of pytest-xdist shares only its standard error with the user's process.
+        descriptor = os.dup(1 if is_in_place else 2)
+    except OSError:  # it is closed
+        return
+    config.stash[_PROGRESS_DESCRIPTOR] = descriptor
+    config.stash[_IS_PROGRESS_IN_PLACE] = is_in_place
+    config.add_cleanup(partial(os.close, descriptor))
+
+
+def _can_update_progress_in_place(config: pytest.Config) -> bool:
+    # The output of the runs would overwrite the line if pytest did not capture it, or showed live logs.
     is_captured = config.getoption("capture", "no") in ("fd", "sys")
+    has_live_logs = config.pluginmanager.has_plugin("logging") and (
+        config.getini("log_cli") or config.getoption("--log-cli-level") is not None
+    )
     has_terminal = os.isatty(1) and os.environ.get("TERM") != "dumb"
-    return is_captured and has_terminal and not _is_xdist_worker(config)
+    return is_captured and not has_live_logs and has_terminal and not _is_xdist_worker(config)
+
+
+def _create_progress_line(item: pytest.Item) -> ProgressLine:
+    """Return the progress line of a simulated test. Its time starts now."""
+    from tercet.sim.search.progress_line import ProgressLine, ProgressOutput
+
+    stash = item.config.stash
+    output = None
+    if _PROGRESS_DESCRIPTOR in stash:
+        output = ProgressOutput(
+            stash[_PROGRESS_DESCRIPTOR], is_in_place=stash[_IS_PROGRESS_IN_PLACE], needs_line_break=True
+        )
+    return ProgressLine(output, item.nodeid)
+
+
+def pytest_enter_pdb(config: pytest.Config) -> None:
+    """Keep the progress of a search from overwriting the debugger's output."""
+    if _PROGRESS in config.stash:
+        config.stash[_PROGRESS].close()
 
 
 def _is_xdist_worker(config: pytest.Config) -> bool:
@@ -211,6 +252,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     from tercet.sim.host_os import patches
     from tercet.sim.search.budget import Shard
 
+    item.config.stash[_PROGRESS] = _create_progress_line(item)
     patches.prepare()
     option = item.config.getoption
     callspec = getattr(item, "callspec", None)  # only a parametrized test has one
@@ -249,14 +291,13 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
 
     from tercet.sim.search.fixtures import Fixtures
     from tercet.sim.search.fork_server import ForkServer
-    from tercet.sim.search.progress_line import ProgressLine
     from tercet.sim.search.runner import PytestSession
 
     option = item.config.getoption
     session = PytestSession(
         fixtures=Fixtures(item),
         fork_server=ForkServer(command, item.config.invocation_params.dir, os.environ),
-        progress=ProgressLine(item.config.stash.get(_TERMINAL, None)),
+        progress=item.config.stash[_PROGRESS],
         shows_all_output=option("capture", "no") == "no" or option("--tercet-replay") is not None,
         shows_locals=option("showlocals", False),
         add_log=partial(item.add_report_section, "call", "log"),

@@ -176,7 +176,7 @@ class LoopThread:
     def _wait_for_thread(self, seconds: float) -> bool:
         """Wait at most ``seconds`` of real time for the thread, and return whether it has finished.
 
-        Meanwhile, run the watchdog's checks, and record the calls that the barrier blocks.
+        Meanwhile, run the watchdog's checks, record the calls that the barrier blocks, and show progress.
         """
         deadline = monotonic() + seconds
         next_check_at = 0.0
@@ -186,6 +186,7 @@ class LoopThread:
             # This is a short sleep, which ends early when the thread finishes.
             self._finished.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
+            self._kernel.on_real_wait()
         return self._result is not None
 
     def _check_for_hang(self) -> float:

@@ -15,7 +15,6 @@ import pytest
 
 import tercet
 from tercet.sim.search.error_transfer import describe_error, exception_classes, rebuild_error
-from tercet.sim.search.progress_line import ProgressLine
 
 PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
 
@@ -188,16 +187,3 @@ def test_failing_set_up_is_named_and_has_its_timeline() -> None:
         test()
     with pytest.raises(ValueError, match="keys of members"):
         tercet.simulate(setup=set_up, members=3)
-
-
-def test_progress_line_appears_after_three_seconds_and_is_erased(tmp_path: Path) -> None:
-    with (tmp_path / "terminal").open("wb") as terminal:
-        line = ProgressLine(terminal.fileno(), iter([0.0, 1.0, 4.0]).__next__)
-        line.phase = "searching"
-        line.add_run()
-        line.add_run()
-        line.close()
-    text = (tmp_path / "terminal").read_text()
-    assert "1 run " not in text
-    assert "[searching: 2 runs in 4 s, 0.5 runs/s]" in text
-    assert text.endswith("\x1b[K")

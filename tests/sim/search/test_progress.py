@@ -1,0 +1,137 @@
+"""A search shows its progress early, also during a run, and a short test shows none."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tercet.sim.search.progress_line import ProgressLine, ProgressOutput
+
+
+class Screen:
+    """A file that receives the progress, and the clock that the progress line reads."""
+
+    def __init__(self, path: Path, descriptor: int) -> None:
+        self.path = path
+        self.descriptor = descriptor
+        self.now = 0.0
+
+    def create_line(self, *, is_in_place: bool = False) -> ProgressLine:
+        line = ProgressLine(ProgressOutput(self.descriptor, is_in_place), "test_a", lambda: self.now)
+        line.enter_phase("searching")
+        return line
+
+    def refresh_until(self, line: ProgressLine, seconds: float) -> None:
+        while self.now < seconds:
+            self.now += 0.5
+            line.refresh()
+
+
+@pytest.fixture
+def screen(tmp_path: Path) -> Iterator[Screen]:
+    with (tmp_path / "screen").open("wb") as file:
+        yield Screen(tmp_path / "screen", file.fileno())
+
+
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_short_test_shows_nothing(screen: Screen, is_in_place: bool) -> None:
+    line = screen.create_line(is_in_place=is_in_place)
+    screen.refresh_until(line, 1)
+    line.enter_phase("shrinking")
+    line.add_run()
+    line.close()
+    assert screen.path.read_text() == ""
+
+
+def test_line_on_a_terminal_appears_within_two_seconds_and_is_erased(screen: Screen) -> None:
+    line = screen.create_line(is_in_place=True)
+    line.add_run()
+    screen.refresh_until(line, 2)
+    line.close()
+    screen.refresh_until(line, 5)
+    texts = re.findall(r"\x1b\[K\x1b\[\?7l(.*?)\x1b", screen.path.read_text())
+    assert texts[-2:] == ["[searching: 1 run in 2 s, 0.5 runs/s]", ""]
+
+
+def test_plain_lines_become_rarer_but_a_new_phase_gets_one(screen: Screen) -> None:
+    line = screen.create_line()
+    screen.refresh_until(line, 1000)
+    line.enter_phase("shrinking")
+    screen.refresh_until(line, 1005)
+    lines = screen.path.read_text().splitlines()
+    assert [int(text.split()[-2]) for text in lines] == [2, 12, 23, 46, 92, 184, 368, 668, 968, 1002]
+    assert lines[-1] == "test_a [shrinking: no run has ended in 1002 s]"
+
+
+def test_closed_pipe_does_not_fail_the_test() -> None:
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with open(write_end, "wb"):
+        ProgressLine(ProgressOutput(write_end), "test_a").show_before_slow_step()
+
+
+#: The first run goes on until the file "seen" exists, which the outer test creates when it has read progress.
+ENDLESS_TEST = """
+import os, trio, tercet
+from tercet.sim.engine.escape_guard import harness
+from tercet.sim.search import progress_line
+
+progress_line._FIRST_DRAW_SECONDS = 0
+
+async def wait_until_seen(world):
+    while True:
+        with harness():
+            if os.path.exists("seen"):
+                return
+        await trio.sleep(1e-6)
+
+@tercet.simulate(faults="none", seeds=0)
+async def test_run(world):
+    await wait_until_seen(world)
+
+@tercet.simulate(faults="none", seeds=0, setup=wait_until_seen)
+async def test_set_up(world):
+    pass
+
+if __name__ == "__main__":
+    test_run()
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("arguments", "is_terminal", "expected"),
+    [
+        ("-m pytest -k test_run", True, b"\x1b[?7l[searching: no run has ended"),
+        ("-m pytest -k test_set_up", False, b"\ntest_a.py::test_set_up [set-up: no run has ended"),
+        ("test_a.py", False, b"__main__.test_run [searching: no run has ended"),
+    ],
+    ids=["terminal", "forked set-up", "script"],
+)
+def test_progress_appears_before_the_first_run_ends(
+    tmp_path: Path, arguments: str, is_terminal: bool, expected: bytes
+) -> None:
+    (tmp_path / "test_a.py").write_text(ENDLESS_TEST)
+    read_end, write_end = os.openpty() if is_terminal else os.pipe()
+    environment = os.environ | {"TERM": "xterm", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, *arguments.split()]
+    output = b""
+    with (
+        open(read_end, "rb", buffering=0) as reader,
+        subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=write_end, stderr=write_end) as child,
+    ):
+        os.close(write_end)
+        with suppress(OSError):  # a terminal reports its end with EIO
+            while chunk := reader.read(4096):
+                output += chunk
+                if b"no run has ended" in output:
+                    (tmp_path / "seen").touch()
+    assert child.returncode == 0, output
+    assert expected in output
