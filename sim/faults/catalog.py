@@ -71,7 +71,7 @@ _VARIANTS = {
         "crash-at-rare-point",
         "crash-at-network",
     ),
-    "partition": ("cut-link",),
+    "partition": ("cut-link", "black-hole", "cut-snapshot"),
     "loss": ("loss-all",),
 }
 

@@ -490,7 +490,7 @@ class DecoratedTest:
             NeverReached: No example has reached one of the required situations.
         """
         assert self.summary is not None
-        if self.hosts_of_examples:  # a replay has no run without faults
+        if self.replay_plan_text is None:  # a replay has no run without faults
             _require_known_exempt_hosts(self.world_config, self.hosts_of_examples)
         self._require_situations(self.summary)
 
@@ -657,10 +657,10 @@ class DecoratedTest:
             return baseline
         summary.add_run(baseline)
         if _is_called_by_given():
-            self.hosts_of_examples |= dict.fromkeys(baseline.names)
+            self.hosts_of_examples |= dict.fromkeys(_program_hosts(baseline, self.world_config))
             return self._search_one_example(runner, baseline, summary)
         if not baseline.is_rejected:  # a discarded run may have stopped before it created its hosts
-            _require_known_exempt_hosts(self.world_config, baseline.names)
+            _require_known_exempt_hosts(self.world_config, _program_hosts(baseline, self.world_config))
         return self._search_whole_test(runner, baseline, settings, summary, failures)
 
     def _search_one_example(
@@ -799,6 +799,12 @@ def _run_baseline(runner: Runner) -> SimulationResult:
     while baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
         baseline = runner.run_plan(TestPlan(seed=baseline.plan.seed + 1))
     return baseline
+
+
+def _program_hosts(result: SimulationResult, config: WorldConfig) -> list[str]:
+    """Return the hosts of a run that are or could be exempt, which excludes the members."""
+    exempt_hosts = [name for name in result.names if name in config.exempt_hosts]
+    return [*result.hosts[config.members :], *exempt_hosts]
 
 
 def _require_known_exempt_hosts(config: WorldConfig, known_hosts: Collection[str]) -> None:
