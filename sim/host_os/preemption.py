@@ -368,6 +368,9 @@ class Preemptor:
                     self._trace_loops(thread, frame)
                     self._offer_preemption(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
+                    # ``tercet.__getattr__`` loads each public name once, so a later run would lack this site.
+                    if frame.f_globals.get("__name__") == "tercet":
+                        return
                     # Only lines of the code under test are sites, so use the line that calls the library.
                     self._offer_preemption(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:

@@ -14,6 +14,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 import tercet
+from tercet.sim.host_os.preemption import Preempt
+from tercet.sim.search.plan import TestPlan
+from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.search.sometimes import NeverReached, SituationCounts
 
 
@@ -105,6 +108,23 @@ def test_code_that_runs_only_while_the_simulator_unwinds_a_program_reaches_nothi
     world.run(test)
     tercet.reached("outside the run")
     assert world.situations == {"thread", "task"}
+
+
+def test_first_use_of_a_public_name_does_not_change_the_preemptions(monkeypatch: pytest.MonkeyPatch) -> None:
+    def work() -> None:
+        time.sleep(1)
+        tercet.reached("work")
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        host = world.host("a")
+        for program in [host.start(work), host.start(work)]:
+            await program.wait()
+
+    config = WorldConfig(members=0, clients=0, limit=10)
+    for seed in range(8):
+        plan = TestPlan(seed, preempt=Preempt.CALLS | Preempt.CODE)
+        monkeypatch.delitem(vars(tercet), "reached", raising=False)  # the package loads it on first use
+        assert run_test(test, config, plan).preemptions == run_test(test, config, plan).preemptions
 
 
 def test_call_in_production_does_not_import_the_simulator() -> None:
