@@ -1,4 +1,4 @@
-"""``reached``, with which a program tells a simulated test that a situation has occurred.
+"""``reached``, with which a program notifies a simulated test that a situation has occurred.
 
 Production code may call it, so this module does not import the simulator.
 """

@@ -58,7 +58,7 @@ _NAMED = 0.6  # probability that a generated fault of these kinds names a failpo
 _WITH_DNS = 0.25  # probability that a schedule of other faults also gets DNS faults
 #: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
 _FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
-#: Excluding a key also excludes these kinds, because a program could not tell them from it.
+#: Excluding a key also excludes these kinds, because a program could not distinguish them from it.
 _VARIANTS = {
     "pause": ("pause-at-step", "long-pause"),
     "kill": ("kill-process", "new-address", "stale-dns"),
@@ -123,7 +123,7 @@ def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> t
     ``pause-at-step``.
 
     Raises:
-        ValueError: A name is unknown, or the list has only exclusions. The message says what is valid.
+        ValueError: A name is unknown, or the list has only exclusions. The message lists what is valid.
     """
     if text == "none":
         return ()

@@ -69,7 +69,7 @@ class SituationCounts:
         return ", ".join(f'"{name}" in {_format_runs(self.runs_by_situation[name])}' for name in names)
 
     def describe_failure(self, runs: int, *, has_faults: bool) -> str:
-        """Return the message that says which situations are missing, and what the user can try.
+        """Return the message that names the missing situations, and what the user can try.
 
         Args:
             runs: How many runs the search has made.
