@@ -4,7 +4,8 @@
 hosts are joined with ``/``. A trigger follows ``~``:
 
 - ``kill@0+400:a~send3:a/b`` kills a after its third send to b, and ``~send3+5:a/b`` does so 5 ms later.
-- ``kill@0+400:a^write3:a`` kills a right before its third write.
+- ``kill@0+400:a^write3:a`` kills a right before its third write, and ``pause@0+400:a^send3:a`` pauses it
+  right before its third send.
 - ``power-cut@500+60:self~log-truncated1+1`` names a coverage mark, with hyphens for spaces. Without a host, a
   trigger counts the events of all members.
 
@@ -136,8 +137,14 @@ def _trigger_problem(fault: Fault) -> str:
         return f"a trigger needs count >= 1 and lag >= 0, got {fault.count} and {fault.lag}"
     if fault.peer and fault.event not in ("send", "receive"):
         return "only a send or a receive has a peer"
-    if fault.is_before and (fault.lag or fault.event not in ("write", "sync")):
-        return "a fault can start only right before a write or a sync, without a lag"
+    pauses_sender = (
+        fault.event == "send" and fault.kind == "pause" and fault.targets in ((fault.host,), (SELF,))
+    )
+    if fault.is_before and (fault.lag or not (fault.event in ("write", "sync") or pauses_sender)):
+        return (
+            "a fault can start only right before a write or a sync, or pause the sender right before a send,"
+            " without a lag"
+        )
     return ""
 
 

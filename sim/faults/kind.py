@@ -53,7 +53,8 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
         lag: The ms between the event and the fault. With 0, a fault that acts on messages applies to the
             triggering send. Any other fault starts when a file call returns, at the host's next call, or
             when the program next waits.
-        is_before: Start before the write or sync of a test's program takes effect.
+        is_before: Start before the write or sync of a test's program takes effect. A pause of the sender can
+            also start before a send. The message then leaves when the pause ends.
 
     Raises:
         ValueError: ``targets`` is a string.

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from ..cluster import Cluster
 from ..timeline import FaultEvent, Timeline
 from ..world.host import CURRENT_PROCESS, Process
+from ..world.link import MessageFault
 from ..world.world import SimWorld
 from .catalog import KINDS, Fault, Trait, has_trait
 from .nemesis import Nemesis, OperatorInjector
@@ -52,7 +53,9 @@ class SimNemesis(Nemesis):
             return
         for fault in self._take_due(host, event, peer):
             action = _ACTIONS[event].format(peer=peer) if event in _ACTIONS else f'reaches "{event}"'
-            if has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:
+            if fault.is_before and event == "send":
+                self._fire_before_send(fault, peer)
+            elif has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:
                 self._begin_triggered(fault, f"as {host} {action}" if len(fault.targets) == 1 else "", None)
             else:
                 self._fire(fault, f"{host} {action}{self._describe_caller(event)}")
@@ -70,6 +73,18 @@ class SimNemesis(Nemesis):
             replace(fault, host=host, targets=tuple(names.get(name, name) for name in fault.targets))
             for fault in due
         ]
+
+    def _fire_before_send(self, fault: Fault, peer: str) -> None:
+        """Pause a host that is sending a message, which then leaves only when the pause ends.
+
+        The caller cannot always wait here: a Trio task sends between two ``await``. So the message waits.
+        """
+        fired_before = len(self.events)
+        cause = f"right before {fault.host} sends to {peer}{self._describe_caller('send')}"
+        self._begin_triggered(fault, cause, None)
+        if len(self.events) > fired_before:
+            [link] = self.sim.network.links([fault.host], [peer])
+            link.message_faults.insert(0, MessageFault("hold", fault.duration * _MS))
 
     def _describe_caller(self, event: str) -> str:
         """Return where the program that causes an event is in its code, or ""."""

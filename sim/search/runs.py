@@ -23,6 +23,7 @@ from tercet.net.statemachine.base import StateMachine
 from ..host_os.isolation.watchdog import ProgramHung, RunStopped
 from ..host_os.preemption import Preemption, Preemptor
 from ..testbed.nemesis import HostIo
+from ..testbed.sent_requests import SentRequests
 from ..testbed.world import SimulatedWorld, WorldControl
 from ..timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 from .hypothesis_calls import is_rejection, observe_hypothesis_calls
@@ -90,6 +91,8 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     servers: tuple[str, ...] = ()  # the hosts of real servers
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
+    #: Only a passing run with the plan of a baseline lists them: one that consists of a seed alone.
+    sent: SentRequests = SentRequests()
     coverage: frozenset[str] = frozenset()
     situations: frozenset[str] = frozenset()  # from ``tercet.reached``
     preemptions: tuple[Preemption, ...] = ()  # those that fired
@@ -249,6 +252,8 @@ def run_in_world(
         records_calls: Also record the programs' file, lock and SQL calls, which is slow.
     """
     call_log = WorldControl(world).record_calls() if records_calls else None
+    is_baseline = plan == TestPlan(plan.seed) and not records_calls
+    list_requests = WorldControl(world).record_requests() if is_baseline else None
     with observe_hypothesis_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:
         error = _run_and_catch(test, world, plan)
     # ``hypothesis.assume`` raises an exception to discard a run, which is not a failure of the test.
@@ -263,6 +268,7 @@ def run_in_world(
         _result_from_world(world, config, plan),
         error=error,
         is_rejected=is_rejected,
+        sent=SentRequests() if list_requests is None or error is not None else list_requests(),
         timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
         notes=tuple(hypothesis_calls.notes),
         has_drawn=hypothesis_calls.has_drawn,

@@ -9,16 +9,18 @@ from typing import Final
 from ..engine.origins import LAUNCHER_FUNCTIONS, is_library
 from .own_code import is_own, own_frame, source_line
 
-__all__ = ["call_site", "describe_call_site"]
+__all__ = ["call_site", "call_stack", "describe_call_site"]
 
 _CALLERS_MAX: Final = 4
+#: A driver alone can have dozens of frames between the line that makes a request and the send.
+_STACK_FRAMES_MAX: Final = 100
 
 
-def _callers() -> list[FrameType]:
+def _callers(limit: int = _CALLERS_MAX) -> list[FrameType]:
     """Return the innermost frames outside the standard library, Trio and Tercet."""
     found: list[FrameType] = []
     frame: FrameType | None = sys._getframe(2)
-    while frame is not None and len(found) < _CALLERS_MAX:
+    while frame is not None and len(found) < limit:
         if not is_library(frame.f_globals.get("__name__")):
             found.append(frame)
         elif frame.f_code.co_name in LAUNCHER_FUNCTIONS:
@@ -30,6 +32,15 @@ def _callers() -> list[FrameType]:
 def call_site() -> int:
     """Return a number that is equal for calls from the same lines, in every process."""
     return hash(tuple((frame.f_code.co_firstlineno, frame.f_lineno or 0) for frame in _callers()))
+
+
+def call_stack() -> int:
+    """Return a number that is equal for calls from the same lines, however deep in a package they are.
+
+    The depth of a recursion, such as that of a retry, makes no difference.
+    """
+    lines = {(frame.f_code.co_firstlineno, frame.f_lineno or 0) for frame in _callers(_STACK_FRAMES_MAX)}
+    return hash(frozenset(lines))
 
 
 def describe_call_site() -> str:

@@ -18,16 +18,24 @@ from ..faults.sim_nemesis import SimNemesis
 from ..host_os.kernel import Kernel, current_process
 from ..timeline import NoteEvent, SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
-from .call_site import call_site, describe_call_site
+from .call_site import call_site, call_stack, describe_call_site
 from .own_code import responsible_line
 
-__all__ = ["HostIo", "TestbedNemesis"]
+__all__ = ["HostIo", "Sender", "TestbedNemesis"]
 
 _MS: Final = 1_000_000
 #: The kinds of fault that make file calls fail.
 _DISK_FAULTS: Final = (*CALL_FAULTS, "disk-errors", "disk-full")
 _DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
+
+
+class Sender(NamedTuple):
+    """The code that has sent a message."""
+
+    program: str  # the name of the function or command that the test has started
+    call_stack: int  # see ``call_stack``
+    place: str  # see ``describe_call_site``
 
 
 class HostIo(NamedTuple):
@@ -40,9 +48,10 @@ class HostIo(NamedTuple):
     is_datagram: bool
     #: For a program's write or sync, the name of the call and a hash of the source lines that made it.
     site: tuple[str, int] | None = None
-    #: For a program's write, sync or send, the line of the user's own code that caused it, if there is one.
+    #: For a write, a sync or a send with a ``sender``, the line of the user's own code that caused it.
     line: SourceLine | None = None
     faults: tuple[str, ...] = ()  # the kinds of fault that can fail this call
+    sender: Sender | None = None  # only for a program's send, in a run that lists its requests
 
 
 class TestbedNemesis(SimNemesis):
@@ -64,6 +73,8 @@ class TestbedNemesis(SimNemesis):
         self.activity: list[HostIo] = []
         #: When the test first waited for healing, in seconds since it started; None if it has not.
         self.waited_at: float | None = None
+        #: Whether to record which code sends each message. That takes time, so few runs do it.
+        self.records_senders = False
         self.kernel.on_file_io = self._on_file_io
         self.kernel.fired_faults = self.fired
         self._is_recording = False
@@ -81,7 +92,10 @@ class TestbedNemesis(SimNemesis):
         super().play(schedule)
 
     async def wait_until_healed(self) -> None:
-        """Discard the triggers that have not fired, and wait for the end of all other scheduled faults."""
+        """Discard the triggers that have not fired, and wait for the end of all other scheduled faults.
+
+        Then wait until TCP has retransmitted what they have held up, which takes up to 120 s.
+        """
         if self.waited_at is None:
             self.waited_at = self.timeline.now()
         self._waits += 1
@@ -90,10 +104,17 @@ class TestbedNemesis(SimNemesis):
         await trio.lowlevel.checkpoint()
         while (left := self._busy_until - self.sim.engine.now) >= 0:
             await self.sim.sleep((left + 1) / SECOND)
-        for link in self.sim.network.links(self.sim.hosts, self.sim.hosts):
+        links = self.sim.network.links(self.sim.hosts, self.sim.hosts)
+        for link in links:
             link.message_faults.clear()
         for host in self.sim.hosts.values():
             host.disk.call_faults.clear()
+        # After a partition of 90 s, a connection stays silent for another 12 s, and can for up to 120 s. A
+        # test that waits for a recovery should not have to know that.
+        retransmissions = (link.retransmits_until for link in links if not link.dead)
+        left = max(retransmissions, default=0) - self.sim.engine.now
+        if left > 0:
+            await self.sim.sleep(left / SECOND)
 
     def stop(self) -> None:
         """End the fault phase with the test. Paused hosts resume, so that their programs can be cancelled."""
@@ -123,12 +144,26 @@ class TestbedNemesis(SimNemesis):
         """Record a message, or a member's disk operation, and start the faults that it triggers."""
         is_datagram = event == "datagram"
         event = "send" if is_datagram else event
-        is_sent_by_program = event == "send" and host not in self._cluster.names
-        line = responsible_line(self.kernel) if is_sent_by_program else None
-        self._record(HostIo(self.timeline.now(), host, event, peer, is_datagram, line=line))
+        io = HostIo(self.timeline.now(), host, event, peer, is_datagram)
+        if self.records_senders and event == "send" and host not in self._cluster.names:
+            io = io._replace(line=responsible_line(self.kernel), sender=self._sender())
+        self._record(io)
         self.on_event(host, event, peer)
         if event == "send" and self._active:
             self._note_delay(host, peer)
+
+    def _sender(self) -> Sender:
+        """Return the code that is sending a message."""
+        thread = self.kernel.running_thread
+        process = CURRENT_PROCESS.get(None) if thread is None else thread.process
+        # The second program with the same name on a host is called "name#2".
+        program, _, _ = ("" if process is None else process.name).partition("#")
+        return Sender(program, call_stack(), describe_call_site())
+
+    def _fire_before_send(self, fault: Fault, peer: str) -> None:
+        super()._fire_before_send(fault, peer)
+        # A thread waits for the end of the pause in its next system call, if it finds a due fault there.
+        self.kernel.due_faults.setdefault(fault.host, []).append(lambda: None)
 
     def _on_file_io(self, host: str, event: str, call: str, path: str, faults: tuple[str, ...]) -> None:
         line = responsible_line(self.kernel)

@@ -22,6 +22,7 @@ _ENDINGS: Final = {
     Ending.TIMED_OUT: "the connection timed out on {}",
 }
 _CLIENT_TIMEOUTS: Final = {
+    Protocol.GRPC: "Give the call a deadline.",
     Protocol.HTTP: "Give the request a timeout: requests and urllib have none by default.",
     Protocol.POSTGRESQL: (
         "Give the client a timeout, such as asyncpg's `command_timeout` or pg8000's `timeout`; the server's"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from .protocols import Exchange, decode
+from .protocols import Exchange, Protocol, decode
 from .traffic import Author, Moment, RecordedConnection, Traffic
 
 __all__ = ["Request", "Transaction", "trace_requests"]
@@ -93,7 +93,8 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
         arrived = server.read_at(exchange.request[1])
         if responded is not None and (arrived is None or arrived > responded):  # it ignored the body
             arrived = server.read_at(exchange.request[0] + 1) or sent
-        if arrived is not None and previous is not None and previous.responded is not None:
+        is_ordered = connection.protocol is not Protocol.GRPC  # whose calls do not wait for each other
+        if arrived is not None and is_ordered and previous is not None and previous.responded is not None:
             arrived = max(arrived, previous.responded)  # in a pipeline
         author = client.author_of(exchange.request[0])
         previous = Request(

@@ -1,5 +1,6 @@
-"""Record the bytes of TCP connections, with when each side sent and read them, for the report of a failure.
+"""Record the bytes of TCP connections, with when each side sent and read them.
 
+The report of a failure shows the requests in them, and the search aims its faults at those of its first run.
 The run only copies the bytes. They are decoded afterward, so no parser runs on a program's thread, where it
 could be preempted, and the report knows for each response whether the client ever read it.
 """
@@ -25,7 +26,7 @@ _BYTES_PER_CALL: Final = 400  # for the record of one send or read
 class Moment(NamedTuple):
     """A point in a run. Moments sort in the order in which they happened."""
 
-    position: int  # the number of the timeline's events before it
+    position: int  # the number of the timeline's events before it, or for the search, of operations
     order: float  # among all recorded moments
     at: float  # in seconds on the timeline's clock
 
@@ -61,6 +62,16 @@ class RecordedEnd:
     def host(self) -> str:
         """The name of its host."""
         return self.process.host.name
+
+    @property
+    def send_moments(self) -> list[Moment]:
+        """When it has made each of its sends."""
+        return [send.moment for send in self._sends]
+
+    @property
+    def send_ends(self) -> list[int]:
+        """How many bytes it had sent after each of its sends."""
+        return [send.end for send in self._sends]
 
     def sent_at(self, position: int) -> Moment:
         """Return when it had sent ``position`` bytes, which is at most the length of ``stream``."""
@@ -112,7 +123,7 @@ class RecordedConnection:
         self.client = RecordedEnd(self, client)
         #: The end that has accepted.
         self.server = RecordedEnd(self, server)
-        #: None until the client has sent its first bytes.
+        #: None until the client has sent its first bytes, and for an unknown protocol.
         self.protocol: Protocol | None = None
         #: The memory that it uses, in bytes.
         self.size = 0
@@ -123,26 +134,34 @@ class RecordedConnection:
         return not self.traffic.is_stopped and self in self.traffic.connections
 
     def grow(self, count: int) -> None:
-        """Account for a call that has stored ``count`` bytes. Discard a connection of another protocol."""
+        """Account for a call that has stored ``count`` bytes. Recognize the protocol once possible."""
         self.size += count + _BYTES_PER_CALL
         self.traffic.size += count + _BYTES_PER_CALL
         if self.protocol is None and (len(self.client.stream) >= GREETING_BYTES or self.server.stream):
             self.protocol = recognize(bytes(self.client.stream[:GREETING_BYTES]))
-            if self.protocol is None:
+            if self.protocol is None and not self.traffic.keeps_unknown:
                 self.traffic.discard(self)
         while self.traffic.size > _BYTES_MAX:
             self.traffic.discard_for_space()
 
 
 class Traffic:
-    """The connections of one run that speak a known protocol.
+    """The connections of one run.
 
     Args:
         moment: Returns the present moment.
         author: Returns the code that is making the current call, or None if no program is.
+        keeps_unknown: Also record the connections that speak no known protocol.
     """
 
-    def __init__(self, moment: Callable[[], Moment], author: Callable[[], Author | None]) -> None:
+    def __init__(
+        self,
+        moment: Callable[[], Moment],
+        author: Callable[[], Author | None],
+        *,
+        keeps_unknown: bool = False,
+    ) -> None:
+        self.keeps_unknown = keeps_unknown
         self.moment = moment
         self.author = author
         #: The recorded connections, oldest first.

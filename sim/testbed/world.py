@@ -14,6 +14,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path, PurePath
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
@@ -55,6 +56,8 @@ from .fault_handle import FaultHandle
 from .host import CommandLine, Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
 from .own_code import is_own, own_frame, responsible_line
+from .sent_requests import SentRequests, list_requests
+from .traffic import Moment, Traffic
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -344,9 +347,9 @@ class SimulatedWorld:
         """Wait until the generated faults and those of ``play`` have ended. None of them starts afterward.
 
         Call it after the workload, because ``simulate`` places its faults in the time before this call.
-        Crashed hosts have then been restarted, but their programs may need time to recover, and TCP may take
-        as long as the fault has lasted to retransmit, up to 120 s. This does not wait for a fault that the
-        test heals itself, such as that of ``cut``.
+        Crashed hosts have then been restarted, and TCP has retransmitted what a partition has held up. The
+        programs may still need time to recover. This does not wait for a fault that the test heals itself,
+        such as that of ``cut``.
         """
         await self._nemesis.wait_until_healed()
 
@@ -476,7 +479,7 @@ class SimulatedWorld:
         await self._simulation.boot()
         self._timeline.restart_clock()
         self._nemesis.play(self._schedule)
-        self._sim.engine.after(seconds_to_ns(self._limit), self._time_out)
+        self._sim.engine.after(seconds_to_ns(self._limit + self._fault_seconds()), self._time_out)
         result: list[T] = []
         try:
             with (
@@ -495,6 +498,12 @@ class SimulatedWorld:
             raise self._error
         return result[0]
 
+    def _fault_seconds(self) -> float:
+        """Return the total length of a search's faults, which does not count toward the time limit."""
+        if not self._is_generated:
+            return 0.0
+        return sum(fault.duration for fault in self._schedule) / 1000
+
     async def _run_test(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         """Run the test. If one of its timeouts expires, add the blocked tasks to the timeline."""
         try:
@@ -509,7 +518,10 @@ class SimulatedWorld:
     def _time_out(self, _: object) -> None:
         self._kernel.native_threads.check_at_time_limit()
         stacks = "\n  ".join(["", *blocked_tasks()])
-        self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
+        extension = f", plus {self._fault_seconds():g} s for its faults" if self._fault_seconds() else ""
+        self._error = SimTimeout(
+            f"the test did not finish within {self._limit:g} s of virtual time{extension}{stacks}"
+        )
         self._on_test_end()
         self._scope.cancel()
 
@@ -656,6 +668,37 @@ class WorldControl:
         world = self._world
         world._kernel.saved_files = saved.files
         world._sim.epoch_ns = saved.wall_ns
+
+    def record_requests(self) -> Callable[[], SentRequests]:
+        """Record the programs' requests. Call this before ``run``, and not together with ``record_calls``.
+
+        Returns:
+            The function that lists the requests after the run.
+        """
+        world = self._world
+        activity = world._nemesis.activity
+        world._nemesis.records_senders = True
+        order = count()
+        traffic = Traffic(
+            moment=lambda: Moment(len(activity), next(order), world.now),
+            author=lambda: None,
+            keeps_unknown=True,
+        )
+
+        def on_connect(client: Endpoint, server: Endpoint) -> None:
+            # A message within a host is no operation, and no fault can hit it.
+            is_local = client.process.host is server.process.host
+            if not is_local and client.process.host.name not in world._cluster.nodes:
+                traffic.watch(client, server)
+
+        def finish() -> SentRequests:
+            programs = set(world.hosts) - set(world._servers)
+            # The test starts when the members have elected a leader.
+            start_ns = world._sim.epoch_ns + world._sim.engine.now - seconds_to_ns(world.now)
+            return list_requests(traffic, activity, programs, wall_start_seconds=start_ns / SECOND)
+
+        world._sim.network.on_connect = on_connect
+        return finish
 
     def record_calls(self) -> CallLog:
         """Record the programs' file, lock and SQL calls, and their requests. Call this before ``run``."""

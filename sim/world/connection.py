@@ -66,7 +66,7 @@ class Ending(Enum):
 
 
 class EndpointObserver(Protocol):
-    """Records what one end of a connection does, for a failure report. It must not affect the run."""
+    """Records what one end of a connection does, for a report or a search. It must not affect the run."""
 
     #: The process that has this end.
     process: Process
@@ -185,6 +185,9 @@ class Pipe:
         due = max(self.last, now + self.link.delay())
         if fault.action == "delay":
             self.last = due + fault.delay
+        elif fault.action == "hold":  # if the sender dies in the meantime, ``discard_after`` removes the data
+            self.last = due + fault.delay
+            now += fault.delay
         elif fault.action == "drop":
             self.engine.at(due, self._break)
             self.last = due + 1
@@ -295,6 +298,7 @@ class Pipe:
     def _set_retransmission_timer(self, series: Backoff) -> None:
         due = min(self.engine.now + series.next_interval(), self._deadline_of(series))
         self.engine.at(due, self._retransmit, series)
+        self.link.note_retransmission(due)
 
     def _deadline_of(self, series: Backoff) -> int:
         """Return the virtual time at which the sender stops retransmitting."""
@@ -405,7 +409,7 @@ class Endpoint:
         #: must tolerate that. ``sim.host_os`` turns it off, since a run without faults loses no packets.
         self.reset_overtakes_data = True
         self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
-        self.observer: EndpointObserver | None = None  # only in the run that a failure report shows
+        self.observer: EndpointObserver | None = None  # only in a search's first run and in its report
         #: For ``sim.host_os``: the positions in the stream at which the latest calls of ``send`` have ended.
         self.send_ends: list[int] = []
         self._receiving = False

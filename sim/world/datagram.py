@@ -115,7 +115,10 @@ class SimDatagramSocket:
 
         back = self._network.link(target, process.host)
         fault = link.announce("datagram")
-        if fault is not None:
+        if fault is not None and fault.action == "hold":
+            sent += fault.delay  # so that ``arrive`` discards it if the sender dies in the meantime
+            engine.at(sent + link.delay(), arrive)
+        elif fault is not None:
             if fault.action != "drop":
                 engine.at(sent + link.delay() + fault.delay, arrive)
             if fault.action == "duplicate":

@@ -48,9 +48,12 @@ class _Waiting(Protocol):
 
 
 class MessageFault(NamedTuple):
-    """What happens to one message. ``delay`` is in ns, and applies to the copy of a duplicated one."""
+    """What happens to one message. ``delay`` is in ns, and applies to the copy of a duplicated one.
 
-    action: Literal["delay", "drop", "duplicate"]
+    A delayed message is on its way. One that is held has not left its sender, and is lost if that dies.
+    """
+
+    action: Literal["delay", "hold", "drop", "duplicate"]
     delay: int = 0
 
 
@@ -72,6 +75,7 @@ class Link:
         "loss",
         "message_faults",
         "proxy",
+        "retransmits_until",
         "source",
         "split_rate",
         "target",
@@ -95,6 +99,7 @@ class Link:
         self.clogged = 0
         self.proxy: Any = None  # a ``sim.world.message_proxy.Proxy`` that intercepts new connections
         self.message_faults: list[MessageFault] = []  # for the next messages, one each
+        self.retransmits_until = 0  # the latest time for which TCP has scheduled a retransmission, in ns
         self._waiting: list[_Waiting] = []
 
     @property
@@ -119,6 +124,10 @@ class Link:
         target = self.target
         if target.on_io is not None and target is not self.source:
             target.on_io(target.name, "receive", self.source.name)
+
+    def note_retransmission(self, due: int) -> None:
+        """Record that a connection will send a lost packet again at ``due``, in ns."""
+        self.retransmits_until = max(self.retransmits_until, due)
 
     def delay(self) -> int:
         """Return a random one-way delay for a small packet, in ns."""

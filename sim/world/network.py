@@ -337,6 +337,7 @@ class ConnectionAttempt:
         deadline = self.started + self.settings.connect_timeout_ns
         if engine.now + self.backoff < deadline:
             engine.after(self.backoff, arrival)
+            self.forward.note_retransmission(engine.now + self.backoff)
         else:
             engine.at(deadline, self._time_out)
         self.backoff = min(2 * self.backoff, RTO_MAX)

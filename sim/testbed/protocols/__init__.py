@@ -8,14 +8,20 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from . import http, postgresql, redis
+from . import grpc, http, postgresql, redis
 from .exchange import Exchange, Protocol
 
 __all__ = ["GREETING_BYTES", "Exchange", "Protocol", "decode", "recognize"]
 
 #: ``recognize`` needs this many of the client's first bytes.
 GREETING_BYTES: Final = 8
-_DECODERS: Final = {Protocol.HTTP: http, Protocol.POSTGRESQL: postgresql, Protocol.REDIS: redis}
+#: The preface of HTTP/2 looks like a request of HTTP/1, so gRPC comes first.
+_DECODERS: Final = {
+    Protocol.GRPC: grpc,
+    Protocol.HTTP: http,
+    Protocol.POSTGRESQL: postgresql,
+    Protocol.REDIS: redis,
+}
 
 
 def recognize(greeting: bytes) -> Protocol | None:

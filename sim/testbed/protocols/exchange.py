@@ -13,6 +13,7 @@ __all__ = ["Exchange", "Protocol", "abbreviate", "describe_bytes", "join_some"]
 class Protocol(StrEnum):
     """The protocols that a report shows. Each value is the first word of a request's line."""
 
+    GRPC = "gRPC"
     HTTP = "HTTP"
     POSTGRESQL = "SQL"
     REDIS = "Redis"
@@ -27,8 +28,14 @@ class Exchange(msgspec.Struct, kw_only=True):
             server has sent this message by itself, as it does with a notification.
         response: The same for the response, or None if the server has sent none.
         outcome: The response, for people.
+        pattern: The request without its values, such as "SET" or "DELETE FROM jobs WHERE id = ?". It is ""
+            for a driver's handshake.
+        subject: The key or path of the request, with "#" for its IDs, or "".
         is_write: The request can change the server's state.
         is_empty: The request has found or changed nothing, like an idle poll.
+        is_negative: Its only result is false, 0 or nil. A function that returns that may have had an effect.
+        calls_function: It is a query that calls a function, which may change the server's state.
+        is_control: It begins an SQL transaction, or concerns a savepoint.
         is_routine: A driver or a framework sends this for itself, as in a handshake or a heartbeat.
         can_wait: The server may delay the response on purpose: for a lock, or in a blocking command.
         transaction: The number of the SQL transaction within its connection, from 1; 0 means none.
@@ -36,15 +43,22 @@ class Exchange(msgspec.Struct, kw_only=True):
         locks: The tables in which a statement takes locks that last until the end of its transaction.
         reserves: The delivery tag and the task of a message that a Celery worker moves to ``unacked``.
         acknowledges: The delivery tags that a Celery worker removes from there.
+        periods: The lengths of time in the request that may be those of leases, in seconds.
+        times: The timestamps in the request, in seconds since 1970.
     """
 
     call: str
     request: tuple[int, int] | None
     response: tuple[int, int] | None = None
     outcome: str = ""
+    pattern: str = ""
+    subject: str = ""
     has_failed: bool = False
     is_write: bool = False
     is_empty: bool = False
+    is_negative: bool = False
+    calls_function: bool = False
+    is_control: bool = False
     is_routine: bool = False
     can_wait: bool = False
     transaction: int = 0
@@ -52,6 +66,8 @@ class Exchange(msgspec.Struct, kw_only=True):
     locks: frozenset[str] = frozenset()
     reserves: tuple[bytes, str] | None = None
     acknowledges: tuple[bytes, ...] = ()
+    periods: list[float] = []
+    times: list[float] = []
 
 
 _ITEMS_MAX: Final = 8

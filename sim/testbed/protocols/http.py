@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import h11
 
 from .exchange import Exchange, describe_bytes
+from .patterns import times_in, without_ids
 
 __all__ = ["GREETING", "decode"]
 
@@ -19,7 +20,13 @@ _TARGET_CHARS: Final = 100
 _SAFE_METHODS: Final = (b"GET", b"HEAD", b"OPTIONS", b"PROPFIND", b"REPORT")
 #: The headers that decide whether a retry or a concurrent request takes effect.
 _SHOWN_HEADERS: Final = (b"idempotency-key", b"x-idempotency-key", b"if-match", b"if-none-match")
+_NEGATIVE_BODIES: Final = (b"null", b"false", b"[]")
 _TITLE: Final = re.compile(rb"<title>(.{1,200}?)</title>", re.DOTALL | re.IGNORECASE)
+#: A parameter or a field of JSON that gives a period, as in ``"TTL": 60``.
+_PERIOD: Final = re.compile(r'(?:ttl|lease|expir|timeout)\w{0,20}"?\s?[:=]\s?"?(\d{1,9})\b', re.IGNORECASE)
+_MILLISECONDS_MIN: Final = 10_000  # such a period is taken to be in milliseconds from this value on
+#: The field of a JSON body that names the operation, if the path does not, as in JSON-RPC.
+_OPERATION: Final = re.compile(r'"(?:method|action|op|operation|operationName|command)": ?"([\w./-]{1,40})"')
 
 
 class _Message(NamedTuple):
@@ -43,6 +50,7 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
             request=(request_start, request.end),
             is_write=request.head.method not in _SAFE_METHODS,
         )
+        _add_pattern(exchange, request.head, request.body)
         request_start = request.end
         response = _read_message(_client_after(request.head), responses, response_start)
         if response is None:
@@ -54,11 +62,26 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
         if not response.is_complete:
             exchange.outcome += " (incomplete)"
         exchange.has_failed = response.head.status_code >= 400
+        exchange.is_negative = response.body.strip() in _NEGATIVE_BODIES
         exchange.response = (response_start, response.end)
         response_start = response.end
         yield exchange
         if response.head.status_code == 101 or request.head.method == b"CONNECT":
             return
+
+
+def _add_pattern(exchange: Exchange, head: h11.Request, body: bytes) -> None:
+    """Fill in what the search needs to know about a request. It looks only at the start of a long body."""
+    target = head.target.decode(errors="replace")
+    text = body[:_PIECE_BYTES].decode(errors="replace")
+    operation = _OPERATION.search(text)
+    exchange.pattern = head.method.decode() if operation is None else f"{head.method.decode()} {operation[1]}"
+    path, _, _query = target.partition("?")
+    host = dict(head.headers).get(b"host", b"").decode(errors="replace") if path.startswith("/") else ""
+    exchange.subject = without_ids(host + path)
+    exchange.times = times_in(f"{target} {text}")
+    for number in map(int, _PERIOD.findall(f"{target} {text}")):
+        exchange.periods.append(number / 1000 if number >= _MILLISECONDS_MIN else number)
 
 
 def _client_after(request: h11.Request) -> h11.Connection:

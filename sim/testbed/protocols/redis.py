@@ -9,9 +9,11 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from .exchange import Exchange, abbreviate, describe_bytes, join_some
+from .patterns import periods_among_numbers, times_in, without_ids
 
 __all__ = ["GREETING", "decode"]
 
@@ -29,11 +31,20 @@ _READ: Final = re.compile(
 )
 #: The writes whose reply is nil or 0 only if they have changed nothing. That does not hold for DECR or HSET.
 _CONDITIONAL: Final = re.compile(rb".*POP.*|B?LMOVE|XREADGROUP|H?SETNX|SET|[HX]?DEL|[LSZ]REM.*|SADD|P?EXPIRE")
-_ROUTINE: Final = re.compile(rb"HELLO|AUTH|CLIENT|SELECT|PING|ECHO|INFO|COMMAND|CONFIG|SCRIPT|TIME|QUIT")
+_ROUTINE: Final = re.compile(
+    rb"HELLO|AUTH|CLIENT|SELECT|PING|ECHO|INFO|COMMAND|CONFIG|SCRIPT|FUNCTION|TIME|QUIT"
+)
 #: The keys and channels with which Celery, Dramatiq and RQ keep track of their workers and queues.
 _ROUTINE_KEY: Final = re.compile(
     rb"_kombu\.binding|celeryev|\.pidbox|^unacked_(mutex|index)$|__heartbeats__|^rq:(worker|pubsub|clean)"
 )
+#: The commands whose effect is unknown, and whose numbers can mean anything.
+_SCRIPT: Final = re.compile(rb"EVAL.*|FCALL.*")
+#: The commands and the options of SET that are followed by a period, and its unit in seconds.
+_EXPIRY_COMMANDS: Final = {b"EXPIRE": 1, b"SETEX": 1, b"PEXPIRE": 0.001, b"PSETEX": 0.001}
+_EXPIRY_OPTIONS: Final = {b"EX": 1, b"PX": 0.001}
+_NUMBER_BYTES_MAX: Final = 20
+_EXAMINED_BYTES: Final = 1000  # of each argument, in the search for periods and timestamps
 _UUID: Final = re.compile(rb"([0-9a-f]{8})(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SUBSCRIPTION: Final = re.compile(rb"[ps]?(un)?subscribe")
 _PUBLICATIONS: Final = (b"message", b"pmessage", b"smessage")
@@ -175,12 +186,15 @@ def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
         is_routine=all(map(_is_routine, executed)),
         can_wait=_BLOCKING.fullmatch(arguments[0][0].upper()) is not None,
     )
+    _add_pattern(exchange, executed)
     if reply is None:
         return exchange
     results = reply.value if len(arguments) > 1 and isinstance(reply.value, list) else [reply.value]
     exchange.response = (reply.start, reply.end)
     exchange.has_failed = any(isinstance(result, _Error) for result in results)
     exchange.is_empty = len(results) == len(executed) and all(map(_is_empty, executed, results))
+    if len(arguments) == 1 and _SCRIPT.fullmatch(arguments[0][0].upper()):
+        exchange.is_negative = reply.value in (None, 0)
     exchange.outcome = abbreviate(_describe(reply.value), _OUTCOME_CHARS)
     if len(arguments) > 1 and reply.value is None:
         exchange.has_failed = True
@@ -191,11 +205,54 @@ def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
     if isinstance(reply.value, _Error) and reply.value.message.startswith(b"NOSCRIPT"):
         exchange.has_failed = False  # the driver loads the script, and repeats the command
         exchange.is_routine = True
+        exchange.pattern = ""
     if exchange.is_routine and arguments[0][0].upper() == b"CLIENT":
         exchange.has_failed = False  # drivers try subcommands that older servers lack
     if not exchange.has_failed:
         _note_deliveries(exchange, executed)
     return exchange
+
+
+def _add_pattern(exchange: Exchange, commands: list[list[bytes]]) -> None:
+    """Fill in what the search needs to know about a command, or about those of a MULTI block."""
+    commands = [command for command in commands if not _ROUTINE.fullmatch(command[0].upper())]
+    exchange.pattern = "; ".join(dict.fromkeys(map(_name_of, commands)))
+    if commands:
+        exchange.subject = without_ids(describe_bytes(_first_key(commands[0]), _EXAMINED_BYTES))
+    for command in commands:
+        texts = [word[:_EXAMINED_BYTES].decode(errors="replace") for word in command[1:]]
+        exchange.times += times_in(" ".join(texts))
+        exchange.periods += _expiries(command)
+        if _SCRIPT.fullmatch(command[0].upper()):
+            exchange.periods += periods_among_numbers(texts[2:])  # after the script and the number of keys
+        elif command[0].upper() in (b"XAUTOCLAIM", b"XCLAIM", b"XPENDING"):  # they name an idle time
+            exchange.periods += periods_among_numbers(texts)
+
+
+def _name_of(command: list[bytes]) -> str:
+    """Return the name of a command, followed by that of its function or by the SHA-1 of its script."""
+    name = command[0].upper()
+    if len(command) == 1 or not _SCRIPT.fullmatch(name):
+        return name.decode(errors="replace")
+    if name.startswith(b"FCALL"):
+        return f"FCALL {command[1].decode(errors='replace')}"
+    is_hash = name.startswith(b"EVALSHA")
+    digest = command[1].decode(errors="replace") if is_hash else sha1(command[1]).hexdigest()
+    return f"EVAL {digest[:_ID_CHARS]}"
+
+
+def _expiries(command: list[bytes]) -> Iterator[float]:
+    """Yield the seconds after which a command lets its key expire."""
+    name = command[0].upper()
+    units_by_position = {2: _EXPIRY_COMMANDS[name]} if name in _EXPIRY_COMMANDS else {}
+    if name in (b"SET", b"GETEX"):
+        for position, word in enumerate(command[2:], start=2):
+            if word.upper() in _EXPIRY_OPTIONS:
+                units_by_position[position + 1] = _EXPIRY_OPTIONS[word.upper()]
+    for position, unit in units_by_position.items():
+        number = b"".join(command[position : position + 1])
+        if number.isdigit() and len(number) <= _NUMBER_BYTES_MAX:
+            yield int(number) * unit
 
 
 def _is_empty(command: list[bytes], result: Any) -> bool:
@@ -221,9 +278,13 @@ def _is_routine(command: list[bytes]) -> bool:
     name = command[0].upper()
     if _ROUTINE.fullmatch(name):
         return True
-    is_script = name.startswith((b"EVAL", b"FCALL"))
-    key = command[3:4] if is_script else command[1:2]
-    return bool(key) and _ROUTINE_KEY.search(key[0]) is not None
+    return _ROUTINE_KEY.search(_first_key(command)) is not None
+
+
+def _first_key(command: list[bytes]) -> bytes:
+    """Return the argument at which most commands have their key, or b"" if there is none."""
+    position = 3 if _SCRIPT.fullmatch(command[0].upper()) else 1
+    return command[position] if position < len(command) else b""
 
 
 def _describe_command(command: list[bytes]) -> str:

@@ -1,6 +1,7 @@
 """Classify and shorten PostgreSQL's statements, and write its values as SQL literals.
 
-Statements are classified by their words, not parsed. A mistake changes only which lines a report prefers.
+Statements are classified by their words, not parsed. A mistake changes only which lines a report prefers,
+and which requests the search tries first.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from .exchange import Exchange, abbreviate, describe_bytes, join_some
+from .patterns import periods_among_numbers, times_in, without_ids
 
 __all__ = ["describe_statement", "describe_value"]
 
@@ -46,9 +48,21 @@ _ROUTINE: Final = re.compile(
     r"|^SELECT (SET_CONFIG|CURRENT_SETTING|PG_ADVISORY_UNLOCK_ALL)\("
     r"|\b(FROM|JOIN) \(?(PG_CATALOG\.|INFORMATION_SCHEMA\.|PG_(TYPE|CLASS|NAMESPACE)\b)"
 )
+#: A query that consists of a call, such as ``pg_advisory_lock(1)``, other than that of a common aggregate.
+_FUNCTION_CALL: Final = re.compile(
+    r"^SELECT (?:[\w*, ]+ FROM )?(?!(?:COUNT|SUM|MIN|MAX|AVG|EXISTS|NOW|COALESCE|CAST|EXTRACT)\()[\w.]+\("
+)
+_VALUE: Final = re.compile(rf"{_LITERAL}|\$\d+|\b(?:\d+(?:\.\d+)?|NULL|true|false)\b")
+#: The lists whose length depends on the values, as after IN and VALUES.
+_VALUE_LIST: Final = re.compile(r"\?(?:::\w+)?(?:, ?\?(?:::\w+)?)++")
+_ROW_LIST: Final = re.compile(r"\(\?\)(?:, ?\(\?\))++")
+_PERIOD: Final = re.compile(r"'(\d+(?:\.\d+)?) ?(ms|millisec|s|m)[a-z]*'", re.IGNORECASE)
+_SECONDS_BY_UNIT: Final = {"ms": 0.001, "millisec": 0.001, "s": 1, "m": 60}
+_CLOCK_PERIOD: Final = re.compile(r"'0?0:(\d\d):(\d\d)'")  # as psycopg sends a ``timedelta``
 
 # The types, by their OIDs in ``pg_type``.
 _BOOL, _DATE, _NUMERIC, _UUID, _JSONB = 16, 1082, 1700, 2950, 3802
+_INTERVAL: Final = 1186
 _NUMBER_FORMATS: Final = {20: "!q", 21: "!h", 23: "!i", 26: "!I", 700: "!f", 701: "!d"}
 _TIMESTAMPS: Final = (1114, 1184)
 _ARRAYS: Final = (1000, 1005, 1007, 1009, 1015, 1016, 1021, 1022, 1028, 1231, 2951)
@@ -68,16 +82,46 @@ def describe_statement(sql: str, parameters: list[str]) -> Exchange:
     is_write = _WRITE.search(words) is not None
     is_control = bool(_TRANSACTION_START.fullmatch(words) or _SAVEPOINT.fullmatch(words))
     ends_transaction = _TRANSACTION_END.fullmatch(words) is not None
+    is_routine = not is_write and _ROUTINE.search(words) is not None
+    calls_function = _FUNCTION_CALL.match(words) is not None
+    values = " ".join([sql, *parameters])
+    periods = _periods_in(values)
+    if calls_function or "INTERVAL" in words:  # as in ``make_interval(secs => $1)``
+        periods += periods_among_numbers([values])
     return Exchange(
         call=_shorten_statement(sql, parameters),
         request=None,
+        pattern="" if is_routine else _without_values(sql),
+        periods=periods,
+        times=times_in(values),
         is_write=is_write,
         is_empty=is_control or ends_transaction,
-        is_routine=not is_write and _ROUTINE.search(words) is not None,
+        calls_function=calls_function,
+        is_control=is_control,
+        is_routine=is_routine,
         can_wait=not is_control,
         ends_transaction=ends_transaction,
         locks=frozenset(table.lower() for table in locks),
     )
+
+
+def _without_values(sql: str) -> str:
+    """Return a statement with "?" for each value or list of values, and "#" for each generated name."""
+    sql = _VALUE.sub("?", sql)
+    sql = _VALUE_LIST.sub("?", sql)
+    sql = _ROW_LIST.sub("(?)", sql)
+    # A driver numbers its savepoints and cursors. In other statements, the digit belongs to a table's name.
+    has_generated_name = sql.upper().startswith(
+        ("SAVEPOINT", "RELEASE", "ROLLBACK", "DECLARE", "FETCH", "CLOSE")
+    )
+    return without_ids(sql) if has_generated_name else sql
+
+
+def _periods_in(text: str) -> list[float]:
+    """Return the seconds of each literal such as '5 minutes' or '0:05:00'."""
+    periods = [float(number) * _SECONDS_BY_UNIT[unit.lower()] for number, unit in _PERIOD.findall(text)]
+    periods += [60 * int(minutes) + int(seconds) for minutes, seconds in _CLOCK_PERIOD.findall(text)]
+    return periods
 
 
 def _shorten_statement(sql: str, parameters: list[str]) -> str:
@@ -119,6 +163,10 @@ def _describe_binary(value: bytes, type_oid: int) -> str:
         return _describe_numeric(value)
     if type_oid in _TIMESTAMPS:
         return f"'{_EPOCH + timedelta(microseconds=int.from_bytes(value, signed=True))}'"
+    if type_oid == _INTERVAL:
+        microseconds, days, months = struct.unpack("!qii", value)
+        calendar_part = f"{months} months {days} days " if months or days else ""
+        return f"'{calendar_part}{Decimal(microseconds).scaleb(-6).normalize():f} seconds'"
     if type_oid == _DATE:
         return f"'{_EPOCH.date() + timedelta(days=int.from_bytes(value, signed=True))}'"
     if type_oid == _UUID:

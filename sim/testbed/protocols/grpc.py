@@ -1,0 +1,211 @@
+"""Decode gRPC over HTTP/2 without TLS. Each message of a client is one exchange, also in a stream.
+
+The n-th message of the server is taken as the response to the n-th message of the client. On etcd's
+``Watch``, only the confirmations count. Sources: RFC 9113, and "gRPC over HTTP2" in gRPC's documentation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import DecodeError, Message
+
+from tercet.core.wire.http2.frames import FRAME, FRAME_BYTES, PREFACE, Flag, FrameType
+from tercet.core.wire.http2.hpack import HeaderDecoder
+from tercet.core.wire.services import METHODS
+
+from .exchange import Exchange, describe_bytes
+from .patterns import without_ids
+
+__all__ = ["GREETING", "decode"]
+
+GREETING: Final = re.compile(rb"PRI \* HT")
+_MESSAGE_PREFIX_BYTES: Final = 5  # a flag for compression, and the length
+_PRIORITY_BYTES: Final = 5
+_TABLE_BYTES_MAX: Final = 1 << 20  # the peers may have agreed on a larger table than HPACK's default
+_SUBJECT_CHARS: Final = 60
+#: The methods of a cluster that change nothing.
+_READ: Final = re.compile(
+    r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)"
+)
+#: What a client asks for itself, to log in and to choose a member.
+_ROUTINE: Final = re.compile(r"Authenticate|MemberList|Status|Check")
+#: The fields that say what a request is about.
+_SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
+
+
+class _Frame(NamedTuple):
+    type: int
+    flags: int
+    stream_id: int
+    payload: bytes  # without padding and priority
+    start: int  # the position of its first byte
+    end: int  # the position after its last byte
+
+
+class _Message(NamedTuple):
+    data: bytes
+    start: int  # the position of the frame in which it begins
+    end: int  # the position after the frame in which it ends
+
+
+@dataclass
+class _Stream:
+    """What one side has sent on an HTTP/2 stream."""
+
+    start: int  # the position of its first frame
+    headers: dict[bytes, bytes] = field(default_factory=dict)  # including the trailers
+    headers_end: int = 0  # the position after its latest header frame
+    messages: list[_Message] = field(default_factory=list)
+    incomplete: bytearray = field(default_factory=bytearray)  # the first bytes of the next message
+    message_start: int | None = None  # of that message; None until a frame has begun it
+
+
+def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
+    """Yield the client's complete messages in order. Raises ``HpackError`` and others for other bytes."""
+    responses_by_stream = _streams(responses, start=0)
+    exchanges: list[Exchange] = []
+    for stream_id, stream in _streams(requests, start=len(PREFACE)).items():
+        if stream.headers.get(b"content-type", b"").startswith(b"application/grpc"):
+            exchanges += _exchanges(stream, responses_by_stream.get(stream_id))
+    yield from sorted(exchanges, key=lambda exchange: exchange.request or ())
+
+
+def _frames(data: bytes, start: int) -> Iterator[_Frame]:
+    """Yield the complete frames from ``start`` on."""
+    while start + FRAME_BYTES <= len(data):
+        length_high, length_low, frame_type, flags, stream_id = FRAME.unpack_from(data, start)
+        end = start + FRAME_BYTES + (length_high << 8 | length_low)
+        if end > len(data):
+            return
+        payload = data[start + FRAME_BYTES : end]
+        if frame_type in (FrameType.DATA, FrameType.HEADERS) and flags & Flag.PADDED:
+            payload = payload[1 : len(payload) - payload[0]]
+        if frame_type == FrameType.HEADERS and flags & Flag.PRIORITY:
+            payload = payload[_PRIORITY_BYTES:]
+        yield _Frame(frame_type, flags, stream_id, payload, start, end)
+        start = end
+
+
+def _streams(data: bytes, start: int) -> dict[int, _Stream]:
+    """Return the headers and messages that one side of a connection has sent, by stream ID."""
+    streams: dict[int, _Stream] = {}
+    header_decoder = HeaderDecoder(max_table_bytes=_TABLE_BYTES_MAX)
+    header_block = b""
+    for frame in _frames(data, start):
+        if frame.type in (FrameType.HEADERS, FrameType.CONTINUATION):
+            stream = streams.setdefault(frame.stream_id, _Stream(frame.start, message_start=frame.start))
+            stream.headers_end = frame.end
+            header_block += frame.payload
+            if frame.flags & Flag.END_HEADERS:
+                stream.headers.update(header_decoder.decode(header_block))
+                header_block = b""
+        elif frame.type == FrameType.DATA and frame.stream_id in streams:
+            _add_data(streams[frame.stream_id], frame)
+    return streams
+
+
+def _add_data(stream: _Stream, frame: _Frame) -> None:
+    """Add the payload of a DATA frame to its stream, and take out the messages that it completes."""
+    stream.incomplete += frame.payload
+    while stream.incomplete:
+        if stream.message_start is None:
+            stream.message_start = frame.start
+        size = _MESSAGE_PREFIX_BYTES + int.from_bytes(stream.incomplete[1:_MESSAGE_PREFIX_BYTES])
+        if len(stream.incomplete) < size:
+            return
+        data = bytes(stream.incomplete[_MESSAGE_PREFIX_BYTES:size])
+        stream.messages.append(_Message(data, stream.message_start, frame.end))
+        stream.message_start = None
+        del stream.incomplete[:size]
+
+
+def _exchanges(requests: _Stream, responses: _Stream | None) -> Iterator[Exchange]:
+    """Yield an exchange for each message that the client has sent in one call."""
+    path = requests.headers.get(b":path", b"").decode(errors="replace")
+    replies = [] if responses is None else _replies(path, responses)
+    for request, reply in zip_longest(requests.messages, replies[: len(requests.messages)]):
+        exchange = _describe_request(path, request)
+        if reply is not None:
+            exchange.response = (reply.start, reply.end)
+            _add_result(exchange, _parse(path, reply, is_request=False))
+        elif responses is not None and responses.headers.get(b"grpc-status", b"0") != b"0":
+            exchange.response = (responses.headers_end - 1, responses.headers_end)
+            exchange.outcome = describe_bytes(responses.headers.get(b"grpc-message", b""), _SUBJECT_CHARS)
+            exchange.has_failed = True
+        yield exchange
+
+
+def _replies(path: str, responses: _Stream) -> list[_Message]:
+    """Return the messages that respond to those of the client. The events of a watch do not."""
+    if path != "/etcdserverpb.Watch/Watch":
+        return responses.messages
+    confirmations = []
+    for message in responses.messages:
+        response = _parse(path, message, is_request=False)
+        if response is not None and not response.events:
+            confirmations.append(message)
+    return confirmations
+
+
+def _parse(path: str, message: _Message, *, is_request: bool) -> Any:
+    """Return a message of one of a cluster's methods. Return None for other methods and for invalid data."""
+    method = METHODS.get(path)
+    if method is None:
+        return None
+    message_class = method.request if is_request else method.response
+    with suppress(DecodeError):
+        return message_class.FromString(message.data)
+    return None
+
+
+def _describe_request(path: str, message: _Message) -> Exchange:
+    _, _, name = path.rpartition("/")
+    request = _parse(path, message, is_request=True)
+    subjects = [] if request is None else list(dict.fromkeys(_subjects(request)))
+    subject = describe_bytes(b" ".join(subjects), _SUBJECT_CHARS)
+    is_routine = _ROUTINE.fullmatch(name) is not None
+    exchange = Exchange(
+        call=f"{name} {subject}".strip(),
+        request=(message.start, message.end),
+        pattern="" if is_routine else name,
+        subject=without_ids(subject),
+        is_write=not is_routine and _READ.fullmatch(name) is None,
+        is_routine=is_routine,
+    )
+    if request is not None and name == "LeaseGrant":
+        exchange.periods.append(request.TTL)
+    if request is not None and name == "Txn":
+        operations = (operation.WhichOneof("request") or "" for operation in request.success)
+        kinds = dict.fromkeys(operation.removeprefix("request_") for operation in operations)
+        exchange.pattern = " ".join([name, *kinds])
+        exchange.is_write = bool(request.failure) or list(kinds) not in ([], ["range"])
+    return exchange
+
+
+def _subjects(message: Message) -> Iterator[bytes]:
+    """Yield the keys and names in a request, including those of the requests that it contains."""
+    for descriptor, value in message.ListFields():
+        if descriptor.message_type is not None:
+            for inner in [value] if isinstance(value, Message) else value:
+                yield from _subjects(inner)
+        elif descriptor.name in _SUBJECT_FIELDS and isinstance(value, str | bytes):
+            yield value.encode() if isinstance(value, str) else value
+
+
+def _add_result(exchange: Exchange, response: Any) -> None:
+    """Note whether the request has found or changed nothing. ``response`` is None if its type is unknown."""
+    if response is None:
+        return
+    result_field = {"RangeResponse": "count", "DeleteRangeResponse": "deleted", "TxnResponse": "succeeded"}
+    name = result_field.get(response.DESCRIPTOR.name)
+    if name is not None:
+        value = getattr(response, name)
+        exchange.outcome = f"{name}={value}"
+        exchange.is_negative = not value
+        exchange.is_empty = not value and name != "succeeded"  # the other branch may have changed something

@@ -1,0 +1,265 @@
+"""List the requests that the programs have sent in a run, so that a search can aim a fault at each one.
+
+A *request* is what a protocol decoder recognizes as one, and otherwise a single send. Two requests of a
+program are *equal* if they differ only in their values, and both or neither have found or changed anything.
+Sends of an unknown protocol are equal if they come from the same call stack.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import IntEnum
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from .nemesis import HostIo
+from .protocols import Exchange, Protocol
+from .protocols.exchange import abbreviate
+from .request_fates import Request, Transaction, trace_requests
+from .traffic import RecordedConnection, Traffic
+
+__all__ = ["LEASE_SECONDS_MAX", "Effect", "RequestKey", "SentRequest", "SentRequests", "list_requests"]
+
+#: A longer period is not taken for a lease. It is usually the time for which a result is kept.
+LEASE_SECONDS_MAX: Final = 600
+#: Further keys or paths with the same parent, such as one for each user, count as one.
+_SIBLINGS_MAX: Final = 4
+_TEXT_CHARS: Final = 90
+
+
+class Effect(IntEnum):
+    """What a request has done, in the order in which the search turns to it."""
+
+    CHANGE = 0  # a lasting change, as far as is known
+    RESULT = 1  # it has found something or has failed, or its change still awaits a COMMIT
+    NOTHING = 2  # as an idle poll
+    ROUTINE = 3  # a driver or framework has sent it for itself
+
+
+class RequestKey(NamedTuple):
+    """What equal requests have in common."""
+
+    program: str  # the name of the function or command that the test has started
+    pattern: tuple[object, ...]
+
+
+class SentRequest(NamedTuple):
+    """One request, or several that one send has completed. The numbers are indexes of the run's activity."""
+
+    key: RequestKey
+    text: str  # the pattern, for people
+    effect: Effect
+    first_send: int
+    last_send: int
+    reply: int | None = None  # the peer's send with which the reply begins; None if there is no reply
+
+
+class SentRequests(NamedTuple):
+    """The requests of a run, in the order of their last sends."""
+
+    requests: Sequence[SentRequest] = ()
+    #: The longest period that a request has named, up to ``LEASE_SECONDS_MAX``; 0 if there is none.
+    lease_seconds: float = 0.0
+
+
+def list_requests(
+    traffic: Traffic, activity: Sequence[HostIo], hosts: Collection[str], wall_start_seconds: float
+) -> SentRequests:
+    """Return the requests that these hosts have sent to other hosts.
+
+    Args:
+        traffic: The ``position`` of each of its moments is the number of operations before it.
+        activity: The operations of the run, in which each send of a program has a ``sender``.
+        wall_start_seconds: The Unix time at which the test has started.
+    """
+    traced, _ = trace_requests(traffic)
+    decoded = [request for request in traced if request.exchange.request is not None]
+    lister = _Lister(activity)
+    for request in decoded:
+        lister.add_decoded(request)
+    for connection in traffic.connections:
+        lister.add_other_sends(connection)
+    requests = [request for request in lister.finish() if activity[request.last_send].host in hosts]
+
+    periods = (period for request in decoded for period in _periods(request, wall_start_seconds))
+    leases = (period for period in periods if period <= LEASE_SECONDS_MAX)
+    return SentRequests(requests, lease_seconds=max(leases, default=0.0))
+
+
+def _periods(request: Request, wall_start_seconds: float) -> Iterator[float]:
+    """Yield the periods that a request names, in seconds: as a length, or as a time that it compares."""
+    yield from request.exchange.periods
+    now = wall_start_seconds + request.sent.at
+    for time in request.exchange.times:
+        # A time in the future may end a lease. One before the test, as in "seen_at < ?", is no time at
+        # which anything has happened, so the program has computed it by subtracting a timeout.
+        if time > now or time < wall_start_seconds:
+            yield round(abs(time - now))
+
+
+class _Lister:
+    """Assigns each send of a run to a request, or to a response."""
+
+    def __init__(self, activity: Sequence[HostIo]) -> None:
+        self._activity = activity
+        self._by_last_send: dict[int, SentRequest] = {}
+        #: The sends that are no requests of their own: responses, and the earlier parts of a request.
+        self._other_parts: set[int] = set()
+        #: For each connection, the send that has completed its last decoded request.
+        self._decoded_until: dict[RecordedConnection, int] = {}
+        #: The keys and paths so far, by the pattern of their request and by their parent.
+        self._siblings: dict[tuple[str, str], set[str]] = {}
+
+    def add_decoded(self, request: Request) -> None:
+        """Add a request that a decoder has recognized."""
+        exchange = request.exchange
+        connection = request.connection
+        assert exchange.request is not None
+        last_send = connection.client.sent_at(exchange.request[1]).position
+        self._decoded_until[connection] = max(last_send, self._decoded_until.get(connection, 0))
+        reply = None
+        if exchange.response is not None:
+            reply = connection.server.sent_at(exchange.response[0] + 1).position
+        text = f"{connection.protocol} {self._pattern_of(exchange)}"
+        pattern: tuple[object, ...] = (text,)
+        if exchange.ends_transaction and request.transaction is not None and not exchange.is_routine:
+            statements = self._patterns_in(request.transaction)
+            pattern = (text, *statements)
+            text = f"{text} of {'; '.join(statements)}" if statements else text
+        self._add(pattern, text, _effect_of(request), request.sent.position, last_send, reply)
+
+    def _pattern_of(self, exchange: Exchange) -> str:
+        """Return the text that equal requests have in common."""
+        if not exchange.pattern:
+            return "handshake"
+        text = f"{exchange.pattern} {self._generalized_subject(exchange)}".strip()
+        if exchange.has_failed:
+            return f"{text} -> error"
+        # BEGIN and COMMIT never have a result.
+        has_no_result = exchange.is_empty and not exchange.ends_transaction and not exchange.is_control
+        return f"{text} -> nothing" if has_no_result or exchange.is_negative else text
+
+    def _generalized_subject(self, exchange: Exchange) -> str:
+        """Return a request's key or path, or a wildcard once its parent has had many different ones."""
+        subject = exchange.subject
+        parent_end = max(subject.rfind(":"), subject.rfind("/")) + 1
+        parent = subject[:parent_end]
+        siblings = self._siblings.setdefault((exchange.pattern, parent), set())
+        if len(siblings) < _SIBLINGS_MAX:
+            siblings.add(subject)
+        return subject if subject in siblings else f"{parent}*"
+
+    def _patterns_in(self, transaction: Transaction) -> list[str]:
+        """Return the distinct statements of a transaction, without those that begin and end it."""
+        exchanges = (request.exchange for request in transaction.statements)
+        inner = (
+            exchange for exchange in exchanges if not exchange.is_control and not exchange.ends_transaction
+        )
+        return list(dict.fromkeys(map(self._pattern_of, inner)))
+
+    def _add(
+        self,
+        pattern: tuple[object, ...],
+        text: str,
+        effect: Effect,
+        first_send: int,
+        last_send: int,
+        reply: int | None,
+    ) -> None:
+        """Add a request. If its last send has also completed another one, as in a pipeline, merge both."""
+        # A run records only so many operations, and the search cannot aim at later ones.
+        sender = self._activity[last_send].sender if last_send < len(self._activity) else None
+        if sender is None:
+            return
+        if reply is not None and reply >= len(self._activity):
+            reply = None
+        key = RequestKey(sender.program, pattern)
+        request = SentRequest(key, abbreviate(text, _TEXT_CHARS), effect, first_send, last_send, reply)
+        earlier = self._by_last_send.get(last_send)
+        self._by_last_send[last_send] = request if earlier is None else _merged(earlier, request)
+
+    def add_other_sends(self, connection: RecordedConnection) -> None:
+        """Classify the sends of a connection that have not completed a decoded request."""
+        decoded_until = self._decoded_until.get(connection, -1)
+        client_sends = [moment.position for moment in connection.client.send_moments]
+        self._other_parts.update(send for send in client_sends if send < decoded_until)
+        later_sends = [send for send in client_sends if send > decoded_until]
+        # Only HTTP can switch to another protocol. On other connections, a driver says goodbye or pings.
+        if decoded_until >= 0 and not (connection.protocol is Protocol.HTTP and later_sends):
+            text = f"{connection.protocol} handshake"
+            for send in later_sends:
+                self._add((text,), text, Effect.ROUTINE, send, send, reply=None)
+            self._other_parts.update(moment.position for moment in connection.server.send_moments)
+            return
+        replies = _replies_by_send(connection)
+        self._other_parts.update(replies.values())
+        self._other_parts.update(_continuations(connection))
+        for send in later_sends:
+            self._add_by_call_stack(send, replies.get(send))
+
+    def _add_by_call_stack(self, send: int, reply: int | None) -> None:
+        """Add a send of an unknown protocol as a request."""
+        sender = self._activity[send].sender if send < len(self._activity) else None
+        if sender is not None:
+            self._add((sender.call_stack,), f"send{sender.place}", Effect.CHANGE, send, send, reply)
+
+    def finish(self) -> list[SentRequest]:
+        """Add the remaining sends, such as datagrams, and return all requests in the order of time."""
+        for index in range(len(self._activity)):
+            if index not in self._by_last_send and index not in self._other_parts:
+                self._add_by_call_stack(index, reply=None)
+        return [self._by_last_send[send] for send in sorted(self._by_last_send)]
+
+
+def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
+    """Return one request for two that the same send has completed. The more important one gives its reply."""
+    # A batch of equal requests counts as equal to a single one, whatever its size.
+    pattern = tuple(dict.fromkeys(earlier.key.pattern + later.key.pattern))
+    main = later if later.effect < earlier.effect else earlier
+    return main._replace(key=main.key._replace(pattern=pattern), first_send=earlier.first_send)
+
+
+def _effect_of(request: Request) -> Effect:
+    exchange = request.exchange
+    if exchange.is_routine:
+        return Effect.ROUTINE
+    if request.transaction is not None and exchange.ends_transaction:
+        statements = (statement.exchange for statement in request.transaction.statements)
+        is_commit = exchange.is_write and not exchange.has_failed
+        return Effect.CHANGE if is_commit and _has_change(statements) else Effect.NOTHING
+    if _has_change([exchange]):
+        return Effect.CHANGE if request.transaction is None else Effect.RESULT
+    # A script that returns nothing may have changed something nevertheless.
+    may_have_changed = (exchange.is_write or exchange.calls_function) and not exchange.is_empty
+    if may_have_changed or exchange.has_failed:
+        return Effect.RESULT
+    return Effect.NOTHING if exchange.is_empty or exchange.is_negative else Effect.RESULT
+
+
+def _has_change(exchanges: Iterable[Exchange]) -> bool:
+    """Return whether one of the requests has probably changed the server's state."""
+    for exchange in exchanges:
+        can_change = exchange.is_write or exchange.calls_function
+        if can_change and not (exchange.is_empty or exchange.is_negative or exchange.has_failed):
+            return True
+    return False
+
+
+def _replies_by_send(connection: RecordedConnection) -> dict[int, int]:
+    """Return the server's next send for each send of the client, unless it has read another one since."""
+    server_sends = connection.server.send_moments
+    send_by_reply = {}
+    for end, moment in zip(connection.client.send_ends, connection.client.send_moments, strict=True):
+        read = connection.server.read_at(end)
+        index = len(server_sends) if read is None else bisect_right(server_sends, read)
+        if index < len(server_sends):
+            send_by_reply[server_sends[index].position] = moment.position  # a later send replaces it
+    return {send: reply for reply, send in send_by_reply.items()}
+
+
+def _continuations(connection: RecordedConnection) -> Iterator[int]:
+    """Yield the server's sends that follow its previous one at once, as a body follows a header."""
+    for previous, send in pairwise(connection.server.send_moments):
+        if send.at == previous.at:
+            yield send.position
