@@ -103,7 +103,7 @@ from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.servers import lockstep, relay
 from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
 from tercet.sim.model.lab.scenarios import store as store_scenarios
-from tercet.sim.search import crash_search, distinct_failures, placement, search, shrinking
+from tercet.sim.search import distinct_failures, fault_lengths, placement, point_search, search, shrinking
 from tercet.sim.testbed import call_log
 from tercet.sim.world import backend as simulated_backend
 from tercet.sim.world import user_code
@@ -374,7 +374,11 @@ def simulated_tests_phrases() -> list[str]:
     return [
         f"{search._EXAMPLES_MAX:,} runs or used {search._SEARCH_CPU_SECONDS:g} CPU seconds",
         f"makes at least {search._DEFAULT_MAX_EXAMPLES}",
-        f"at every line, up to {crash_search._REQUIRED_LINES_MAX}",
+        f"makes up to {point_search._REQUIRED_ATTEMPTS_MAX} runs at requests",
+        f"arrives {fault_lengths._DELAY_SECONDS} s late",
+        f"paused for {fault_lengths._SHORT_SECONDS} s",
+        f"{fault_lengths._LEASE_FACTOR:g} times the longest lease",
+        f"at least {fault_lengths._LEASE_FACTOR * fault_lengths._ASSUMED_LEASE_SECONDS:g} s",
         f"up to {max(placement._SCHEDULE_SIZES)} random faults",
         f"for at most {shrinking._SHRINK_CPU_SECONDS:g} CPU seconds",
         f"up to {distinct_failures._FAILURES_MAX} distinct failures",

@@ -43,6 +43,7 @@ _TIMELINE_LINES_MAX = 60
 _SOURCE_LINES_MAX = 60
 _FAULTS_PER_LISTED_FAILURE = 3
 _WAITS_MAX = 3
+_LONG_FAULT_MS_MIN = 20_000
 _ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
 
@@ -60,6 +61,7 @@ def format_failure(result: SimulationResult, commands: list[str], original: Simu
     lines = ["", f"Fails {format_fault_count(result.timeline)}{punctuation}"]
     lines += _format_faults(faults)
     lines += describe_disk_assumption(result)
+    lines += _describe_long_fault(result.plan)
     # The more detailed timeline exists only if the run has recorded calls.
     events = result.timeline_with_calls or result.timeline
     lines += _format_waits(events)
@@ -85,6 +87,17 @@ def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
     if len(shown) < len(faults):
         lines.append(f"  and {len(faults) - len(shown):,} more")
     return lines
+
+
+def _describe_long_fault(plan: TestPlan) -> list[str]:
+    """Return a line that says how to avoid a fault that outlasts the timeouts of many tests, or no line."""
+    longest_ms = max((fault.duration for fault in plan.schedule), default=0)
+    if longest_ms < _LONG_FAULT_MS_MIN:
+        return []
+    return [
+        f"A fault lasts {longest_ms / 1000:g} s. If the test need not survive one so long, limit them with"
+        " simulate(longest_fault=SECONDS)."
+    ]
 
 
 def _faults_to_show(faults: Sequence[FaultEvent]) -> list[FaultEvent]:

@@ -41,6 +41,7 @@ from ..engine.seeds import stream
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, split_dns
 from ..faults.kind import CALL_FAULTS, DNS
 from ..testbed.nemesis import HostIo
+from .fault_lengths import PAUSES, is_partition
 from .plan import sorted_by_time
 from .runs import SimulationResult
 
@@ -138,6 +139,7 @@ _FOLLOWING_OPERATIONS: Final = 4
 _LAG_MS_MAX: Final = 32  # between an operation and a fault that starts shortly after it
 
 # The probabilities of the generator's choices.
+_P_LONG_FAULT: Final = 0.25  # one of a schedule's pauses or partitions outlasts the programs' leases
 _P_ADD_DNS: Final = 0.15  # a schedule of other faults also gets a DNS fault
 _P_DNS_WITH_OTHER_FAULT: Final = 0.5  # that fault starts together with one of the others
 _P_DNS_AT_START: Final = 0.3  # a DNS fault without targets starts with the test
@@ -356,6 +358,8 @@ class FaultPlacer:
         self._has_members = members > 0
         #: The possible targets of faults.
         self._hosts = baseline.hosts
+        #: Those of them that run the test's programs and servers.
+        self._program_hosts = frozenset(baseline.hosts[members:])
         #: The hosts that run several programs concurrently.
         self._shared_hosts = baseline.shared_hosts
         #: The I/O operations of the baseline at which faults can start, by role and then by host. A role is a
@@ -399,7 +403,7 @@ class FaultPlacer:
             useless.add("duplicate-message")
         # ``CALL_FAULTS`` make one file call fail. Combined at random, they could fail an fsync before a power
         # cut, which hardly any program survives. So use them only if the user has requested disk errors.
-        # ``crash_search`` tries them in any case, but only one per run.
+        # ``point_search`` tries them in any case, but only one per run.
         has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
         if not self._writing_hosts or not has_requested_disk_errors:
             useless.update(CALL_FAULTS)
@@ -533,6 +537,24 @@ class FaultPlacer:
             # Only a test of power cuts has a required scenario, "lost writes". It replaces one of the picks.
             scenarios[0] = self._required_scenario
         return scenarios
+
+    def maybe_lengthen_fault(self, schedule: Schedule, seed: int, long_ms: int) -> Schedule:
+        """Return the schedule, sometimes with one pause or partition that lasts ``long_ms``.
+
+        Only the arguments determine the result. A fault that targets only members keeps its length: the
+        cluster replaces such a member within seconds, so no program would be without it for longer.
+        """
+        candidates = []
+        for fault in schedule:
+            can_outlast_lease = fault.kind in PAUSES or is_partition(fault.kind)
+            if can_outlast_lease and not self._program_hosts.isdisjoint(fault.targets):
+                candidates.append(fault)
+        rng = stream(seed, "long fault", repr(schedule))
+        if not candidates or rng.random() >= _P_LONG_FAULT:
+            return schedule
+        chosen = rng.choice(candidates)
+        others = [fault for fault in schedule if fault is not chosen]
+        return sorted_by_time([*others, replace(chosen, duration=long_ms)])
 
     def maybe_add_dns_fault(self, schedule: Schedule, seed: int) -> Schedule:
         """Return the schedule, sometimes with a DNS fault added. Only the arguments determine the result."""

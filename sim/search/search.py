@@ -1,14 +1,14 @@
 """Search for a plan that makes a test fail, and shrink it.
 
 The first run is a baseline with seed 0 and no faults. It reveals the test's duration, its hosts and their
-operations. The search then goes through its ``stages``. In each, ``crash_search`` first crashes the programs
-at their crash points and fails their file calls. After that, ``placement`` generates random schedules, whose
+operations. The search then goes through its ``stages``. In each, ``point_search`` first injects faults at the
+programs' file calls and distinct requests. After that, ``placement`` generates random schedules, whose
 choices come from Hypothesis or from a given list of seeds. ``shrinking`` simplifies a failing plan.
 
 This module uses these terms:
 
 - A *plan* is the seed and the fault schedule that determine a run.
-- A *crash point* is the moment just before or after a write, sync or send of a program.
+- A *fault point* is the moment just before or after a write, sync or send of a program.
 - A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
   ``budget.spent`` goes from 0 to 1 over the whole search, and limits within it are values on that scale.
 - A *shard* is one of several processes that divide a search.
@@ -44,12 +44,13 @@ from ..engine.seeds import stream
 from ..faults.catalog import Schedule
 from ..host_os.isolation.watchdog import RunStopped
 from .budget import SearchBudget, Shard
-from .crash_search import CrashSearch
 from .distinct_failures import DistinctFailures, error_signature
+from .fault_lengths import choose_fault_lengths
 from .fork_server import cpu_seconds
 from .hypothesis_calls import draw_integer, target_coverage, target_scores
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption
+from .point_search import PointSearch
 from .runs import RunPlan, SimulationResult
 from .shrinking import error_type, shrink
 from .stages import POWER_CUTS, Stage, stages_for
@@ -108,7 +109,7 @@ class Search:
         kinds: The allowed kinds of fault.
         members: The number of cluster members.
         file_system: The weakest file system that the search may assume.
-        shard: The shards of a search divide its crash points and seeds, and draw different random runs.
+        shard: The shards of a search divide its fault points and seeds, and draw different random runs.
         summary: Receives each run.
         on_shrink: Called when the search has ended and shrinking begins.
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
@@ -140,13 +141,16 @@ class Search:
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         run_and_charge = self._count  # runs a plan, and counts the run in the summary and in a budget
-        self._crash_search = CrashSearch(run_and_charge, baseline, members, shard, summary)
+        self._lengths = choose_fault_lengths(baseline, longest_fault_seconds)
+        self._point_search = PointSearch(
+            run_and_charge, baseline, members, self._lengths, shard, summary.points
+        )
 
     @_frozen_heap()
     def run_with_hypothesis(
         self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
     ) -> SimulationResult | None:
-        """Search for a failure at crash points, and with random runs that Hypothesis generates.
+        """Search for a failure at fault points, and with random runs that Hypothesis generates.
 
         Return the shrunk failure, or None if all runs have passed.
 
@@ -159,15 +163,15 @@ class Search:
         Raises:
             RunStopped: A run has not ended in time. With ``seconds``, the summary reports that instead.
         """
-        # Unless the user has set a budget, the search may exceed it to crash once at each line that does I/O.
+        # Unless the user has set a budget, the search may exceed it to cover each line and request.
         has_default_budget = seconds is None and user_settings.max_examples == _DEFAULT_MAX_EXAMPLES
-        self._crash_search.must_cover_all_lines = has_default_budget
+        self._point_search.may_exceed_budget = has_default_budget
         budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
         try:
             # Each stage tries its own kinds of fault, until ``budget.spent`` reaches ``stage_end``.
             for stage, stage_end in self._stages_with_ends():
-                failure = self._crash_search.find_failure(stage, budget, stage_end)
+                failure = self._point_search.find_failure(stage, budget, stage_end)
                 if failure is None:
                     failure = self._try_random_runs(stage, budget, stage_end, user_settings, name, seed)
                 if failure is not None:
@@ -213,19 +217,19 @@ class Search:
             )
         return SearchBudget(runs=max_examples)
 
-    def run_with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
+    def run_with_seeds(self, seeds: Iterable[int], *, tries_fault_points: bool) -> SimulationResult | None:
         """Search for a failure with one random run for each of the given seeds, without Hypothesis.
 
         Return the shrunk failure, or None if all runs have passed. If ``hypothesis.assume`` has discarded
         every run, the test has checked nothing, so this raises instead of letting it pass.
 
         Args:
-            tries_crash_points: Whether each stage of the search first makes runs that crash the program at
-                chosen I/O calls. In all, there are at most as many of those runs as there are seeds.
+            tries_fault_points: Whether each stage of the search first makes runs with a fault at a chosen
+                file call or request. In all, there are at most as many of those runs as there are seeds.
         """
         shard_seeds = self._shard.share_of(list(seeds))  # the search may be split among several processes
         runs_before = self._summary.runs
-        failure = self._try_stages_with_seeds(shard_seeds, tries_crash_points=tries_crash_points)
+        failure = self._try_stages_with_seeds(shard_seeds, tries_fault_points=tries_fault_points)
         if failure is not None:
             # A run that has called ``data.draw`` cannot be shrunk: each attempt would draw other values.
             return failure if failure.has_drawn else self._shrink(failure)
@@ -237,20 +241,21 @@ class Search:
         return None
 
     def _try_stages_with_seeds(
-        self, seeds: list[int], *, tries_crash_points: bool
+        self, seeds: list[int], *, tries_fault_points: bool
     ) -> SimulationResult | None:
         """Divide the seeds among the stages, and make a random run for each. Return the first failure.
 
         Args:
-            tries_crash_points: Whether each stage begins with runs at crash points.
+            tries_fault_points: Whether each stage begins with runs at fault points.
         """
         stage_of = {seed: self._stage_for_seed(seed) for seed in seeds}
-        # Every seed is run in any case. The runs at crash points are additional, and have a budget of one run
+        # Every seed is run in any case. The runs at fault points are additional, and have a budget of one run
         # per seed, which must not be 0. A stage may spend it up to the fraction ``stage_end``.
-        crash_budget = SearchBudget(runs=max(len(seeds), 1))
+        point_budget = SearchBudget(runs=max(len(seeds), 1))
+        self._point_search.has_own_budget = True
         for stage, stage_end in self._stages_with_ends():
-            if tries_crash_points:
-                failure = self._crash_search.find_failure(stage, crash_budget, stage_end)
+            if tries_fault_points:
+                failure = self._point_search.find_failure(stage, point_budget, stage_end)
                 if failure is not None:
                     return failure
             stage_seeds = [seed for seed in seeds if stage_of[seed] is stage]
@@ -323,6 +328,7 @@ class Search:
         allows_faults = bool(self._kinds)
         preemption_rng = stream(seed, "preemption")
         preempt = choose_preemption(preemption_rng, stage.kinds, may_delay=allows_faults)
+        schedule = placer.maybe_lengthen_fault(schedule, seed, self._lengths.long)
         schedule = placer.maybe_add_dns_fault(schedule, seed)
         return TestPlan(seed=seed, schedule=schedule, pct=pct, preempt=preempt, file_system=stage.file_system)
 

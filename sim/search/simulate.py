@@ -112,7 +112,7 @@ def simulate(
     Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
     threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
-    passes prints one line that says what the search covered.
+    passes prints what the search covered.
 
     With ``@given(...)`` above it, the test also receives generated data, and each example runs in a few
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
@@ -146,16 +146,17 @@ def simulate(
             fault affects such a host, its links or its lookups. It still sees a peer that is down, paused or
             slow. Members cannot be exempt.
         longest_fault: The longest pause, partition, downtime or delay that the search generates, in virtual
-            seconds, from 0.001 to below ``limit``. Some faults last that long. None lets the search choose.
+            seconds, >= 0.001. Some faults last that long. None means 1.5 times the longest lease that the
+            programs' requests name, from 90 to 900 s.
         sometimes: The situations that the search must reach, such as "a retry happened". The test or a
             program reports one with ``tercet.reached``. If no run reaches it, the test fails with the
             ``AssertionError`` ``NeverReached``. A replay does not check this.
         file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
             "common" it ends there, and with "posix" it then tries everything that POSIX allows.
         seeds: A number of seeds, or the seeds themselves, to run instead of searching with Hypothesis. At
-            most as many further runs try crash points. With ``@given``, only the seeds run, for each
-            example, and the default is 2.
-        limit: The time limit of one run in virtual seconds, > 0.
+            most as many further runs aim at requests and file calls. With ``@given``, only the seeds run, for
+            each example, and the default is 2.
+        limit: The time limit of one run in virtual seconds, > 0. The durations of its faults are added.
         machines: The state machine classes that the members run. ``world.deploy`` rolls out other ones.
         shared_packages: Top-level packages of which all commands use the test's copy. That saves the time of
             their imports, but their state is then common to all processes of a run.
@@ -170,7 +171,7 @@ def simulate(
     """
     warn_if_python_is_untested()
     _require_valid_world(members, clients, limit, file_system)
-    _require_valid_longest_fault(longest_fault, limit)
+    _require_valid_longest_fault(longest_fault)
     kinds = _parse_fault_kinds(faults, has_members=members > 0)
     required_situations = parse_situations(sometimes)
     require_valid_servers(servers or {})
@@ -210,19 +211,14 @@ def _require_valid_world(members: int, clients: int, limit: float, file_system: 
         raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
 
 
-def _require_valid_longest_fault(seconds: float | None, limit: float) -> None:
+def _require_valid_longest_fault(seconds: float | None) -> None:
     """Raise ``ValueError`` unless the argument ``longest_fault`` of ``simulate`` is None or in range."""
     if seconds is None:
         return
-    if not seconds >= _LONGEST_FAULT_SECONDS_MIN:  # this also rejects NaN
+    if not _LONGEST_FAULT_SECONDS_MIN <= seconds < inf:  # this also rejects NaN
         raise ValueError(
-            f"longest_fault must be at least {_LONGEST_FAULT_SECONDS_MIN} s, got {seconds}; "
+            f"longest_fault must be finite and at least {_LONGEST_FAULT_SECONDS_MIN} s, got {seconds}; "
             'for a test without faults, use faults="none"'
-        )
-    if seconds >= limit:
-        raise ValueError(
-            f"a fault of longest_fault={seconds:g} s would outlast the test's limit of {limit:g} s; "
-            "set limit to several times longest_fault"
         )
 
 
@@ -672,8 +668,8 @@ class DecoratedTest:
         all_runs = Shard(number=1, total=1)
         search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
         # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
-        # Crash points are left out, because they would add runs to each of the many examples.
-        return search.run_with_seeds(self._seeds_for_example(), tries_crash_points=False)
+        # Fault points are left out, because they would add runs to each of the many examples.
+        return search.run_with_seeds(self._seeds_for_example(), tries_fault_points=False)
 
     def _search_whole_test(
         self,
@@ -695,8 +691,8 @@ class DecoratedTest:
         search = self._create_search(runner, baseline, summary, shard=self.shard, failures=collected_failures)
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
-            # A few random runs rarely crash a host right at a write or a sync, so also try those moments.
-            return search.run_with_seeds(self.seeds, tries_crash_points=True)
+            # A few random runs rarely hit a particular request, write or sync, so also try those moments.
+            return search.run_with_seeds(self.seeds, tries_fault_points=True)
         # The test's own ``@seed`` takes precedence over the option ``--hypothesis-seed``.
         seed = self.command_line_seed if self.decorator_seed is None else self.decorator_seed
         seconds_left = None

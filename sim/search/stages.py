@@ -35,7 +35,7 @@ class Stage(NamedTuple):
     Attributes:
         kinds: The kinds of fault that its runs may have.
         weight: Its share of the search, relative to the other stages.
-        crash_kind: The kind of fault that it tries at each crash point, if that is one of ``kinds``.
+        crash_kind: The kind of fault that it tries at each fault point, if that is one of ``kinds``.
     """
 
     name: str
@@ -43,6 +43,15 @@ class Stage(NamedTuple):
     file_system: FileSystem
     weight: float
     crash_kind: str = ""
+
+    @property
+    def tries_single_faults(self) -> bool:
+        """Whether it also fails each file call, and injects each fault at each distinct request.
+
+        One stage crashes a program with a kill, and others with a power cut. These faults have the same
+        effect in all of them, so only the former tries them.
+        """
+        return self.crash_kind == "kill"
 
 
 def stages_for(
@@ -74,9 +83,9 @@ def stages_for(
 
 def _stage_for_thread_races(baseline: SimulationResult, file_system: FileSystem) -> Stage:
     """Return a stage without faults, whose runs differ only in the order of their threads and tasks."""
-    # The weight is the stage's share of the search, relative to the others. A test that starts programs from
-    # command lines takes seconds per run, so a large share would hold up the stages with crashes.
-    weight = 0.5 if baseline.has_commands else 2
+    # The weight is the stage's share of the search, relative to the others. A test with commands or real
+    # servers takes about a second per run, so a large share would hold up the stages with faults.
+    weight = 0.5 if baseline.has_commands or baseline.servers else 2
     return Stage("no faults", kinds=(), file_system=file_system, weight=weight)
 
 

@@ -160,7 +160,7 @@ def test_unknown_exempt_host_fails_the_test_with_a_suggestion() -> None:
         ({"faults": "-pause"}, "write 'all,-pause'"),
         ({"faults": "all,-puase"}, "puase.*pause"),
         ({"longest_fault": 0}, "at least 0.001 s"),
-        ({"longest_fault": 600}, "set limit"),
+        ({"longest_fault": float("inf")}, "must be finite"),
     ],
 )
 def test_invalid_argument_is_rejected_with_advice(arguments: dict[str, object], message: str) -> None:

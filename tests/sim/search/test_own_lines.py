@@ -1,4 +1,4 @@
-"""The search gives each line of the user's own code its turn, however many crash points libraries add."""
+"""The search gives each line of the user's own code its turn, however many fault points libraries add."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import importlib.util
 import json
 import linecache
+import re
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -25,14 +26,14 @@ from tercet.sim.search.runs import WorldConfig, run_test
 LIBRARY = "from pathlib import Path\ndef save(name):\n" + "    Path(name).write_text('x')\n" * 10
 
 
-def install(directory: Path, url: str | None = None) -> Any:
-    """Install ``LIBRARY`` as pip does, and return the module. ``url`` is that of a local project."""
+def install(directory: Path, url: str | None = None, source: str = LIBRARY) -> Any:
+    """Install a module as pip does, and return the module. ``url`` is that of a local project."""
     metadata = directory / "storage-1.0.dist-info"
     metadata.mkdir(parents=True)
     (metadata / "RECORD").write_text("storage.py,,\n")
     if url is not None:
         (metadata / "direct_url.json").write_text(json.dumps({"url": url}))
-    (directory / "storage.py").write_text(LIBRARY)
+    (directory / "storage.py").write_text(source)
     spec = importlib.util.spec_from_file_location("storage", directory / "storage.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -102,20 +103,29 @@ def test_short_search_crashes_at_every_line(
     storage = install(tmp_path)
     monkeypatch.setattr(search, "_EXAMPLES_MAX", 2)  # the default budget, as for a test with slow runs
 
-    def program() -> None:
+    interrupted = set()
+
+    def program(started: list[str]) -> None:
+        interrupted.update(started[-1:])
+        started.append("a")
         storage.save("a")
+        started.append("b")
         storage.save("b")
+        started.append("c")
         storage.save("c")
+        started.append("d")
         storage.save("d")
+        started.append("e")
         storage.save("e")
 
     @settings(database=None, derandomize=True, max_examples=examples)
     @tercet.simulate(clients=1, faults="kill")
     async def test(world: tercet.SimulatedWorld) -> None:
-        await world.clients[0].run(program)
+        await world.clients[0].run(program, [])
 
     test()
-    assert "crashed at 5 of 5 lines of your code that write or send" in capsys.readouterr().err
+    assert interrupted == set("abcde")
+    assert re.search(r"left for lack of time: \d+ of 2\d\d faults", capsys.readouterr().err)
 
 
 def test_line_is_crashed_at_before_healing_and_later_lines_are_counted_apart(
@@ -138,5 +148,5 @@ def test_line_is_crashed_at_before_healing_and_later_lines_are_counted_apart(
 
     test()
     summary = capsys.readouterr().err
-    assert "crashed at 1 of 1 lines" in summary
-    assert "lines that run only after wait_until_healed: 1" in summary
+    assert re.search("crashed at [1-9] of 40 points", summary)
+    assert "only after wait_until_healed, so without faults: the file calls of 1 line" in summary

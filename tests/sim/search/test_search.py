@@ -1,4 +1,4 @@
-"""The search tries every crash point, reports the worst failure first, and states what a pass covered."""
+"""The search tries every fault point, reports the worst failure first, and states what a pass covered."""
 
 from __future__ import annotations
 
@@ -171,8 +171,9 @@ def replace_atomically(saved: list[int]) -> None:
 def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
     assert search(replace_atomically, 90, faults="kill,power-cut") == ""
     assert re.fullmatch(
-        r"\S+ passed: 91 runs; crashed at 3 of 3 lines of your code that write or send "
-        r"\(10 of 10 crash points\); faults that fired: kill, power-cut\n",
+        r"\S+ passed: 91 runs; faults that fired: kill, power-cut\n"
+        r"  crashed at 10 of 10 points before and after writes and syncs\n"
+        r"  left for lack of time: \d+ of 200 faults during a recovery\n",
         capsys.readouterr().err,
     )
 
@@ -180,8 +181,6 @@ def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> Non
 def test_plan_with_a_fault_before_a_write_round_trips_through_text() -> None:
     text = "7,pct,posix,kill@0+20:a^write3:a"
     assert str(read_plan(text)) == text
-    with pytest.raises(ValueError, match="only right before a write or a sync"):
-        read_plan("7,kill@0+20:a^send3:a")
 
 
 SHARDED = """
@@ -218,7 +217,9 @@ def test_shards_divide_the_crash_points_and_a_failure_replays_without_them(tmp_p
     output = run_pytest(
         tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files", "-vv"
     )
-    covered = r"test_files\[False-shard[12]of2\]: 21 runs; .*\n  crash points tried: kill 3 of 3"
+    covered = (
+        r"test_files\[False-shard[12]of2\]: 21 runs; .*\n(?:.*\n){2}  at writes, syncs and sends: kill 3 of 3"
+    )
     assert len(re.findall(covered, output)) == 2, output
     test, plan = re.findall(r"pytest '(\S+)' --tercet-replay '([^']+)'", output)[0]
     assert test == "test_sharded.py::test_files[True]"

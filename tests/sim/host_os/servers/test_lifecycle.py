@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 import trio
+from tercet.sim.search.crash_points import crash_points
 
 import tercet
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.servers import lockstep
 from tercet.sim.host_os.servers.programs import ServerError
-from tercet.sim.search.crash_points import crash_points
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
 

@@ -13,6 +13,7 @@ import click
 import hypothesis
 
 import tercet
+from tercet.sim.search.hypothesis_calls import is_rejection
 
 from . import on_asyncio, on_threads, on_trio
 
@@ -51,8 +52,8 @@ def search(
         runs += not has_failed
         try:
             await system(world, fixed)
-        except Exception:
-            has_failed = True
+        except Exception as error:
+            has_failed |= not is_rejection(error)  # the search goes on after a run that had nothing to check
             raise
 
     begun = time.process_time()

@@ -1,8 +1,8 @@
-"""List the crash points of a run, so that a search can crash a program at each one.
+"""List the fault points of a run, so that a search can inject a fault at each one.
 
-A crash point is the moment before or after a write or a sync, or the moment after a send. Between two such
+A *fault point* is the moment before or after a write or a sync, or the moment of a send. Between two such
 moments, nothing that outlives the process changes. The points come from a run's recorded operations, and a
-``Fault`` finds each one again by its number.
+``Fault`` finds each one again by its number. An *attempt* is a run with a fault at a point.
 
 The *baseline* is the test's run without faults. A *kill* ends a host's processes, and a *power cut* also
 loses writes that the host has not synced. Each operation is a ``HostIo``. Its ``event`` is "write", "sync",
@@ -24,15 +24,17 @@ from ..engine.seeds import stream
 from ..faults.catalog import Fault
 from ..faults.kind import CALL_FAULTS
 from ..testbed.nemesis import HostIo
+from ..testbed.sent_requests import Effect, SentRequest
 from ..timeline import CrashEvent
 from .runs import SimulationResult
 from .stages import POWER_CUTS
 
 __all__ = [
-    "CrashPoint",
+    "Attempt",
     "CrashSequence",
+    "FaultPoint",
     "PointSeeds",
-    "crash_points",
+    "fault_points",
     "interleaved",
     "last_file_point_of_each_host",
     "most_varied_first",
@@ -47,16 +49,31 @@ _DOWNTIME_MS: Final = 20  # short, so that the rest of the test sees the restart
 _RECOVERY_OPERATIONS: Final = 6
 
 
-class CrashPoint(NamedTuple):
+class FaultPoint(NamedTuple):
     """The moment before or after the ``number``-th (from 1) operation of its host and event."""
 
     io: HostIo
     number: int
     is_before: bool
+    position: int  # the index of the operation in the run's activity
+    #: The request that this send completes. None for a file call, a response or a part of a request.
+    request: SentRequest | None = None
+
+    @property
+    def key(self) -> Hashable:
+        """Identifies the point across runs, whose timing may differ."""
+        return self.io.host, self.io.event, self.number, self.is_before
+
+    @property
+    def is_file_call(self) -> bool:
+        """Whether the operation is a write or sync."""
+        return self.io.site is not None
 
     @property
     def location_key(self) -> Hashable:
-        """The code location: a key that is equal for all points at which a host runs one call stack."""
+        """A key that is equal for all points at which a host runs one call stack, or sends one request."""
+        if self.request is not None:
+            return self.io.host, self.request.key
         return self.io.host, self.io.event, self.io.peer, self.io.site, self.io.line, self.is_before
 
     @property
@@ -85,11 +102,33 @@ class CrashPoint(NamedTuple):
 
 
 #: The points at which one run crashes: a single point, or a point and a second one in the recovery from it.
-CrashSequence = tuple[CrashPoint, ...]
+CrashSequence = tuple[FaultPoint, ...]
+
+
+class Attempt(NamedTuple):
+    """A planned run with faults at points."""
+
+    name: str  # by which the summary counts it, such as "kill" or "lost reply"
+    points: CrashSequence
+    faults: tuple[Fault, ...]
+    #: For a fault at a request, the index of the operation up to which the run must repeat the baseline.
+    repeats_until: int | None = None
+    #: Another attempt has the same fault at an equal request.
+    is_repetition: bool = False
+
+    @property
+    def is_at_request(self) -> bool:
+        """Whether this is one of the faults that each distinct request gets."""
+        return self.repeats_until is not None
+
+    @property
+    def key(self) -> Hashable:
+        """Identifies the attempt across stages."""
+        return self.name, self.is_at_request, *(point.key for point in self.points)
 
 
 class PointSeeds:
-    """Chooses the seeds of the runs that inject faults at crash points.
+    """Chooses the seeds of the runs that inject faults at fault points.
 
     Only the baseline's seed is sure to lead to the same point again. But the seed also decides what a fault
     leaves behind, for example through the order of ``listdir``. So the first fault of a kind at each place in
@@ -99,12 +138,12 @@ class PointSeeds:
     def __init__(self, baseline_seed: int) -> None:
         self._baseline_seed = baseline_seed  # of the run without faults, in which the points were found
         self._new_seeds = count()  # 0, 1, 2 and so on; one may equal the baseline's seed, which does no harm
-        #: The pairs of a kind of fault and a ``CrashPoint.location_key`` that have had a run.
+        #: The pairs of a kind of fault and a ``FaultPoint.location_key`` that have had a run.
         self._tried_locations: set[Hashable] = set()
-        #: The seed of the first run at each point. A run that crashes again in the recovery reuses it.
-        self._first_seed_at: dict[CrashPoint, int] = {}
+        #: The seed of the first run by kind and point. A run that crashes again in the recovery reuses it.
+        self._first_seed_at: dict[tuple[str, FaultPoint], int] = {}
 
-    def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:
+    def choose(self, kind: str, points: Sequence[FaultPoint]) -> int:
         """Return the seed for a run that has a fault of this kind at each of ``points``.
 
         Args:
@@ -118,9 +157,9 @@ class PointSeeds:
             return self._choose_for_single_fault(kind, first_point)
         # The second point was observed in the first run that crashed at ``first_point``. Only that run's seed
         # is sure to reach it again.
-        return self._first_seed_at[first_point]
+        return self._first_seed_at[kind, first_point]
 
-    def _choose_for_single_fault(self, kind: str, point: CrashPoint) -> int:
+    def _choose_for_single_fault(self, kind: str, point: FaultPoint) -> int:
         """Return the baseline's seed for the first such fault at a code location, and later a new seed.
 
         Only the baseline's seed is sure to reach the point again, but a new seed varies what the fault leaves
@@ -133,11 +172,11 @@ class PointSeeds:
         else:
             seed = self._baseline_seed
             self._tried_locations.add(kind_and_location)
-        self._first_seed_at.setdefault(point, seed)
+        self._first_seed_at.setdefault((kind, point), seed)
         return seed
 
     def choose_for_lagged_fault(self, kind: str) -> int:
-        """Return the seed for a run in which a fault starts a few ms after a crash point.
+        """Return the seed for a run in which a fault starts a few ms after a fault point.
 
         The point comes from the baseline, the run without faults. Another seed may not reach it.
         """
@@ -147,39 +186,35 @@ class PointSeeds:
         return self._baseline_seed
 
 
-def _is_file_call(io: HostIo) -> bool:
-    """Return whether an operation is a write or sync. A message has no ``site``."""
-    return io.site is not None
-
-
-def _numbered_operations(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:
-    """Yield each write, sync and send of these hosts, with its number (from 1) for its host and event."""
+def _points_after_operations(result: SimulationResult, hosts: Collection[str]) -> Iterator[FaultPoint]:
+    """Yield the point after each write, sync and send of these hosts."""
+    request_by_send = {request.last_send: request for request in result.sent.requests}
     counts: Counter[tuple[str, str]] = Counter()
-    for io in result.activity:
-        # A receive changes nothing that outlives the process, so it has no crash point.
+    for position, io in enumerate(result.activity):
+        # A receive changes nothing that outlives the process, so it has no point.
         if io.host in hosts and io.event != "receive":
             counts[io.host, io.event] += 1
-            yield io, counts[io.host, io.event]
+            yield FaultPoint(io, counts[io.host, io.event], False, position, request_by_send.get(position))
 
 
-def _points_around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]:
-    """Return the points before and after each write or sync, and the point after each send."""
-    points = []
-    for io, number in operations:
+def _with_points_before(points: Iterable[FaultPoint]) -> list[FaultPoint]:
+    """Add the point before each write or sync to the points after operations."""
+    all_points = []
+    for point in points:
         # A crash before a send leaves the same state as a crash after the previous operation.
-        if io.event != "send":
-            points.append(CrashPoint(io, number, is_before=True))
-        points.append(CrashPoint(io, number, is_before=False))
-    return points
+        if point.io.event != "send":
+            all_points.append(point._replace(is_before=True))
+        all_points.append(point)
+    return all_points
 
 
-def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[CrashPoint]:
-    """Return the crash points of these hosts in a run, in the order of time. A real server has none."""
+def fault_points(result: SimulationResult, hosts: Collection[str]) -> list[FaultPoint]:
+    """Return the fault points of these hosts in a run, in the order of time. A real server has none."""
     simulated_hosts = set(hosts) - set(result.servers)
-    return _points_around(_numbered_operations(result, simulated_hosts))
+    return _with_points_before(_points_after_operations(result, simulated_hosts))
 
 
-def last_file_point_of_each_host(points: Iterable[CrashPoint]) -> list[CrashPoint]:
+def last_file_point_of_each_host(points: Iterable[FaultPoint]) -> list[FaultPoint]:
     """Return the last point of each host that belongs to a write or sync.
 
     The points are in the order of time. A crash after a host's last write or sync reveals data that the host
@@ -187,31 +222,29 @@ def last_file_point_of_each_host(points: Iterable[CrashPoint]) -> list[CrashPoin
     """
     last_by_host = {}
     for point in points:
-        if _is_file_call(point.io):
+        if point.is_file_call:
             last_by_host[point.io.host] = point
     return list(last_by_host.values())
 
 
 def recovery_points(
     result: SimulationResult, host: str, baseline_locations: Collection[Hashable]
-) -> list[CrashPoint]:
-    """Return the crash points of the recovery in a run in which ``host`` crashed once.
+) -> list[FaultPoint]:
+    """Return the fault points of the recovery in a run in which ``host`` crashed once.
 
     The recovery consists of the first few writes and syncs after the restart, and of all later ones from code
     that the run without faults never reached.
 
     Args:
-        baseline_locations: The ``CrashPoint.location_key`` of each point in the run without faults.
+        baseline_locations: The ``FaultPoint.location_key`` of each point in the run without faults.
     """
     restarted_at = _restart_time(result, host)
     if restarted_at is None:
         return []
-    file_calls = []
-    for io, number in _numbered_operations(result, (host,)):
-        if io.at >= restarted_at and _is_file_call(io):
-            file_calls.append((io, number))
-    early_points = _points_around(file_calls[:_RECOVERY_OPERATIONS])
-    later_points = _points_around(file_calls[_RECOVERY_OPERATIONS:])
+    points = _points_after_operations(result, (host,))
+    file_calls = [point for point in points if point.io.at >= restarted_at and point.is_file_call]
+    early_points = _with_points_before(file_calls[:_RECOVERY_OPERATIONS])
+    later_points = _with_points_before(file_calls[_RECOVERY_OPERATIONS:])
     points_in_recovery_code = [
         point for point in later_points if point.location_key not in baseline_locations
     ]
@@ -226,8 +259,8 @@ def _restart_time(result: SimulationResult, host: str) -> float | None:
     return None
 
 
-def split_one_per_line(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
-    """Split crash points into two lists, so that a short search crashes at every line of the user's code.
+def split_one_per_line(points: Sequence[FaultPoint]) -> tuple[list[FaultPoint], list[FaultPoint]]:
+    """Split fault points into two lists, so that a short search crashes at every line of the user's code.
 
     A single line, such as ``db.commit()``, may have dozens of points inside libraries. The first list gets
     only the last of them, at which the line has had its whole effect and the next line has had none.
@@ -241,9 +274,13 @@ def split_one_per_line(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], 
     """
     # Later points overwrite earlier ones, so this keeps the last point of each line.
     last_by_line = {point.line_key: point for point in points}
+    # The last request of a line that runs a worker is an idle poll. Prefer its last change.
+    for point in points:
+        if point.request is None or point.request.effect is Effect.CHANGE:
+            last_by_line[point.line_key] = point
     # Group the points by line. The order of this loop, which has rare call stacks first, becomes the order of
     # the lines and of the points within each line.
-    points_by_line: dict[Hashable, list[CrashPoint]] = {}
+    points_by_line: dict[Hashable, list[FaultPoint]] = {}
     for point in _most_varied_points_first(points):
         points_by_line.setdefault(point.line_key, []).append(point)
 
@@ -256,14 +293,14 @@ def split_one_per_line(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], 
     return one_per_line, interleaved(others_by_line)
 
 
-def _most_varied_points_first(points: Iterable[CrashPoint]) -> list[CrashPoint]:
-    """Order single crash points as ``most_varied_first`` orders sequences of them."""
+def _most_varied_points_first(points: Iterable[FaultPoint]) -> list[FaultPoint]:
+    """Order single fault points as ``most_varied_first`` orders sequences of them."""
     sequences = most_varied_first((point,) for point in points)
     return [sequence[0] for sequence in sequences]
 
 
 def most_varied_first(sequences: Iterable[CrashSequence]) -> list[CrashSequence]:
-    """Order sequences of crash points so that every code location is tried once before any is tried twice.
+    """Order sequences of fault points so that every code location is tried once before any is tried twice.
 
     A rename that happens once is then tried early, even among thousands of writes from one line.
 

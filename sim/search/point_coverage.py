@@ -1,0 +1,196 @@
+"""Count which faults a search has planned and injected at the fault points, and say what it has left out.
+
+The points are those of the *baseline*, the test's run without faults. An *attempt* is a run with a fault at a
+point. It has *hit* if that fault has taken effect there. No fault can start after the test has called
+``wait_until_healed``, so the points that follow have no attempts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass
+
+from ..faults.kind import CALL_FAULTS
+from ..testbed.sent_requests import RequestKey
+from ..timeline import SourceLine
+from .fault_points import Attempt, FaultPoint
+from .request_faults import REQUEST_FAULTS
+
+__all__ = ["PointCoverage"]
+
+
+@dataclass
+class _Progress:
+    """What has become of a planned attempt."""
+
+    attempt: Attempt
+    is_made: bool = False
+    has_hit: bool = False
+
+
+class PointCoverage:
+    """The attempts of one test."""
+
+    def __init__(self) -> None:
+        self._progress: dict[Hashable, _Progress] = {}
+        #: The text of each distinct request at which a fault can start.
+        self._requests: dict[RequestKey, str] = {}
+        #: The same for those that are sent only after ``wait_until_healed``.
+        self._requests_after_healing: dict[RequestKey, str] = {}
+        #: The lines of the user's own code that change files only after that.
+        self._lines_after_healing: set[SourceLine] = set()
+
+    def add_requests(self, points: Iterable[FaultPoint]) -> None:
+        """Record the distinct requests at these points. Points without a request are ignored."""
+        self._requests |= _requests_at(points)
+
+    def add_points_after_healing(self, points: list[FaultPoint], earlier_points: list[FaultPoint]) -> None:
+        """Record the requests and lines that occur at ``points``, and not at ``earlier_points``."""
+        earlier_requests = _requests_at(earlier_points)
+        for key, text in _requests_at(points).items():
+            if key not in earlier_requests:
+                self._requests_after_healing[key] = text
+        self._lines_after_healing |= _lines_of_file_calls(points) - _lines_of_file_calls(earlier_points)
+
+    def add_planned(self, attempts: Iterable[Attempt]) -> None:
+        """Record attempts that the search makes if it has the time."""
+        for attempt in attempts:
+            self._progress.setdefault(attempt.key, _Progress(attempt))
+
+    def add_made(self, attempt: Attempt, *, has_hit: bool) -> None:
+        """Record that a run has had the faults of an attempt."""
+        progress = self._progress.setdefault(attempt.key, _Progress(attempt))
+        progress.is_made = True
+        progress.has_hit |= has_hit
+
+    # -- text -------------------------------------------------------------------------------------
+
+    def lines(self) -> list[str]:
+        """Return the lines of the summary: on requests, on file calls, and on what is left out."""
+        lines = [self._describe_requests(), self._describe_file_calls()]
+        lines += [self._describe_left_out(), self._describe_missed(), self._describe_after_healing()]
+        return [line for line in lines if line]
+
+    def _at_requests(self, *, is_repetition: bool) -> list[_Progress]:
+        """Return the attempts at the first of equal requests, or those at the later ones."""
+        return [
+            progress
+            for progress in self._progress.values()
+            if progress.attempt.is_at_request and progress.attempt.is_repetition == is_repetition
+        ]
+
+    def _at_other_points(self) -> list[_Progress]:
+        """Return the crashes and failing calls that are not aimed at a distinct request."""
+        return [progress for progress in self._progress.values() if not progress.attempt.is_at_request]
+
+    def _describe_requests(self) -> str:
+        """Return text such as "3 distinct requests: lost reply 2 of 2, kill 1 of 3"."""
+        if not self._requests:
+            return ""
+        requests = _count(len(self._requests), "distinct request")
+        counts = _hits_by_name(self._at_requests(is_repetition=False), order=REQUEST_FAULTS)
+        return f"{requests}: {', '.join(counts) or 'no fault was aimed at a request'}"
+
+    def _describe_file_calls(self) -> str:
+        """Return at how many of the points before and after file calls any kind of crash has happened."""
+        possible = set()
+        crashed = set()
+        for progress in self._single_crashes():
+            [point] = progress.attempt.points
+            if point.is_file_call:
+                possible.add(point.key)
+                if progress.has_hit:
+                    crashed.add(point.key)
+        if not possible:
+            return ""
+        return f"crashed at {len(crashed):,} of {len(possible):,} points before and after writes and syncs"
+
+    def _single_crashes(self) -> list[_Progress]:
+        others = (progress for progress in self._at_other_points() if len(progress.attempt.points) == 1)
+        return [progress for progress in others if progress.attempt.name not in CALL_FAULTS]
+
+    def _describe_left_out(self) -> str:
+        """Return how many planned attempts the search has not made."""
+        others = self._at_other_points()
+        groups = {
+            "at distinct requests": self._at_requests(is_repetition=False),
+            "at repeated requests": self._at_requests(is_repetition=True),
+            "at other points": [progress for progress in others if len(progress.attempt.points) == 1],
+            "during a recovery": [progress for progress in others if len(progress.attempt.points) > 1],
+        }
+        phrases = []
+        for place, group in groups.items():
+            left = sum(not progress.is_made for progress in group)
+            if left:
+                phrases.append(f"{left:,} of {_count(len(group), 'fault')} {place}")
+        return f"left for lack of time: {', '.join(phrases)}" if phrases else ""
+
+    def _describe_missed(self) -> str:
+        """Return how many faults at requests have not hit, which a deterministic test never has."""
+        attempts = self._at_requests(is_repetition=False) + self._at_requests(is_repetition=True)
+        missed = sum(progress.is_made and not progress.has_hit for progress in attempts)
+        if not missed:
+            return ""
+        return f"missed, because a run did not repeat the first one: {_count(missed, 'fault')} at requests"
+
+    def _describe_after_healing(self) -> str:
+        phrases = []
+        if self._requests_after_healing:
+            phrases.append(_count(len(self._requests_after_healing), "distinct request"))
+        if self._lines_after_healing:
+            phrases.append(f"the file calls of {_count(len(self._lines_after_healing), 'line')}")
+        return f"only after wait_until_healed, so without faults: {' and '.join(phrases)}" if phrases else ""
+
+    def details(self) -> list[str]:
+        """Return the lines for verbose output: each distinct request, and the crashes by kind."""
+        lacking: dict[RequestKey, list[str]] = {}
+        for progress in self._at_requests(is_repetition=False):
+            request = progress.attempt.points[0].request
+            if request is not None and not progress.has_hit:
+                lacking.setdefault(request.key, []).append(progress.attempt.name)
+        lines = []
+        for key, text in self._requests.items():
+            remark = f"  [lacks: {', '.join(lacking[key])}]" if key in lacking else ""
+            lines.append(f"request of {key.program}: {text}{remark}")
+        for key, text in self._requests_after_healing.items():
+            lines.append(f"request of {key.program}: {text}  [only after wait_until_healed]")
+
+        counts = _hits_by_name(self._at_other_points(), order=())
+        if counts:
+            lines.append(f"at writes, syncs and sends: {', '.join(counts)}")
+        crashes = self._single_crashes()
+        crashed_lines = _lines_of_file_calls(item.attempt.points[0] for item in crashes if item.has_hit)
+        all_lines = (
+            _lines_of_file_calls(item.attempt.points[0] for item in crashes) | self._lines_after_healing
+        )
+        if all_lines - crashed_lines:
+            lines.append(
+                f"lines that write without a crash: {', '.join(map(str, sorted(all_lines - crashed_lines)))}"
+            )
+        return lines
+
+
+def _hits_by_name(attempts: list[_Progress], order: Iterable[str]) -> list[str]:
+    """Return a phrase such as "kill 3 of 8" for each name with attempts. Those in ``order`` come first."""
+    by_name: dict[str, list[_Progress]] = {name: [] for name in order}
+    for progress in attempts:
+        by_name.setdefault(progress.attempt.name, []).append(progress)
+    phrases = []
+    for name, group in by_name.items():
+        if group:
+            phrases.append(f"{name} {sum(progress.has_hit for progress in group):,} of {len(group):,}")
+    return phrases
+
+
+def _requests_at(points: Iterable[FaultPoint]) -> dict[RequestKey, str]:
+    """Return the text of each distinct request at these points."""
+    return {point.request.key: point.request.text for point in points if point.request is not None}
+
+
+def _lines_of_file_calls(points: Iterable[FaultPoint]) -> set[SourceLine]:
+    """Return the lines of the user's own code that lead to the writes and syncs at these points."""
+    return {point.io.line for point in points if point.is_file_call and point.io.line is not None}
+
+
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"

@@ -1,0 +1,415 @@
+"""The systematic part of a search: inject each kind of fault at each file call and each distinct request.
+
+This module uses these terms:
+
+- The *baseline* is the test's run without faults. ``fault_points`` lists its points.
+- An *attempt* is a run with a fault at a point.
+- A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
+- ``budget.spent`` goes from 0 to 1 over the whole search. An *allowance* is a fraction of the budget.
+- A *shard* is one of several processes that divide a search.
+- A fault has *fired* if it has taken effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import chain, cycle, islice
+from typing import Final
+
+from ..faults.catalog import Fault
+from ..faults.kind import CALL_FAULTS
+from .budget import SearchBudget, Shard
+from .fault_lengths import FaultLengths
+from .fault_points import (
+    Attempt,
+    CrashSequence,
+    FaultPoint,
+    PointSeeds,
+    fault_points,
+    interleaved,
+    last_file_point_of_each_host,
+    most_varied_first,
+    recovery_points,
+    split_one_per_line,
+)
+from .plan import TestPlan, sorted_by_time
+from .point_coverage import PointCoverage
+from .request_faults import group_equal_requests, plan_request_faults
+from .runs import SimulationResult
+from .stages import POWER_CUTS, Stage
+
+__all__ = ["PointSearch"]
+
+#: The share of a stage's budget that goes to the faults at requests, if the test has any.
+_REQUEST_SHARE: Final = 0.4
+#: The share of the rest that goes to crashes and failing file calls. The random runs get what remains.
+_CRASH_SHARE_WITHOUT_FILES: Final = 0.1
+_CRASH_SHARE_CONCURRENT: Final = 0.5
+_CRASH_SHARE_SEQUENTIAL: Final = 0.9
+#: Crashes during the recovery begin after this share of a sweep's allowance.
+_SINGLE_CRASH_SHARE: Final = 0.7
+#: The share of the budget for crashes that is reserved for failing file calls, if the test makes any.
+_FAILED_CALL_SHARE: Final = 0.25
+#: If there is time, a program with files is killed at each point this many more times, with other seeds.
+_KILL_REPEATS: Final = 2
+#: With the default budget, this many attempts are made however slow the runs are: at requests, with each
+#: kind of crash at different lines, and with failing calls at different lines.
+_REQUIRED_ATTEMPTS_MAX: Final = 200
+_LAG_AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
+
+#: Runs a plan, and charges the run to the given budget unless that is None.
+_RunAndCharge = Callable[[TestPlan, SearchBudget | None], SimulationResult]
+
+
+class _Allowance:
+    """The fraction of the budget that one group of attempts may spend."""
+
+    def __init__(self, run_and_charge: _RunAndCharge, budget: SearchBudget, fraction: float) -> None:
+        self._run_and_charge = run_and_charge
+        self._budget = budget
+        self.fraction = fraction
+        #: The fraction of the budget that its runs have spent.
+        self.spent = 0.0
+
+    def has_left(self, share: float = 1.0) -> bool:
+        """Return whether less than this share of the allowance is spent, and the search has budget left."""
+        return self.spent < self.fraction * share and self._budget.spent < 1
+
+    def run(self, plan: TestPlan) -> SimulationResult:
+        """Run a plan. Beyond the allowance, do not charge it, so that the random runs keep their share."""
+        if not self.has_left():
+            return self._run_and_charge(plan, None)
+        spent_before = self._budget.spent
+        result = self._run_and_charge(plan, self._budget)
+        self.spent += self._budget.spent - spent_before
+        return result
+
+
+class _Attempts:
+    """Makes the attempts of one stage, and records which of them have hit their points."""
+
+    def __init__(self, stage: Stage, baseline: SimulationResult, coverage: PointCoverage) -> None:
+        self.stage = stage
+        self._baseline = baseline
+        self._coverage = coverage
+        self._seeds = PointSeeds(baseline.plan.seed)
+        #: The plans that were run, each with whether its faults have hit their points.
+        self._has_hit: dict[TestPlan, bool] = {}
+
+    def run_while_allowed(
+        self, attempts: Iterable[Attempt], allowance: _Allowance, *, share: float = 1.0, required: int = 0
+    ) -> Iterator[tuple[Attempt, SimulationResult]]:
+        """Make attempts until ``share`` of the allowance is spent. Yield each with its run.
+
+        If ``attempts`` is an iterator, those that were not made remain in it.
+
+        Args:
+            required: This many of the first attempts are made even beyond the allowance.
+        """
+        remaining = iter(attempts)
+        made = 0
+        while made < required or allowance.has_left(share):
+            attempt = next(remaining, None)
+            if attempt is None:
+                return
+            made += 1
+            plan = self._plan(attempt.faults, self._seed_for(attempt))
+            if self._is_redundant(attempt, plan):
+                self._coverage.add_made(attempt, has_hit=self._has_hit[plan])
+                continue
+            result = allowance.run(plan)
+            self._has_hit[plan] = self._has_hit_points(attempt, result)
+            self._coverage.add_made(attempt, has_hit=self._has_hit[plan])
+            yield attempt, result
+
+    def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
+        """Return whether the plan has been run, as when the kill at a request was also that of its line."""
+        needs_recovery_points = self._baseline.uses_files and not attempt.is_at_request
+        return plan in self._has_hit and not needs_recovery_points
+
+    def run_lagged_crash(self, point: FaultPoint, kind: str, allowance: _Allowance) -> SimulationResult:
+        """Make a run with a crash a few ms after ``point``, which is a host's last file call.
+
+        An fsync at that point has finished by then, so the crash exposes the data that is never synced.
+        """
+        fault = point.fault(kind, lag=_LAG_AFTER_LAST_CALL_MS)
+        return allowance.run(self._plan([fault], self._seeds.choose_for_lagged_fault(kind)))
+
+    def _plan(self, faults: Iterable[Fault], seed: int) -> TestPlan:
+        return TestPlan(seed, sorted_by_time(faults), file_system=self.stage.file_system)
+
+    def _seed_for(self, attempt: Attempt) -> int:
+        # With another seed, the send with the same number could be another request.
+        if attempt.is_at_request:
+            return self._baseline.plan.seed
+        return self._seeds.choose(attempt.faults[0].kind, attempt.points)
+
+    def _has_hit_points(self, attempt: Attempt, result: SimulationResult) -> bool:
+        """Return whether the faults have fired, and a fault at a request has done so at that request.
+
+        The points were observed in an earlier run. A run with another seed can take another path, and so can
+        a test that is not deterministic.
+        """
+        kind = attempt.faults[0].kind
+        if kind not in result.fired:
+            return False
+        if sum(event.kind == "fault" for event in result.timeline) < len(attempt.points):
+            return False
+        first_point = attempt.points[0]
+        position = first_point.position if attempt.repeats_until is None else attempt.repeats_until
+        if first_point.request is None or result.plan.seed != self._baseline.plan.seed:
+            return True
+        if position >= len(result.activity):
+            return False
+        expected = self._baseline.activity[position]
+        actual = result.activity[position]
+        return (actual.at, actual.host, actual.peer) == (expected.at, expected.host, expected.peer)
+
+
+class PointSearch:
+    """Injects faults at the fault points of a test's programs, usually one fault in each run.
+
+    Args:
+        run_and_charge: Runs a plan, and charges the run to the given budget unless that is None.
+        baseline: A passing run without faults.
+        members: The number of cluster members.
+        lengths: How long pauses, partitions and delays last.
+        shard: Selects the points that this process tries.
+        coverage: Receives the attempts that are planned, and those that were made.
+    """
+
+    def __init__(
+        self,
+        run_and_charge: _RunAndCharge,
+        baseline: SimulationResult,
+        members: int,
+        lengths: FaultLengths,
+        shard: Shard,
+        coverage: PointCoverage,
+    ) -> None:
+        self._run_and_charge = run_and_charge
+        self._baseline = baseline
+        self._lengths = lengths
+        self._shard = shard
+        self._coverage = coverage
+        #: Whether to make the most important attempts even if that exceeds the budget.
+        self.may_exceed_budget = False
+        #: Whether the random runs have a budget of their own, so that none must be left for them.
+        self.has_own_budget = False
+
+        # The members come first in ``hosts``. Their points are left out, because Tercet's own tests cover
+        # those.
+        all_points = fault_points(baseline, baseline.hosts[members:])
+        #: The baseline's points at which a fault can start, in the order of time.
+        self._points = _points_before_healing(all_points, baseline)
+        #: The points of each distinct request of this shard.
+        self._request_groups = shard.share_of(group_equal_requests(self._points))
+        coverage.add_requests(group[0] for group in self._request_groups)
+        # No fault can start after the test has called ``wait_until_healed``. The summary warns about that.
+        coverage.add_points_after_healing(all_points[len(self._points) :], earlier_points=self._points)
+
+    def find_failure(self, stage: Stage, budget: SearchBudget, stage_end: float) -> SimulationResult | None:
+        """Make the attempts of a stage, the most promising first. Return the first run that fails, or None.
+
+        This uses only a share of the stage's budget, and leaves the rest for the random runs.
+
+        Args:
+            stage_end: The value of ``budget.spent`` at which the stage ends.
+        """
+        results = self._make_runs(stage, budget, left_in_stage=stage_end - budget.spent)
+        return next((result for result in results if result.error is not None), None)
+
+    def _make_runs(
+        self, stage: Stage, budget: SearchBudget, left_in_stage: float
+    ) -> Iterator[SimulationResult]:
+        """Make and yield the runs of a stage, one at a time. ``left_in_stage`` is a part of ``budget``."""
+        attempts = _Attempts(stage, self._baseline, self._coverage)
+        request_attempts = self._plan_request_attempts(stage)
+        line_calls, other_calls = self._plan_failing_calls(stage)
+        self._coverage.add_planned([*request_attempts, *line_calls, *other_calls])
+
+        def allowance_of(fraction: float) -> _Allowance:
+            return _Allowance(self._run_and_charge, budget, fraction)
+
+        request_fraction = left_in_stage * _REQUEST_SHARE if request_attempts else 0.0
+        file_fraction = (left_in_stage - request_fraction) * self._crash_share()
+        if self.has_own_budget:
+            request_fraction = left_in_stage - file_fraction
+        crash_fraction = file_fraction * (1 - _FAILED_CALL_SHARE) if line_calls else file_fraction
+        points_by_kind = self._points_by_crash_kind(stage)
+        sweeps = []
+        for kind, points in points_by_kind.items():
+            allowance = allowance_of(crash_fraction / len(points_by_kind))
+            sweeps.append(_CrashSweep(kind, points, attempts, allowance, self._shard, self._coverage))
+
+        # One crash for each line of the user's own code is the quickest way to cover a program.
+        for sweep in sweeps[:1]:
+            yield from sweep.crash_at_each_line(self._required_attempts())
+        request_runs = attempts.run_while_allowed(
+            request_attempts, allowance_of(request_fraction), required=self._required_attempts()
+        )
+        yield from (result for _, result in request_runs)
+        for sweep in sweeps:
+            if sweep is not sweeps[0]:
+                yield from sweep.crash_at_each_line(self._required_attempts())
+            yield from sweep.crash_at_other_points()
+        # The failing calls also get whatever the crashes have not used.
+        call_allowance = allowance_of(file_fraction - sum(sweep.allowance.spent for sweep in sweeps))
+        required_calls = min(len(line_calls), self._required_attempts())
+        call_runs = attempts.run_while_allowed(
+            line_calls + other_calls, call_allowance, required=required_calls
+        )
+        yield from (result for _, result in call_runs)
+
+    def _required_attempts(self) -> int:
+        """Return how many attempts of one group are made even beyond its allowance."""
+        return _REQUIRED_ATTEMPTS_MAX if self.may_exceed_budget else 0
+
+    def _points_by_crash_kind(self, stage: Stage) -> dict[str, list[FaultPoint]]:
+        """Return the points at which to crash in this stage of the search, by kind of crash.
+
+        A stage has one main kind, such as "kill". A kind is omitted if it is not allowed or has no points.
+        """
+        candidates = {stage.crash_kind: self._points}
+        if stage.crash_kind == "kill":
+            # On a host with several programs, also kill only the one that makes the call. The others keep
+            # running, and may see the files that it has left.
+            shared_hosts = self._baseline.shared_hosts
+            candidates["kill-process"] = [point for point in self._points if point.io.host in shared_hosts]
+        return {kind: points for kind, points in candidates.items() if points and kind in stage.kinds}
+
+    def _crash_share(self) -> float:
+        """Return the share of a stage's budget that goes to crashes and failing calls, not to random runs."""
+        if not self._baseline.uses_files:
+            # No crash can leave a file half updated, so further crashes have little to find.
+            return _CRASH_SHARE_WITHOUT_FILES
+        # An attempt has only one or two crashes, but a bug in a protocol or between threads usually needs a
+        # combination of faults. Such tests therefore get more random runs.
+        sends_messages = any(point.io.event == "send" for point in self._points)
+        if self._baseline.has_threads or sends_messages:
+            return _CRASH_SHARE_CONCURRENT
+        return _CRASH_SHARE_SEQUENTIAL
+
+    def _plan_request_attempts(self, stage: Stage) -> list[Attempt]:
+        """Return this shard's attempts at requests in a stage, in the order in which to make them."""
+        if not stage.tries_single_faults:
+            return []
+        return plan_request_faults(self._request_groups, self._baseline, stage.kinds, self._lengths)
+
+    def _plan_failing_calls(self, stage: Stage) -> tuple[list[Attempt], list[Attempt]]:
+        """Return this shard's attempts that make one file call fail.
+
+        Returns:
+            Two lists. The first covers the code quickly: it has one call for each source line and kind of
+            fault. The second has the other calls. In both, the kinds alternate, so that a short search tries
+            each of them.
+        """
+        kinds = [kind for kind in CALL_FAULTS if kind in stage.kinds] if stage.tries_single_faults else []
+        line_calls_by_kind = []
+        other_calls_by_kind = []
+        for kind in kinds:
+            points = [point for point in self._points if point.is_before and kind in point.io.faults]
+            line_points, other_points = split_one_per_line(points)
+            line_calls_by_kind.append(
+                [_attempt_at(kind, point) for point in self._shard.share_of(line_points)]
+            )
+            other_calls_by_kind.append(
+                [_attempt_at(kind, point) for point in self._shard.share_of(other_points)]
+            )
+        return interleaved(line_calls_by_kind), interleaved(other_calls_by_kind)
+
+
+class _CrashSweep:
+    """Tries one kind of crash at each point, and then a second crash at each point of the recovery.
+
+    Args:
+        kind: The kind of crash, such as "kill".
+        points: The points of the baseline, in the order of time.
+        attempts: Makes the runs.
+        allowance: The part of the budget that the sweep may spend.
+    """
+
+    def __init__(
+        self,
+        kind: str,
+        points: list[FaultPoint],
+        attempts: _Attempts,
+        allowance: _Allowance,
+        shard: Shard,
+        coverage: PointCoverage,
+    ) -> None:
+        self.allowance = allowance
+        self._kind = kind
+        self._baseline_points = points
+        self._attempts = attempts
+        self._coverage = coverage
+        #: The code locations of the run without faults. After a crash, any other location counts as recovery.
+        self._baseline_locations = {point.location_key for point in points}
+        #: The plans for two crashes that runs have revealed so far: a point, and a point in its recovery.
+        self._double_crashes: dict[Hashable, CrashSequence] = {}
+
+        line_points, other_points = split_one_per_line(points)
+        self._line_count = len(shard.share_of(line_points))
+        one_pass = [_attempt_at(kind, point) for point in shard.share_of(line_points + other_points)]
+        coverage.add_planned(one_pass)
+        #: The single crashes that are left: first one for each source line, then the others.
+        self._single_crashes = self._with_repetitions(one_pass)
+
+    def _with_repetitions(self, one_pass: list[Attempt]) -> Iterator[Attempt]:
+        """Return the attempts, followed by those that are worth repeating with other seeds."""
+        if self._kind in POWER_CUTS:
+            # The seed decides what a power cut loses, so every repeat is useful. The budget ends the cycle.
+            return cycle(one_pass)
+        # A kill loses no written data, so a few repeats suffice. They vary the order of ``listdir``, for
+        # example.
+        has_files = any(point.is_file_call for point in self._baseline_points)
+        return chain(one_pass, one_pass * _KILL_REPEATS if has_files else ())
+
+    def crash_at_each_line(self, required_max: int) -> Iterator[SimulationResult]:
+        """Make one run with a crash for each source line that writes or sends, and yield the results.
+
+        Args:
+            required_max: Up to this many lines get a crash even beyond the allowance.
+        """
+        # Begin with a crash just after each host's last file call, which exposes data that is never synced.
+        if self.allowance.has_left():
+            for point in last_file_point_of_each_host(self._baseline_points):
+                yield self._attempts.run_lagged_crash(point, self._kind, self.allowance)
+        yield from self._run(islice(self._single_crashes, self._line_count), required=required_max)
+
+    def crash_at_other_points(self) -> Iterator[SimulationResult]:
+        """Spend the rest of the allowance on the other points and on second crashes. Yield the results."""
+        # Reserve some of the allowance for crashes during the recovery.
+        yield from self._run(self._single_crashes, share=_SINGLE_CRASH_SHARE)
+        # The runs so far have collected the points of their recoveries in ``_double_crashes``.
+        yield from self._run(map(self._double_crash, most_varied_first(self._double_crashes.values())))
+        yield from self._run(self._single_crashes)
+        # Only the runs above have revealed the points at which a second crash is possible.
+        self._coverage.add_planned(map(self._double_crash, self._double_crashes.values()))
+
+    def _double_crash(self, points: CrashSequence) -> Attempt:
+        faults = tuple(point.fault(self._kind) for point in points)
+        return Attempt(f"{self._kind} during recovery", points, faults)
+
+    def _run(
+        self, attempts: Iterable[Attempt], *, share: float = 1.0, required: int = 0
+    ) -> Iterator[SimulationResult]:
+        """Make attempts, and remember where a second crash could interrupt the recovery from each."""
+        runs = self._attempts.run_while_allowed(attempts, self.allowance, share=share, required=required)
+        for attempt, result in runs:
+            if len(attempt.points) == 1:
+                [first_point] = attempt.points
+                for second_point in recovery_points(result, first_point.io.host, self._baseline_locations):
+                    pair = (first_point, second_point)
+                    self._double_crashes[first_point.key, second_point.key] = pair
+            yield result
+
+
+def _attempt_at(kind: str, point: FaultPoint) -> Attempt:
+    """Return the attempt with a crash or a failing call at one point."""
+    return Attempt(kind, (point,), (point.fault(kind),))
+
+
+def _points_before_healing(points: list[FaultPoint], baseline: SimulationResult) -> list[FaultPoint]:
+    """Omit the points that follow ``wait_until_healed``, at which no fault can start."""
+    return [point for point in points if point.io.at <= baseline.active_seconds]

@@ -1,0 +1,228 @@
+"""Plan the faults that a search aims at each distinct request, and order them by their promise.
+
+A program that polls sends the same few requests all the time, and the one that matters only once. So equal
+requests (see ``testbed.sent_requests``) count as one *distinct request*, which gets every kind of fault.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from ..faults.catalog import Fault
+from ..testbed.sent_requests import Effect, RequestKey, SentRequest
+from .fault_lengths import FaultLengths
+from .fault_points import Attempt, FaultPoint
+from .runs import SimulationResult
+
+__all__ = ["REQUEST_FAULTS", "group_equal_requests", "plan_request_faults"]
+
+# The names by which the summary counts the faults.
+_LOST_REPLY: Final = "lost reply"
+_KILL: Final = "kill"
+_LONG_PAUSE: Final = "long pause"
+_LOST: Final = "lost"
+_LATE: Final = "late"
+_LOST_WITH_NEXT: Final = "lost with the next"
+_PAUSE_IN_WAIT: Final = "long pause in the wait"
+_SHORT_PAUSE: Final = "short pause"
+_PARTITION: Final = "long partition"
+
+# The attempts run in the order of their *rank*, which is the sum of the following numbers.
+#: At a change, an unknown outcome and a stale actor expose the most bugs.
+_RANK_AT_CHANGE: Final = {
+    _LOST_REPLY: 0,
+    _KILL: 1,
+    _LONG_PAUSE: 1,
+    _LOST: 2,
+    _LATE: 2,
+    _LOST_WITH_NEXT: 3,
+    _PAUSE_IN_WAIT: 3,
+    _SHORT_PAUSE: 4,
+    _PARTITION: 4,
+}
+#: A request that makes no lasting change has no outcome to be unsure of. It can only lead the program into
+#: its error handling, or make it act on an old result.
+_RANK_ELSEWHERE: Final = {
+    _LOST_WITH_NEXT: 0,
+    _LONG_PAUSE: 1,
+    _LOST_REPLY: 1,
+    _LATE: 2,
+    _KILL: 2,
+    _LOST: 3,
+    _PAUSE_IN_WAIT: 3,
+    _SHORT_PAUSE: 4,
+    _PARTITION: 4,
+}
+_RANK_BY_EFFECT: Final = {Effect.CHANGE: 0, Effect.RESULT: 3, Effect.NOTHING: 4, Effect.ROUTINE: 8}
+_RANK_OF_LATER_OCCURRENCE: Final = 2
+_RANK_OF_OTHER_HOST: Final = 4
+#: The faults that each distinct request gets, as far as they apply to it.
+REQUEST_FAULTS: Final = tuple(_RANK_AT_CHANGE)
+
+#: A request that repeats after this long is past the program's start, as the renewal of a lease is.
+_LATER_SECONDS: Final = 0.5
+_RARE_OCCURRENCES_MAX: Final = 3
+_WAIT_MS_MIN: Final = 3  # a host that has been silent for less has only waited for the network
+
+
+class _Occurrence(NamedTuple):
+    """One of the equal requests, at which faults are tried."""
+
+    point: FaultPoint
+    rank: int
+    is_first: bool = False
+
+
+def group_equal_requests(points: Sequence[FaultPoint]) -> list[list[FaultPoint]]:
+    """Return the points of each distinct request, in the order of time. Other points are left out."""
+    groups: dict[RequestKey, list[FaultPoint]] = {}
+    for point in points:
+        if point.request is not None:
+            groups.setdefault(point.request.key, []).append(point)
+    return list(groups.values())
+
+
+def plan_request_faults(
+    groups: Sequence[Sequence[FaultPoint]],
+    baseline: SimulationResult,
+    kinds: Collection[str],
+    lengths: FaultLengths,
+) -> list[Attempt]:
+    """Return an attempt for each fault at each distinct request, in the order in which to run them.
+
+    Args:
+        groups: The points of each distinct request; see ``group_equal_requests``.
+        baseline: The run without faults, in which they were found.
+        kinds: The allowed kinds of fault.
+    """
+    builder = _FaultBuilder(baseline, kinds, lengths)
+    ranked: list[tuple[tuple[int, bool, float], Attempt]] = []
+    for group in groups:
+        effect = min(point.request.effect for point in group if point.request is not None)
+        rank_by_fault = _RANK_AT_CHANGE if effect is Effect.CHANGE else _RANK_ELSEWHERE
+        for occurrence in _occurrences_to_try(group, effect):
+            for attempt in builder.attempts_at(occurrence.point):
+                rank = _RANK_BY_EFFECT[effect] + rank_by_fault[attempt.name] + occurrence.rank
+                # Among equal ranks, rare requests precede heartbeats, and late ones the program's start.
+                order = (rank, len(group) > _RARE_OCCURRENCES_MAX, -occurrence.point.io.at)
+                ranked.append((order, attempt._replace(is_repetition=not occurrence.is_first)))
+    ranked.sort(key=lambda item: item[0])
+    return [attempt for _, attempt in ranked]
+
+
+def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterator[_Occurrence]:
+    """Yield the first of the equal requests, a later one of its host, and the first one of another host."""
+    first = points[0]
+    yield _Occurrence(first, rank=0, is_first=True)
+    if effect is Effect.ROUTINE:
+        return
+    repetitions = [point for point in points[1:] if point.io.host == first.io.host]
+    if repetitions:
+        much_later = (point for point in repetitions if point.io.at >= first.io.at + _LATER_SECONDS)
+        yield _Occurrence(next(much_later, repetitions[-1]), _RANK_OF_LATER_OCCURRENCE)
+    # Hosts that run the same program may have different roles, such as leader and follower.
+    on_other_host = next((point for point in points if point.io.host != first.io.host), None)
+    if on_other_host is not None:
+        yield _Occurrence(on_other_host, _RANK_OF_OTHER_HOST)
+
+
+class _FaultBuilder:
+    """Builds the faults at the requests of one baseline."""
+
+    def __init__(self, baseline: SimulationResult, kinds: Collection[str], lengths: FaultLengths) -> None:
+        self._baseline = baseline
+        self._activity = baseline.activity
+        self._kinds = kinds
+        self._lengths = lengths
+        #: For each operation, its number from 1 among those with the same host, event and peer.
+        self._numbers_on_link: list[int] = []
+        counts: Counter[tuple[str, str, str]] = Counter()
+        for io in baseline.activity:
+            counts[io.host, io.event, io.peer] += 1
+            self._numbers_on_link.append(counts[io.host, io.event, io.peer])
+
+    def attempts_at(self, point: FaultPoint) -> Iterator[Attempt]:
+        """Yield an attempt for each fault that applies to a request, and is allowed."""
+        request = point.request
+        assert request is not None
+        host = point.io.host
+        crash_kinds = ["kill-process"] if host in self._baseline.shared_hosts else []
+        crash_kind = self._first_allowed([*crash_kinds, "kill", "power-cut"])
+        if crash_kind is not None:
+            yield Attempt(_KILL, (point,), (point.fault(crash_kind),), request.last_send)
+        if "pause" in self._kinds:
+            yield from self._pauses(point, request)
+        # No fault may affect the links of the test's own host, or of an exempt one.
+        if point.io.peer in self._baseline.hosts:
+            yield from self._network_faults(point, request)
+
+    def _first_allowed(self, kinds: Sequence[str]) -> str | None:
+        return next((kind for kind in kinds if kind in self._kinds), None)
+
+    def _pauses(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
+        """Yield the attempts that pause the host before a request."""
+        host = point.io.host
+        # The program has already decided to send the request, on grounds that the pause makes stale.
+        pause = replace(self._at_send("pause", request.first_send), targets=(host,), is_before=True)
+        long_pause = replace(pause, duration=self._lengths.long)
+        yield Attempt(_LONG_PAUSE, (point,), (long_pause,), request.first_send)
+        if self._lengths.short < self._lengths.long:
+            short_pause = replace(pause, duration=self._lengths.short)
+            yield Attempt(_SHORT_PAUSE, (point,), (short_pause,), request.first_send)
+
+        # If the program works or sleeps before the request, as it does while it holds a lock, also pause it
+        # just before it wakes up. All that it does between there and the request then comes too late.
+        previous = self._previous_operation(request.first_send)
+        wakes_at_ms = int(self._activity[request.first_send].at * 1000)
+        if previous is not None and wakes_at_ms - self._activity[previous].at * 1000 >= _WAIT_MS_MIN:
+            fault = Fault(at=wakes_at_ms - 1, kind="pause", duration=self._lengths.long, targets=(host,))
+            yield Attempt(_PAUSE_IN_WAIT, (point,), (fault,), previous)
+
+    def _previous_operation(self, index: int) -> int | None:
+        """Return the index of the last operation of the same host before this one, or None."""
+        host = self._activity[index].host
+        return next(
+            (earlier for earlier in range(index - 1, -1, -1) if self._activity[earlier].host == host), None
+        )
+
+    def _network_faults(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
+        """Yield the attempts that lose or delay a request or its reply."""
+        if "drop-message" in self._kinds:
+            if (
+                request.reply is not None
+                and self._activity[request.reply].at <= self._baseline.active_seconds
+            ):
+                yield Attempt(
+                    _LOST_REPLY, (point,), (self._at_send("drop-message", request.reply),), request.reply
+                )
+            loss = self._at_send("drop-message", request.last_send)
+            yield Attempt(_LOST, (point,), (loss,), request.last_send)
+            # The next message is a retry, a rollback or a new connection: the code that handles the error.
+            next_loss = replace(loss, count=loss.count + 1)
+            yield Attempt(_LOST_WITH_NEXT, (point,), (loss, next_loss), request.last_send)
+        if "delay-message" in self._kinds:
+            delay = replace(self._at_send("delay-message", request.last_send), amount=self._lengths.delay)
+            yield Attempt(_LATE, (point,), (delay,), request.last_send)
+        partition_kind = self._first_allowed(["isolate", "partition", "cut-link"])
+        if partition_kind is not None:
+            partition = replace(self._at_send(partition_kind, request.last_send), duration=self._lengths.long)
+            if partition_kind != "cut-link":
+                partition = replace(partition, targets=(point.io.host,))
+            yield Attempt(_PARTITION, (point,), (partition,), request.last_send)
+
+    def _at_send(self, kind: str, index: int) -> Fault:
+        """Return a fault on the link of the send with this index, which that send triggers."""
+        io = self._activity[index]
+        return Fault(
+            at=0,  # the sends are counted from the start of the test
+            kind=kind,
+            targets=(io.host, io.peer),
+            event="send",
+            host=io.host,
+            peer=io.peer,
+            count=self._numbers_on_link[index],
+        )
