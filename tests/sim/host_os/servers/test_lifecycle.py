@@ -202,13 +202,21 @@ world.run(lambda world: world.host("app").run(connect))
 """
 
 
+def shared_memory_segments():
+    """Return the key and the creator's PID of each System V segment of this machine, by its ID."""
+    rows = map(str.split, Path("/proc/sysvipc/shm").read_text().splitlines()[1:])
+    return {segment_id: (key, int(creator)) for key, segment_id, _, _, creator, *_ in rows}
+
+
 @needs_servers
 def test_servers_die_with_a_killed_test(server_directory):
+    # A segment outlives its creator, whose PID one of the servers' processes may get again.
+    older_segments = shared_memory_segments()
     arguments = [sys.executable, "-c", _KILLED_TEST, server_directory]
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as test:
         assert test.stdout.readline() == b"connected\n"
         pids = processes_in(server_directory)
-        segments = Path("/proc/sysvipc/shm").read_text().splitlines()[1:]
+        segments = shared_memory_segments()
         test.kill()
     assert len(pids) >= 4
     deadline = time.monotonic() + 30
@@ -216,7 +224,8 @@ def test_servers_die_with_a_killed_test(server_directory):
         assert time.monotonic() < deadline
         time.sleep(0.01)
     # The key is 0 once a segment is marked for removal.
-    assert [key for key, _, _, _, creator, *_ in map(str.split, segments) if int(creator) in pids] == ["0"]
+    new_segments = [segments[segment_id] for segment_id in segments.keys() - older_segments.keys()]
+    assert [key for key, creator in new_segments if creator in pids] == ["0"]
 
 
 @needs_servers
