@@ -16,6 +16,8 @@ _DELAY_SECONDS: Final = 3
 _SHORT_SECONDS: Final = 10
 #: A lease of this length is assumed even if no request names one. It may exist only in a program's memory.
 _ASSUMED_LEASE_SECONDS: Final = 60
+#: A longer period is not taken for a lease. It is usually the time for which a result is kept.
+_LEASE_SECONDS_MAX: Final = 600
 #: After a lease has expired, another process needs time to notice that, and to take over.
 _LEASE_FACTOR: Final = 1.5
 
@@ -37,7 +39,8 @@ def choose_fault_lengths(baseline: SimulationResult, longest_fault_seconds: floa
     """
     long_seconds = longest_fault_seconds
     if long_seconds is None:
-        long_seconds = _LEASE_FACTOR * max(baseline.sent.lease_seconds, _ASSUMED_LEASE_SECONDS)
+        leases = [period for period in baseline.sent.periods if period <= _LEASE_SECONDS_MAX]
+        long_seconds = _LEASE_FACTOR * max([*leases, _ASSUMED_LEASE_SECONDS])
     long_ms = int(long_seconds * 1000)
     return FaultLengths(
         delay=min(_DELAY_SECONDS * 1000, long_ms), short=min(_SHORT_SECONDS * 1000, long_ms), long=long_ms

@@ -7,14 +7,14 @@ point. It has *hit* if that fault has taken effect there. No fault can start aft
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
 from ..faults.kind import CALL_FAULTS
 from ..testbed.sent_requests import RequestKey
 from ..timeline import SourceLine
 from .fault_points import Attempt, FaultPoint
-from .request_faults import REQUEST_FAULTS
+from .request_faults import REQUEST_FAULTS, group_equal_requests
 
 __all__ = ["PointCoverage"]
 
@@ -33,14 +33,14 @@ class PointCoverage:
 
     def __init__(self) -> None:
         self._progress: dict[Hashable, _Progress] = {}
-        #: The text of each distinct request at which a fault can start.
+        #: The description of each distinct request at which a fault can start.
         self._requests: dict[RequestKey, str] = {}
         #: The same for those that are sent only after ``wait_until_healed``.
         self._requests_after_healing: dict[RequestKey, str] = {}
         #: The lines of the user's own code that change files only after that.
         self._lines_after_healing: set[SourceLine] = set()
 
-    def add_requests(self, points: Iterable[FaultPoint]) -> None:
+    def add_requests(self, points: Sequence[FaultPoint]) -> None:
         """Record the distinct requests at these points. Points without a request are ignored."""
         self._requests |= _requests_at(points)
 
@@ -113,16 +113,17 @@ class PointCoverage:
         """Return how many planned attempts the search has not made."""
         others = self._at_other_points()
         groups = {
-            "at distinct requests": self._at_requests(is_repetition=False),
-            "at repeated requests": self._at_requests(is_repetition=True),
-            "at other points": [progress for progress in others if len(progress.attempt.points) == 1],
-            "during a recovery": [progress for progress in others if len(progress.attempt.points) > 1],
+            "faults at distinct requests": self._at_requests(is_repetition=False),
+            "faults at their repetitions": self._at_requests(is_repetition=True),
+            "crashes at each send, write and sync": self._single_crashes(),
+            "second crashes": [progress for progress in others if len(progress.attempt.points) > 1],
+            "failed file calls": [progress for progress in others if progress.attempt.name in CALL_FAULTS],
         }
         phrases = []
-        for place, group in groups.items():
+        for name, group in groups.items():
             left = sum(not progress.is_made for progress in group)
             if left:
-                phrases.append(f"{left:,} of {_count(len(group), 'fault')} {place}")
+                phrases.append(f"{left:,} of {len(group):,} {name}")
         return f"left for lack of time: {', '.join(phrases)}" if phrases else ""
 
     def _describe_missed(self) -> str:
@@ -151,9 +152,9 @@ class PointCoverage:
         lines = []
         for key, text in self._requests.items():
             remark = f"  [lacks: {', '.join(lacking[key])}]" if key in lacking else ""
-            lines.append(f"request of {key.program}: {text}{remark}")
-        for key, text in self._requests_after_healing.items():
-            lines.append(f"request of {key.program}: {text}  [only after wait_until_healed]")
+            lines.append(f"{text}{remark}")
+        for text in self._requests_after_healing.values():
+            lines.append(f"{text}  [only after wait_until_healed]")
 
         counts = _hits_by_name(self._at_other_points(), order=())
         if counts:
@@ -182,9 +183,15 @@ def _hits_by_name(attempts: list[_Progress], order: Iterable[str]) -> list[str]:
     return phrases
 
 
-def _requests_at(points: Iterable[FaultPoint]) -> dict[RequestKey, str]:
-    """Return the text of each distinct request at these points."""
-    return {point.request.key: point.request.text for point in points if point.request is not None}
+def _requests_at(points: Sequence[FaultPoint]) -> dict[RequestKey, str]:
+    """Return text such as "w1, w2: Redis SET lock" for each distinct request at these points."""
+    texts = {}
+    for group in group_equal_requests(points):
+        request = group[0].request
+        assert request is not None
+        hosts = sorted({point.io.host for point in group})
+        texts[request.key] = f"{', '.join(hosts)}: {request.text}"
+    return texts
 
 
 def _lines_of_file_calls(points: Iterable[FaultPoint]) -> set[SourceLine]:

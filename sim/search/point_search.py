@@ -55,10 +55,16 @@ _KILL_REPEATS: Final = 2
 #: With the default budget, this many attempts are made however slow the runs are: at requests, with each
 #: kind of crash at different lines, and with failing calls at different lines.
 _REQUIRED_ATTEMPTS_MAX: Final = 200
+#: After this many attempts at requests, the random runs get a first turn, with this part of their share. A
+#: bug in a protocol between equal hosts often needs two faults, and a few dozen random runs find it.
+_ATTEMPTS_BEFORE_RANDOM_RUNS: Final = 50
+_EARLY_RANDOM_SHARE: Final = 1 / 3
 _LAG_AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 
 #: Runs a plan, and charges the run to the given budget unless that is None.
 _RunAndCharge = Callable[[TestPlan, SearchBudget | None], SimulationResult]
+#: Makes random runs until ``budget.spent`` reaches the argument. Returns the first that fails, or None.
+_TryRandomRuns = Callable[[float], SimulationResult | None]
 
 
 class _Allowance:
@@ -122,6 +128,13 @@ class _Attempts:
             self._coverage.add_made(attempt, has_hit=self._has_hit[plan])
             yield attempt, result
 
+    def run_all_allowed(
+        self, attempts: Iterable[Attempt], allowance: _Allowance, required: int
+    ) -> Iterator[SimulationResult]:
+        """Like ``run_while_allowed``, but spend the whole allowance, and yield only the runs."""
+        for _, result in self.run_while_allowed(attempts, allowance, required=required):
+            yield result
+
     def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
         """Return whether the plan has been run, as when the kill at a request was also that of its line."""
         needs_recovery_points = self._baseline.uses_files and not attempt.is_at_request
@@ -136,7 +149,9 @@ class _Attempts:
         return allowance.run(self._plan([fault], self._seeds.choose_for_lagged_fault(kind)))
 
     def _plan(self, faults: Iterable[Fault], seed: int) -> TestPlan:
-        return TestPlan(seed, sorted_by_time(faults), file_system=self.stage.file_system)
+        # Without files, the default keeps the plan's text short.
+        file_system = self.stage.file_system if self._baseline.uses_files else TestPlan().file_system
+        return TestPlan(seed, sorted_by_time(faults), file_system=file_system)
 
     def _seed_for(self, attempt: Attempt) -> int:
         # With another seed, the send with the same number could be another request.
@@ -194,8 +209,6 @@ class PointSearch:
         self._coverage = coverage
         #: Whether to make the most important attempts even if that exceeds the budget.
         self.may_exceed_budget = False
-        #: Whether the random runs have a budget of their own, so that none must be left for them.
-        self.has_own_budget = False
 
         # The members come first in ``hosts``. Their points are left out, because Tercet's own tests cover
         # those.
@@ -204,62 +217,73 @@ class PointSearch:
         self._points = _points_before_healing(all_points, baseline)
         #: The points of each distinct request of this shard.
         self._request_groups = shard.share_of(group_equal_requests(self._points))
-        coverage.add_requests(group[0] for group in self._request_groups)
+        coverage.add_requests([point for group in self._request_groups for point in group])
         # No fault can start after the test has called ``wait_until_healed``. The summary warns about that.
         coverage.add_points_after_healing(all_points[len(self._points) :], earlier_points=self._points)
 
-    def find_failure(self, stage: Stage, budget: SearchBudget, stage_end: float) -> SimulationResult | None:
+    def find_failure(
+        self, stage: Stage, budget: SearchBudget, stage_end: float, try_random_runs: _TryRandomRuns | None
+    ) -> SimulationResult | None:
         """Make the attempts of a stage, the most promising first. Return the first run that fails, or None.
-
-        This uses only a share of the stage's budget, and leaves the rest for the random runs.
 
         Args:
             stage_end: The value of ``budget.spent`` at which the stage ends.
+            try_random_runs: Makes the random runs that share ``budget``, for which the attempts leave a part
+                of it. None if they have a budget of their own.
         """
-        results = self._make_runs(stage, budget, left_in_stage=stage_end - budget.spent)
-        return next((result for result in results if result.error is not None), None)
+        results = self._make_runs(stage, budget, stage_end - budget.spent, try_random_runs)
+        return next((result for result in results if result is not None and result.error is not None), None)
 
     def _make_runs(
-        self, stage: Stage, budget: SearchBudget, left_in_stage: float
-    ) -> Iterator[SimulationResult]:
+        self, stage: Stage, budget: SearchBudget, left_in_stage: float, try_random_runs: _TryRandomRuns | None
+    ) -> Iterator[SimulationResult | None]:
         """Make and yield the runs of a stage, one at a time. ``left_in_stage`` is a part of ``budget``."""
         attempts = _Attempts(stage, self._baseline, self._coverage)
         request_attempts = self._plan_request_attempts(stage)
         line_calls, other_calls = self._plan_failing_calls(stage)
         self._coverage.add_planned([*request_attempts, *line_calls, *other_calls])
 
-        def allowance_of(fraction: float) -> _Allowance:
-            return _Allowance(self._run_and_charge, budget, fraction)
-
         request_fraction = left_in_stage * _REQUEST_SHARE if request_attempts else 0.0
         file_fraction = (left_in_stage - request_fraction) * self._crash_share()
-        if self.has_own_budget:
-            request_fraction = left_in_stage - file_fraction
+        random_fraction = left_in_stage - request_fraction - file_fraction
+        if try_random_runs is None:
+            request_fraction += random_fraction
         crash_fraction = file_fraction * (1 - _FAILED_CALL_SHARE) if line_calls else file_fraction
-        points_by_kind = self._points_by_crash_kind(stage)
-        sweeps = []
-        for kind, points in points_by_kind.items():
-            allowance = allowance_of(crash_fraction / len(points_by_kind))
-            sweeps.append(_CrashSweep(kind, points, attempts, allowance, self._shard, self._coverage))
+        sweeps = self._create_sweeps(attempts, budget, crash_fraction)
+        required = self._required_attempts()
 
         # One crash for each line of the user's own code is the quickest way to cover a program.
-        for sweep in sweeps[:1]:
-            yield from sweep.crash_at_each_line(self._required_attempts())
-        request_runs = attempts.run_while_allowed(
-            request_attempts, allowance_of(request_fraction), required=self._required_attempts()
-        )
-        yield from (result for _, result in request_runs)
+        if sweeps:
+            yield from sweeps[0].crash_at_each_line(required)
+
+        request_allowance = _Allowance(self._run_and_charge, budget, request_fraction)
+        first_attempts = request_attempts[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
+        later_attempts = request_attempts[_ATTEMPTS_BEFORE_RANDOM_RUNS:]
+        yield from attempts.run_all_allowed(first_attempts, request_allowance, required)
+        if later_attempts and try_random_runs is not None:
+            yield try_random_runs(budget.spent + random_fraction * _EARLY_RANDOM_SHARE)
+        yield from attempts.run_all_allowed(later_attempts, request_allowance, required - len(first_attempts))
+
         for sweep in sweeps:
             if sweep is not sweeps[0]:
-                yield from sweep.crash_at_each_line(self._required_attempts())
+                yield from sweep.crash_at_each_line(required)
             yield from sweep.crash_at_other_points()
+
         # The failing calls also get whatever the crashes have not used.
-        call_allowance = allowance_of(file_fraction - sum(sweep.allowance.spent for sweep in sweeps))
-        required_calls = min(len(line_calls), self._required_attempts())
-        call_runs = attempts.run_while_allowed(
-            line_calls + other_calls, call_allowance, required=required_calls
+        call_fraction = file_fraction - sum(sweep.allowance.spent for sweep in sweeps)
+        call_allowance = _Allowance(self._run_and_charge, budget, call_fraction)
+        yield from attempts.run_all_allowed(
+            line_calls + other_calls, call_allowance, min(len(line_calls), required)
         )
-        yield from (result for _, result in call_runs)
+
+    def _create_sweeps(self, attempts: _Attempts, budget: SearchBudget, fraction: float) -> list[_CrashSweep]:
+        """Return a sweep for each kind of crash of a stage. They share ``fraction`` of the budget equally."""
+        points_by_kind = self._points_by_crash_kind(attempts.stage)
+        sweeps = []
+        for kind, points in points_by_kind.items():
+            allowance = _Allowance(self._run_and_charge, budget, fraction / len(points_by_kind))
+            sweeps.append(_CrashSweep(kind, points, attempts, allowance, self._shard, self._coverage))
+        return sweeps
 
     def _required_attempts(self) -> int:
         """Return how many attempts of one group are made even beyond its allowance."""

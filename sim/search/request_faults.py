@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from ..faults.catalog import Fault
+from ..testbed.nemesis import HostIo
 from ..testbed.sent_requests import Effect, RequestKey, SentRequest
 from .fault_lengths import FaultLengths
 from .fault_points import Attempt, FaultPoint
@@ -59,14 +60,15 @@ _RANK_ELSEWHERE: Final = {
 }
 _RANK_BY_EFFECT: Final = {Effect.CHANGE: 0, Effect.RESULT: 3, Effect.NOTHING: 4, Effect.ROUTINE: 8}
 _RANK_OF_LATER_OCCURRENCE: Final = 2
-_RANK_OF_OTHER_HOST: Final = 4
+_RANK_OF_FURTHER_OCCURRENCE: Final = 4
 #: The faults that each distinct request gets, as far as they apply to it.
 REQUEST_FAULTS: Final = tuple(_RANK_AT_CHANGE)
 
 #: A request that repeats after this long is past the program's start, as the renewal of a lease is.
 _LATER_SECONDS: Final = 0.5
-_RARE_OCCURRENCES_MAX: Final = 3
-_WAIT_MS_MIN: Final = 3  # a host that has been silent for less has only waited for the network
+#: A request that is sent more often is probably a poll or a heartbeat.
+_RARE_OCCURRENCES_MAX: Final = 4
+_WAIT_SECONDS_MIN: Final = 0.01  # a host that has been silent for less has only waited for the network
 
 
 class _Occurrence(NamedTuple):
@@ -75,6 +77,25 @@ class _Occurrence(NamedTuple):
     point: FaultPoint
     rank: int
     is_first: bool = False
+
+
+class _Wait(NamedTuple):
+    """A period in which a host has no operation."""
+
+    previous_operation: int  # the index of the host's last operation before it
+    ends_at: float  # in seconds
+
+
+def _latest_waits(activity: Sequence[HostIo]) -> Iterator[_Wait | None]:
+    """Yield for each operation the latest wait of its host, or None if that has not waited yet."""
+    previous_by_host: dict[str, int] = {}
+    wait_by_host: dict[str, _Wait] = {}
+    for index, io in enumerate(activity):
+        previous = previous_by_host.get(io.host)
+        if previous is not None and io.at - activity[previous].at >= _WAIT_SECONDS_MIN:
+            wait_by_host[io.host] = _Wait(previous, ends_at=io.at)
+        previous_by_host[io.host] = index
+        yield wait_by_host.get(io.host)
 
 
 def group_equal_requests(points: Sequence[FaultPoint]) -> list[list[FaultPoint]]:
@@ -104,30 +125,49 @@ def plan_request_faults(
     for group in groups:
         effect = min(point.request.effect for point in group if point.request is not None)
         rank_by_fault = _RANK_AT_CHANGE if effect is Effect.CHANGE else _RANK_ELSEWHERE
-        for occurrence in _occurrences_to_try(group, effect):
-            for attempt in builder.attempts_at(occurrence.point):
-                rank = _RANK_BY_EFFECT[effect] + rank_by_fault[attempt.name] + occurrence.rank
-                # Among equal ranks, rare requests precede heartbeats, and late ones the program's start.
-                order = (rank, len(group) > _RARE_OCCURRENCES_MAX, -occurrence.point.io.at)
-                ranked.append((order, attempt._replace(is_repetition=not occurrence.is_first)))
+        for occurrence, attempt in _attempts_in_group(builder, group, effect):
+            rank = _RANK_BY_EFFECT[effect] + rank_by_fault[attempt.name] + occurrence.rank
+            # Among equal ranks, rare requests precede heartbeats, and late ones the program's start.
+            order = (rank, len(group) > _RARE_OCCURRENCES_MAX, -occurrence.point.io.at)
+            ranked.append((order, attempt._replace(is_repetition=not occurrence.is_first)))
     ranked.sort(key=lambda item: item[0])
     return [attempt for _, attempt in ranked]
 
 
+def _attempts_in_group(
+    builder: _FaultBuilder, points: Sequence[FaultPoint], effect: Effect
+) -> Iterator[tuple[_Occurrence, Attempt]]:
+    """Yield the attempts at one distinct request, each with its occurrence."""
+    for occurrence in _occurrences_to_try(points, effect):
+        for attempt in builder.attempts_at(occurrence.point):
+            yield occurrence, attempt
+    # The first occurrence often belongs to the program's start, and only later ones follow a wait.
+    pauses = {point: pause for point in points if (pause := builder.pause_in_wait(point)) is not None}
+    for occurrence in _occurrences_to_try(list(pauses), effect):
+        yield occurrence, pauses[occurrence.point]
+
+
 def _occurrences_to_try(points: Sequence[FaultPoint], effect: Effect) -> Iterator[_Occurrence]:
-    """Yield the first of the equal requests, a later one of its host, and the first one of another host."""
+    """Yield the first of the equal requests, a later one, and further ones that may differ from those."""
+    if not points:
+        return
     first = points[0]
     yield _Occurrence(first, rank=0, is_first=True)
-    if effect is Effect.ROUTINE:
+    if effect is Effect.ROUTINE or len(points) == 1:
         return
     repetitions = [point for point in points[1:] if point.io.host == first.io.host]
-    if repetitions:
-        much_later = (point for point in repetitions if point.io.at >= first.io.at + _LATER_SECONDS)
-        yield _Occurrence(next(much_later, repetitions[-1]), _RANK_OF_LATER_OCCURRENCE)
-    # Hosts that run the same program may have different roles, such as leader and follower.
-    on_other_host = next((point for point in points if point.io.host != first.io.host), None)
-    if on_other_host is not None:
-        yield _Occurrence(on_other_host, _RANK_OF_OTHER_HOST)
+    much_later = (point for point in repetitions if point.io.at >= first.io.at + _LATER_SECONDS)
+    later = next(much_later, points[-1])
+    yield _Occurrence(later, _RANK_OF_LATER_OCCURRENCE)
+
+    if effect is Effect.CHANGE and len(points) <= _RARE_OCCURRENCES_MAX:
+        further = list(points[1:])  # each may concern another kind of job
+    else:
+        # Hosts that run the same program may have different roles, such as leader and follower.
+        further = [point for point in points if point.io.host != first.io.host][:1]
+    for point in further:
+        if point is not later:
+            yield _Occurrence(point, _RANK_OF_FURTHER_OCCURRENCE)
 
 
 class _FaultBuilder:
@@ -144,6 +184,8 @@ class _FaultBuilder:
         for io in baseline.activity:
             counts[io.host, io.event, io.peer] += 1
             self._numbers_on_link.append(counts[io.host, io.event, io.peer])
+        #: For each operation, the latest wait of its host before it, or None.
+        self._waits = list(_latest_waits(baseline.activity))
 
     def attempts_at(self, point: FaultPoint) -> Iterator[Attempt]:
         """Yield an attempt for each fault that applies to a request, and is allowed."""
@@ -174,20 +216,19 @@ class _FaultBuilder:
             short_pause = replace(pause, duration=self._lengths.short)
             yield Attempt(_SHORT_PAUSE, (point,), (short_pause,), request.first_send)
 
-        # If the program works or sleeps before the request, as it does while it holds a lock, also pause it
-        # just before it wakes up. All that it does between there and the request then comes too late.
-        previous = self._previous_operation(request.first_send)
-        wakes_at_ms = int(self._activity[request.first_send].at * 1000)
-        if previous is not None and wakes_at_ms - self._activity[previous].at * 1000 >= _WAIT_MS_MIN:
-            fault = Fault(at=wakes_at_ms - 1, kind="pause", duration=self._lengths.long, targets=(host,))
-            yield Attempt(_PAUSE_IN_WAIT, (point,), (fault,), previous)
+    def pause_in_wait(self, point: FaultPoint) -> Attempt | None:
+        """Return the attempt that pauses the host at the end of its last wait before a request, if any.
 
-    def _previous_operation(self, index: int) -> int | None:
-        """Return the index of the last operation of the same host before this one, or None."""
-        host = self._activity[index].host
-        return next(
-            (earlier for earlier in range(index - 1, -1, -1) if self._activity[earlier].host == host), None
-        )
+        A program works or sleeps while it holds a lock. All that it does after this pause comes too late,
+        also what it does in memory or on disk before the request.
+        """
+        wait = self._waits[point.position]
+        if wait is None or "pause" not in self._kinds:
+            return None
+        # The pause must begin before the program wakes up.
+        at_ms = int(wait.ends_at * 1000) - 1
+        fault = Fault(at=at_ms, kind="pause", duration=self._lengths.long, targets=(point.io.host,))
+        return Attempt(_PAUSE_IN_WAIT, (point,), (fault,), wait.previous_operation)
 
     def _network_faults(self, point: FaultPoint, request: SentRequest) -> Iterator[Attempt]:
         """Yield the attempts that lose or delay a request or its reply."""

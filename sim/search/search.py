@@ -20,9 +20,10 @@ This module uses these terms:
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import count
+from functools import partial
 from math import ceil, inf
 from typing import Final, NamedTuple, NoReturn
 
@@ -140,6 +141,8 @@ class Search:
         self._on_shrink = on_shrink
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
+        #: How many batches of random runs each stage has had, by its name.
+        self._batch_counts: Counter[str] = Counter()
         run_and_charge = self._count  # runs a plan, and counts the run in the summary and in a budget
         self._lengths = choose_fault_lengths(baseline, longest_fault_seconds)
         self._point_search = PointSearch(
@@ -171,9 +174,12 @@ class Search:
         try:
             # Each stage tries its own kinds of fault, until ``budget.spent`` reaches ``stage_end``.
             for stage, stage_end in self._stages_with_ends():
-                failure = self._point_search.find_failure(stage, budget, stage_end)
+                try_random_runs = partial(
+                    self._try_random_runs, stage, budget, user_settings=user_settings, name=name, seed=seed
+                )
+                failure = self._point_search.find_failure(stage, budget, stage_end, try_random_runs)
                 if failure is None:
-                    failure = self._try_random_runs(stage, budget, stage_end, user_settings, name, seed)
+                    failure = try_random_runs(stage_end)
                 if failure is not None:
                     return self._shrink(failure) if may_shrink else failure
         except RunStopped as stopped:
@@ -252,10 +258,11 @@ class Search:
         # Every seed is run in any case. The runs at fault points are additional, and have a budget of one run
         # per seed, which must not be 0. A stage may spend it up to the fraction ``stage_end``.
         point_budget = SearchBudget(runs=max(len(seeds), 1))
-        self._point_search.has_own_budget = True
         for stage, stage_end in self._stages_with_ends():
             if tries_fault_points:
-                failure = self._point_search.find_failure(stage, point_budget, stage_end)
+                failure = self._point_search.find_failure(
+                    stage, point_budget, stage_end, try_random_runs=None
+                )
                 if failure is not None:
                     return failure
             stage_seeds = [seed for seed in seeds if stage_of[seed] is stage]
@@ -362,11 +369,11 @@ class Search:
             name: Identifies the test in Hypothesis's database.
             seed: The user's argument for ``hypothesis.seed``, or None.
         """
-        batch_numbers = count()
         while budget.spent < stage_end:
             # Each batch has its own database key and seed. With one fixed seed, all batches and shards would
             # generate the same runs.
-            batch_id = f"{stage.name}/{self._shard.number}/{next(batch_numbers)}"
+            batch_id = f"{stage.name}/{self._shard.number}/{self._batch_counts[stage.name]}"
+            self._batch_counts[stage.name] += 1
             batch_key = f"{name}/{batch_id}"
             batch_seed = None if seed is None else f"{seed}/{batch_id}"
             runs_before = budget.runs_made

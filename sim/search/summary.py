@@ -19,6 +19,8 @@ __all__ = ["Summary"]
 
 #: If more kinds of fault have fired, the summary gives their number instead of their names.
 _FAULT_NAMES_MAX: Final = 4
+#: A longer period in a request is hardly a lease, so the summary does not mention it.
+_PERIOD_SECONDS_MAX: Final = 3600
 
 
 class Summary:
@@ -39,6 +41,8 @@ class Summary:
         self._assumed_file_systems: set[str] = set()
         #: For how many virtual seconds a host has been paused, and links have been cut, at the most.
         self._longest_seconds = {"pause": 0.0, "partition": 0.0}
+        #: The lengths of time that the requests of the runs without faults have named, in seconds.
+        self._periods: set[float] = set()
         #: Receives the faults at requests and file calls.
         self.points = PointCoverage()
 
@@ -54,6 +58,7 @@ class Summary:
         # The assumed file system matters only if a power cut could lose writes.
         if result.uses_files and POWER_CUTS & result.fired:
             self._assumed_file_systems.add(result.plan.file_system)
+        self._periods |= result.sent.periods
         for event in result.timeline:
             if isinstance(event, FaultEvent):
                 self._add_fault_length(event, test_end=result.seconds)
@@ -76,9 +81,7 @@ class Summary:
             parts.append(f"{len(self._fired_kinds)} kinds of fault fired")
         else:
             parts.append(f"faults that fired: {', '.join(sorted(self._fired_kinds)) or 'none'}")
-        for name, seconds in self._longest_seconds.items():
-            if seconds:
-                parts.append(f"longest {name} {round(seconds, 0 if seconds >= 10 else 3):g} s")
+        parts += self._describe_longest_faults()
         parts += self._describe_situations(self.situations.required)
         # Warn that no power cut was tried with POSIX's weaker guarantees.
         if self._assumed_file_systems and "posix" not in self._assumed_file_systems:
@@ -88,6 +91,18 @@ class Summary:
         if self.stopped_run is not None:
             parts.append(f"not checked: {self.stopped_run}")
         return "\n  ".join(["; ".join(parts), *self.points.lines()])
+
+    def _describe_longest_faults(self) -> list[str]:
+        """Return phrases on the longest pause and partition, and on a possible lease that is longer."""
+        phrases = []
+        for name, seconds in self._longest_seconds.items():
+            if seconds:
+                phrases.append(f"longest {name} {round(seconds, 0 if seconds >= 10 else 3):g} s")
+        longest = max(self._longest_seconds.values())
+        longer_periods = [period for period in self._periods if longest <= period <= _PERIOD_SECONDS_MAX]
+        if phrases and longer_periods:
+            phrases.append(f"no fault outlasted the {min(longer_periods):,g} s that a request names")
+        return phrases
 
     def _describe_situations(self, names: Sequence[str]) -> list[str]:
         """Return a phrase that says how many runs have reached each situation, if there are any names."""

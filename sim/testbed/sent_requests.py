@@ -1,7 +1,7 @@
 """List the requests that the programs have sent in a run, so that a search can aim a fault at each one.
 
 A *request* is what a protocol decoder recognizes as one, and otherwise a single send. Two requests of a
-program are *equal* if they differ only in their values, and both or neither have found or changed anything.
+program are *equal* if they differ only in their values, and their results have the same form.
 Sends of an unknown protocol are equal if they come from the same call stack.
 """
 
@@ -19,13 +19,12 @@ from .protocols.exchange import abbreviate
 from .request_fates import Request, Transaction, trace_requests
 from .traffic import RecordedConnection, Traffic
 
-__all__ = ["LEASE_SECONDS_MAX", "Effect", "RequestKey", "SentRequest", "SentRequests", "list_requests"]
+__all__ = ["Effect", "RequestKey", "SentRequest", "SentRequests", "list_requests"]
 
-#: A longer period is not taken for a lease. It is usually the time for which a result is kept.
-LEASE_SECONDS_MAX: Final = 600
 #: Further keys or paths with the same parent, such as one for each user, count as one.
 _SIBLINGS_MAX: Final = 4
 _TEXT_CHARS: Final = 90
+_SET_UP: Final = "connection set-up"
 
 
 class Effect(IntEnum):
@@ -59,8 +58,8 @@ class SentRequests(NamedTuple):
     """The requests of a run, in the order of their last sends."""
 
     requests: Sequence[SentRequest] = ()
-    #: The longest period that a request has named, up to ``LEASE_SECONDS_MAX``; 0 if there is none.
-    lease_seconds: float = 0.0
+    #: The lengths of time that they have named, in seconds. Some of them are those of leases.
+    periods: frozenset[float] = frozenset()
 
 
 def list_requests(
@@ -83,8 +82,7 @@ def list_requests(
     requests = [request for request in lister.finish() if activity[request.last_send].host in hosts]
 
     periods = (period for request in decoded for period in _periods(request, wall_start_seconds))
-    leases = (period for period in periods if period <= LEASE_SECONDS_MAX)
-    return SentRequests(requests, lease_seconds=max(leases, default=0.0))
+    return SentRequests(requests, frozenset(periods))
 
 
 def _periods(request: Request, wall_start_seconds: float) -> Iterator[float]:
@@ -108,6 +106,8 @@ class _Lister:
         self._other_parts: set[int] = set()
         #: For each connection, the send that has completed its last decoded request.
         self._decoded_until: dict[RecordedConnection, int] = {}
+        #: The connections that have carried a request which is not routine.
+        self._used_connections: set[RecordedConnection] = set()
         #: The keys and paths so far, by the pattern of their request and by their parent.
         self._siblings: dict[tuple[str, str], set[str]] = {}
 
@@ -121,7 +121,10 @@ class _Lister:
         reply = None
         if exchange.response is not None:
             reply = connection.server.sent_at(exchange.response[0] + 1).position
-        text = f"{connection.protocol} {self._pattern_of(exchange)}"
+        if not exchange.is_routine:
+            self._used_connections.add(connection)
+        is_set_up = connection not in self._used_connections and not exchange.subject
+        text = f"{connection.protocol} {_SET_UP if is_set_up else self._pattern_of(exchange)}"
         pattern: tuple[object, ...] = (text,)
         if exchange.ends_transaction and request.transaction is not None and not exchange.is_routine:
             statements = self._patterns_in(request.transaction)
@@ -132,13 +135,15 @@ class _Lister:
     def _pattern_of(self, exchange: Exchange) -> str:
         """Return the text that equal requests have in common."""
         if not exchange.pattern:
-            return "handshake"
+            return _SET_UP
         text = f"{exchange.pattern} {self._generalized_subject(exchange)}".strip()
+        if exchange.result_form:
+            return f"{text} -> {exchange.result_form}"
         if exchange.has_failed:
             return f"{text} -> error"
         # BEGIN and COMMIT never have a result.
         has_no_result = exchange.is_empty and not exchange.ends_transaction and not exchange.is_control
-        return f"{text} -> nothing" if has_no_result or exchange.is_negative else text
+        return f"{text} -> nothing" if has_no_result else text
 
     def _generalized_subject(self, exchange: Exchange) -> str:
         """Return a request's key or path, or a wildcard once its parent has had many different ones."""
@@ -187,7 +192,7 @@ class _Lister:
         later_sends = [send for send in client_sends if send > decoded_until]
         # Only HTTP can switch to another protocol. On other connections, a driver says goodbye or pings.
         if decoded_until >= 0 and not (connection.protocol is Protocol.HTTP and later_sends):
-            text = f"{connection.protocol} handshake"
+            text = f"{connection.protocol} {_SET_UP}"
             for send in later_sends:
                 self._add((text,), text, Effect.ROUTINE, send, send, reply=None)
             self._other_parts.update(moment.position for moment in connection.server.send_moments)
@@ -217,7 +222,11 @@ def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
     # A batch of equal requests counts as equal to a single one, whatever its size.
     pattern = tuple(dict.fromkeys(earlier.key.pattern + later.key.pattern))
     main = later if later.effect < earlier.effect else earlier
-    return main._replace(key=main.key._replace(pattern=pattern), first_send=earlier.first_send)
+    text = earlier.text
+    if pattern != earlier.key.pattern:
+        _protocol, _, later_text = later.text.partition(" ")
+        text = abbreviate(f"{earlier.text}; {later_text}", _TEXT_CHARS)
+    return main._replace(key=main.key._replace(pattern=pattern), text=text, first_send=earlier.first_send)
 
 
 def _effect_of(request: Request) -> Effect:

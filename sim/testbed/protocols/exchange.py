@@ -29,11 +29,12 @@ class Exchange(msgspec.Struct, kw_only=True):
         response: The same for the response, or None if the server has sent none.
         outcome: The response, for people.
         pattern: The request without its values, such as "SET" or "DELETE FROM jobs WHERE id = ?". It is ""
-            for a driver's handshake.
+            for a step that is only part of connecting.
         subject: The key or path of the request, with "#" for its IDs, or "".
+        result_form: For a script, a function or an HTTP call, its result without the values. Otherwise "".
         is_write: The request can change the server's state.
         is_empty: The request has found or changed nothing, like an idle poll.
-        is_negative: Its only result is false, 0 or nil. A function that returns that may have had an effect.
+        is_negative: Its result has only false, 0 or nil. A function that returns that may have had an effect.
         calls_function: It is a query that calls a function, which may change the server's state.
         is_control: It begins an SQL transaction, or concerns a savepoint.
         is_routine: A driver or a framework sends this for itself, as in a handshake or a heartbeat.
@@ -53,6 +54,7 @@ class Exchange(msgspec.Struct, kw_only=True):
     outcome: str = ""
     pattern: str = ""
     subject: str = ""
+    result_form: str = ""
     has_failed: bool = False
     is_write: bool = False
     is_empty: bool = False

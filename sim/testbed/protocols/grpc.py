@@ -173,8 +173,8 @@ def _describe_request(path: str, message: _Message) -> Exchange:
     exchange = Exchange(
         call=f"{name} {subject}".strip(),
         request=(message.start, message.end),
-        pattern="" if is_routine else name,
-        subject=without_ids(subject),
+        pattern=name,
+        subject="" if is_routine else without_ids(subject),
         is_write=not is_routine and _READ.fullmatch(name) is None,
         is_routine=is_routine,
     )
@@ -208,4 +208,5 @@ def _add_result(exchange: Exchange, response: Any) -> None:
         value = getattr(response, name)
         exchange.outcome = f"{name}={value}"
         exchange.is_negative = not value
+        exchange.result_form = "failed" if name == "succeeded" and not value else ""
         exchange.is_empty = not value and name != "succeeded"  # the other branch may have changed something

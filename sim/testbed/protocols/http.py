@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import h11
 
 from .exchange import Exchange, describe_bytes
-from .patterns import times_in, without_ids
+from .patterns import form_of, is_falsy, times_in, without_ids
 
 __all__ = ["GREETING", "decode"]
 
@@ -20,7 +20,6 @@ _TARGET_CHARS: Final = 100
 _SAFE_METHODS: Final = (b"GET", b"HEAD", b"OPTIONS", b"PROPFIND", b"REPORT")
 #: The headers that decide whether a retry or a concurrent request takes effect.
 _SHOWN_HEADERS: Final = (b"idempotency-key", b"x-idempotency-key", b"if-match", b"if-none-match")
-_NEGATIVE_BODIES: Final = (b"null", b"false", b"[]")
 _TITLE: Final = re.compile(rb"<title>(.{1,200}?)</title>", re.DOTALL | re.IGNORECASE)
 #: A parameter or a field of JSON that gives a period, as in ``"TTL": 60``.
 _PERIOD: Final = re.compile(r'(?:ttl|lease|expir|timeout)\w{0,20}"?\s?[:=]\s?"?(\d{1,9})\b', re.IGNORECASE)
@@ -62,7 +61,9 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
         if not response.is_complete:
             exchange.outcome += " (incomplete)"
         exchange.has_failed = response.head.status_code >= 400
-        exchange.is_negative = response.body.strip() in _NEGATIVE_BODIES
+        body = response.body.strip()
+        exchange.is_negative = bool(body) and is_falsy(body)
+        exchange.result_form = f"{response.head.status_code} {form_of(body) if body else ''}".strip()
         exchange.response = (response_start, response.end)
         response_start = response.end
         yield exchange
@@ -78,7 +79,9 @@ def _add_pattern(exchange: Exchange, head: h11.Request, body: bytes) -> None:
     exchange.pattern = head.method.decode() if operation is None else f"{head.method.decode()} {operation[1]}"
     path, _, _query = target.partition("?")
     host = dict(head.headers).get(b"host", b"").decode(errors="replace") if path.startswith("/") else ""
-    exchange.subject = without_ids(host + path)
+    # Replicas such as web1 and web2 get the same requests.
+    service = re.sub(r"\d+", "#", host.partition(":")[0])
+    exchange.subject = service + without_ids(path)
     exchange.times = times_in(f"{target} {text}")
     for number in map(int, _PERIOD.findall(f"{target} {text}")):
         exchange.periods.append(number / 1000 if number >= _MILLISECONDS_MIN else number)

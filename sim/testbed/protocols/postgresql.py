@@ -25,8 +25,8 @@ _OUTCOME_CHARS: Final = 150
 _CHANGES: Final = ("INSERT", "UPDATE", "DELETE", "MERGE")
 #: The commands whose completion adds nothing to the statement.
 _PLAIN_TAGS: Final = ("BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "SET", "LISTEN")
-#: A single NULL, false or 0, as text and in binary.
-_NEGATIVE_ROWS: Final = ([None], [b"f"], [b"0"], [bytes(1)], [bytes(4)], [bytes(8)])
+#: NULL, false and 0, as text and in binary.
+_FALSY_VALUES: Final = (None, b"f", b"0", bytes(1), bytes(4), bytes(8))
 #: For each message of an extended query, the types of the response that completes it.
 _LAST_RESPONSES: Final = {b"P": b"1", b"B": b"2", b"D": b"Tn", b"C": b"3", b"E": b"CIs"}
 
@@ -280,7 +280,6 @@ class _Session:
         exchange.transaction = self._transaction
         if exchange.ends_transaction and not self._transaction:  # a pool resets a connection
             exchange.is_routine = True
-            exchange.pattern = ""
         return exchange
 
     def _set_status(self, ready: _Message, last: Exchange | None) -> None:
@@ -346,7 +345,9 @@ def _add_result(exchange: Exchange, portal: _Portal, responses: list[_Message]) 
         exchange.is_empty = not any(counts)
     all_rows = [response for response in responses if response.type == b"D"]
     if len(all_rows) == 1 and (exchange.calls_function or not exchange.is_write):
-        exchange.is_negative = _Fields(all_rows[0].body).values() in _NEGATIVE_ROWS
+        exchange.is_negative = all(value in _FALSY_VALUES for value in _Fields(all_rows[0].body).values())
+        if exchange.is_negative:
+            exchange.result_form = "false, 0 or NULL"
 
 
 def _describe_result(tag: list[str], portal: _Portal, rows: list[_Message]) -> str:

@@ -13,7 +13,7 @@ from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from .exchange import Exchange, abbreviate, describe_bytes, join_some
-from .patterns import periods_among_numbers, times_in, without_ids
+from .patterns import form_of, is_falsy, periods_among_numbers, times_in, without_ids
 
 __all__ = ["GREETING", "decode"]
 
@@ -193,8 +193,9 @@ def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
     exchange.response = (reply.start, reply.end)
     exchange.has_failed = any(isinstance(result, _Error) for result in results)
     exchange.is_empty = len(results) == len(executed) and all(map(_is_empty, executed, results))
-    if len(arguments) == 1 and _SCRIPT.fullmatch(arguments[0][0].upper()):
-        exchange.is_negative = reply.value in (None, 0)
+    if len(arguments) == 1 and _SCRIPT.fullmatch(arguments[0][0].upper()) and not exchange.has_failed:
+        exchange.is_negative = is_falsy(reply.value)
+        exchange.result_form = form_of(reply.value)
     exchange.outcome = abbreviate(_describe(reply.value), _OUTCOME_CHARS)
     if len(arguments) > 1 and reply.value is None:
         exchange.has_failed = True
@@ -215,8 +216,8 @@ def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
 
 def _add_pattern(exchange: Exchange, commands: list[list[bytes]]) -> None:
     """Fill in what the search needs to know about a command, or about those of a MULTI block."""
-    commands = [command for command in commands if not _ROUTINE.fullmatch(command[0].upper())]
     exchange.pattern = "; ".join(dict.fromkeys(map(_name_of, commands)))
+    commands = [command for command in commands if not _ROUTINE.fullmatch(command[0].upper())]
     if commands:
         exchange.subject = without_ids(describe_bytes(_first_key(commands[0]), _EXAMINED_BYTES))
     for command in commands:
@@ -283,8 +284,10 @@ def _is_routine(command: list[bytes]) -> bool:
 
 def _first_key(command: list[bytes]) -> bytes:
     """Return the argument at which most commands have their key, or b"" if there is none."""
-    position = 3 if _SCRIPT.fullmatch(command[0].upper()) else 1
-    return command[position] if position < len(command) else b""
+    if _SCRIPT.fullmatch(command[0].upper()):
+        has_keys = command[2:3] != [b"0"]
+        return b"".join(command[3:4]) if has_keys else b""
+    return b"".join(command[1:2])
 
 
 def _describe_command(command: list[bytes]) -> str:

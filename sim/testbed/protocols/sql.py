@@ -91,7 +91,7 @@ def describe_statement(sql: str, parameters: list[str]) -> Exchange:
     return Exchange(
         call=_shorten_statement(sql, parameters),
         request=None,
-        pattern="" if is_routine else _without_values(sql),
+        pattern=_without_values(sql),
         periods=periods,
         times=times_in(values),
         is_write=is_write,

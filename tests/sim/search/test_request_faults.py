@@ -22,6 +22,7 @@ from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.search import Search
+from tercet.sim.search.summary import Summary
 from tercet.sim.timeline import FaultEvent
 
 from ...test_pytest_plugin import run_pytest
@@ -120,7 +121,7 @@ def test_one_request_among_many_polls_gets_every_fault(capsys: pytest.CaptureFix
     assert "longest pause 90 s; longest partition 90 s" in summary
     assert (
         "2 distinct requests: lost reply 2 of 2, kill 2 of 2, long pause 2 of 2, lost 2 of 2, late 2 of 2, "
-        "lost with the next 2 of 2, long pause in the wait 1 of 1, short pause 2 of 2, long partition 2 of 2"
+        "lost with the next 2 of 2, long pause in the wait 2 of 2, short pause 2 of 2, long partition 2 of 2"
     ) in summary
 
 
@@ -131,7 +132,10 @@ def test_summary_of_a_short_search_counts_only_the_faults_that_have_happened(
     fates, summary = fates_of_the_claim(capsys, examples=5, faults="drop-message")
     assert fates == {"reply lost"}
     assert "2 distinct requests: lost reply 2 of 2, lost 0 of 2, lost with the next 0 of 2" in summary
-    assert "left for lack of time: 4 of 6 faults at distinct requests, 3 of 3 faults at repeated" in summary
+    assert (
+        "left for lack of time: 4 of 6 faults at distinct requests, 3 of 3 faults at their repetitions"
+        in summary
+    )
     assert "pause" not in summary
 
 
@@ -141,7 +145,7 @@ def test_requests_get_only_the_allowed_faults_and_none_on_the_links_of_an_exempt
 ) -> None:
     fates, summary = fates_of_the_claim(capsys, faults="all,-kill,-crash", exempt=["db"], longest_fault=7)
     assert fates == {"7 s late"}
-    assert "2 distinct requests: long pause 2 of 2, long pause in the wait 1 of 1\n" in summary
+    assert "2 distinct requests: long pause 2 of 2, long pause in the wait 2 of 2\n" in summary
     assert "longest pause 7 s" in summary
 
 
@@ -238,6 +242,40 @@ def test_repeated_request_is_also_hit_later_and_on_another_host() -> None:
     assert {place for place, times in lost.items() if times == 3} == {("a", 0), ("a", 2), ("b", 0)}
 
 
+def test_each_occurrence_of_a_rare_change_is_hit() -> None:
+    lost = set()
+
+    def claim_three_jobs() -> None:
+        lost.add(tuple(job for job in "abc" if not call(b"c")))
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("db", serve, len)
+        await world.host("a").run(claim_three_jobs)
+
+    aimed_runs(test, faults="drop-message")
+    assert {("a",), ("b",), ("c",)} <= lost
+
+
+@pytest.mark.costly
+def test_random_runs_get_a_turn_before_the_last_of_many_aimed_runs() -> None:
+    seeds = []
+
+    def send_from_many_lines() -> None:
+        with socket.socket(type=socket.SOCK_DGRAM) as server:
+            exec("server.sendto(b'x', ('db', 80))\n" * 60, {"server": server})
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        seeds.append(world.random.random())
+        world.host("db")
+        await world.host("a").run(send_from_many_lines)
+
+    assert search(test, 150, faults="delay-message") == ""
+    is_aimed = [seed == seeds[0] for seed in seeds]
+    assert all(is_aimed[:51])
+    assert sum(is_aimed[51:70]) < 10
+    assert sum(is_aimed[70:]) >= 10
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_message_of_a_host_that_is_paused_before_it_leaves_only_afterward(kind: int, is_killed: bool) -> None:
@@ -328,7 +366,7 @@ def test_calls_to_the_cluster_differ_by_method_key_and_effect() -> None:
                 await db.get("state")
                 await db.put("state", "x")
                 await db.put(f"jobs/{number}", "x")
-            async with db.lease(ttl=200):
+            async with db.lease(ttl=200), db.lease(ttl=3000):
                 pass
 
     async def test(world: tercet.SimulatedWorld) -> None:
@@ -336,16 +374,24 @@ def test_calls_to_the_cluster_differ_by_method_key_and_effect() -> None:
 
     result = run_test(test, WorldConfig(members=1, clients=0, limit=60), TestPlan())
     counts = Counter(request.text for request in result.sent.requests)
-    del counts["gRPC handshake"]
+    del counts["gRPC connection set-up"]
     assert counts == {
         "gRPC Range state -> nothing": 1,
         "gRPC Range state": 2,
         "gRPC Put state": 3,
         "gRPC Put jobs/#": 3,
-        "gRPC LeaseGrant": 1,
-        "gRPC LeaseRevoke": 1,
+        "gRPC LeaseGrant": 2,
+        "gRPC LeaseRevoke": 2,
     }
     assert choose_fault_lengths(result, None).long == 300_000
+
+    async def idle(world: tercet.SimulatedWorld) -> None:
+        await world.host("a").run(time.sleep, 1)
+
+    summary = Summary()
+    summary.add_run(result)
+    summary.add_run(replay(idle, "0,pause@1+250000:a"))
+    assert "longest pause 250 s; no fault outlasted the 3,000 s that a request names" in str(summary)
 
 
 def test_random_runs_have_short_and_long_pauses_and_partitions() -> None:
@@ -383,6 +429,6 @@ def test_verbose_summary_lists_each_request(tmp_path: Path) -> None:
     (tmp_path / "test_verbose.py").write_text(VERBOSE)
     output = run_pytest(tmp_path, "-v")
     assert re.search(
-        r"\n  request of announce: send in announce at test_verbose.py:7  \[lacks: lost with the next\]\n",
+        r"\n  a: send in announce at test_verbose.py:7  \[lacks: lost with the next\]\n",
         output,
     )

@@ -67,17 +67,26 @@ def test_redis_commands_differ_by_name_key_and_effect() -> None:
         ("GET state", b"$4\r\ndone\r\n"),
         ("EVALSHA 0123456789abcdef 1 jobs", b":1\r\n"),
         ("EVALSHA 0123456789abcdef 1 jobs", b":0\r\n"),
-        ("EVALSHA fedcba9876543210 1 jobs", b":1\r\n"),
+        ("EVALSHA fedcba9876543210 0 jobs", b"$2\r\n{}\r\n"),
+        ("EVALSHA fedcba9876543210 0 jobs", b'$7\r\n["job"]\r\n'),
+        ("EVALSHA fedcba9876543210 0 jobs", b'$9\r\n["a","b"]\r\n'),
+        ("EVALSHA abcdef0123456789 1 permits", b"*2\r\n:0\r\n:3\r\n"),
+        ("EVALSHA abcdef0123456789 1 permits", b"*2\r\n:1\r\n:3\r\n"),
+        ("PING", b"+PONG\r\n"),
     ]
     assert distinct(listed(lambda: [(command(text), reply) for text, reply in session])) == [
-        ("Redis handshake", Effect.ROUTINE),
+        ("Redis connection set-up", Effect.ROUTINE),
         ("Redis SET lock:#", Effect.CHANGE),
         ("Redis SET lock:# -> nothing", Effect.NOTHING),
         ("Redis SET state", Effect.CHANGE),
         ("Redis GET state", Effect.RESULT),
-        ("Redis EVAL 01234567 jobs", Effect.CHANGE),
-        ("Redis EVAL 01234567 jobs -> nothing", Effect.RESULT),
-        ("Redis EVAL fedcba98 jobs", Effect.CHANGE),
+        ("Redis EVAL 01234567 jobs -> number", Effect.CHANGE),
+        ("Redis EVAL 01234567 jobs -> 0", Effect.RESULT),
+        ("Redis EVAL fedcba98 -> {}", Effect.RESULT),
+        ("Redis EVAL fedcba98 -> [text]", Effect.CHANGE),
+        ("Redis EVAL abcdef01 permits -> [0, number]", Effect.CHANGE),
+        ("Redis EVAL abcdef01 permits -> [number]", Effect.CHANGE),
+        ("Redis PING", Effect.ROUTINE),
     ]
 
 
@@ -101,10 +110,10 @@ def test_http_calls_differ_by_method_path_operation_and_success() -> None:
         http("POST /rpc", body='{"method": "refund"}'),
     ]
     assert distinct(listed(lambda: session)) == [
-        ("HTTP POST db/orders/#/pay", Effect.CHANGE),
-        ("HTTP POST db/orders/#/pay -> error", Effect.RESULT),
-        ("HTTP GET db/orders/#", Effect.RESULT),
-        ("HTTP POST refund db/rpc", Effect.CHANGE),
+        ("HTTP POST db/orders/#/pay -> 200", Effect.CHANGE),
+        ("HTTP POST db/orders/#/pay -> 409", Effect.RESULT),
+        ("HTTP GET db/orders/# -> 200", Effect.RESULT),
+        ("HTTP POST refund db/rpc -> 200", Effect.CHANGE),
     ]
 
 
@@ -150,7 +159,6 @@ def test_pipeline_in_one_send_is_one_request(session: str) -> None:
         ("SET lock a EX 200", 200),
         ("SETEX lock 200 a", 200),
         ("PEXPIRE lock 45000", 45),
-        ("SET result a EX 3600", 0),
         ("SET counter 300", 0),
         ("EVALSHA 0123456789abcdef 1 lock a 120000", 120),
         ("FCALL acquire 1 lock 500 300", 300),
@@ -163,11 +171,11 @@ def test_lease_is_recognized_in_a_redis_command(text: str, seconds: int) -> None
         now = time.time()
         return [(command(text.format(in_250_s=now + 250, ms_130_s_ago=int((now - 130) * 1000))), b"+OK\r\n")]
 
-    assert listed(session).lease_seconds == pytest.approx(seconds, abs=1)
+    assert max(listed(session).periods, default=0) == pytest.approx(seconds, abs=1)
 
 
 def test_lease_is_recognized_in_an_http_call() -> None:
-    assert listed(lambda: [http("POST /v3/lease/grant", body='{"TTL": "75", "ID": 0}')]).lease_seconds == 75
+    assert listed(lambda: [http("POST /v3/lease/grant", body='{"TTL": "75", "ID": 0}')]).periods == {75}
 
 
 BINARY_INTERVAL = describe_value((100 * 10**6).to_bytes(8) + bytes(8), type_oid=1186, is_binary=True)
