@@ -230,7 +230,7 @@ def test_search_passes_a_correct_program_that_handles_no_error(capsys: pytest.Ca
 
 
 @pytest.mark.costly
-def test_kills_at_crash_points_see_several_orders_of_listdir() -> None:
+def test_kills_at_fault_points_see_several_orders_of_listdir() -> None:
     orders = set()
 
     def program() -> None:

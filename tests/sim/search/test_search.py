@@ -212,7 +212,7 @@ async def test_given(world, number):
 """
 
 
-def test_shards_divide_the_crash_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
+def test_shards_divide_the_fault_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
     output = run_pytest(
         tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files", "-vv"
@@ -234,7 +234,7 @@ def test_seconds_option_replaces_the_number_of_examples(name: str, tmp_path: Pat
     assert float(re.findall(r"([\d.]+)s call", output)[0]) >= 1
 
 
-def test_one_of_two_programs_is_killed_at_each_of_its_crash_points() -> None:
+def test_one_of_two_programs_is_killed_at_each_of_its_fault_points() -> None:
     def writer() -> None:
         time.sleep(1)
         os.rename("state", "state.old")

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 import trio
-from tercet.sim.search.crash_points import crash_points
 
 import tercet
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.servers import lockstep
 from tercet.sim.host_os.servers.programs import ServerError
+from tercet.sim.search.fault_points import fault_points
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
 
@@ -139,11 +139,11 @@ def test_idle_servers_rarely_run(new_world, monkeypatch):
 
 
 @needs_servers
-def test_server_has_no_crash_points():
+def test_server_has_no_fault_points():
     setup = WorldConfig(members=0, clients=0, limit=10, servers={"cache": "redis"})
     result = run_test(commands("PING"), setup, TestPlan(seed=1))
     assert result.error is None
-    assert {point.io.host for point in crash_points(result, result.hosts)} == {"app"}
+    assert {point.io.host for point in fault_points(result, result.hosts)} == {"app"}
     assert "the disk and scheduler of Redis" in result.trusted
 
 
