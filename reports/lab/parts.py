@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -90,7 +90,7 @@ def find_failure(
 
 
 def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult) -> SearchResult:
-    """Return the shortest run found that violates the same rule as ``failure``.
+    """Return the shortest run found that violates the same rule as ``failure``. Ctrl-C ends the search.
 
     Raises:
         ValueError: The failure does not reproduce because the server is nondeterministic.
@@ -108,7 +108,10 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
             return runner.run(schedule.settings, FixedChoices(schedule))
 
         fewest = settings.nodes if LabAction.RECONFIGURE in part.acts else 3
-        return runner.with_line(shrink(failure, 1000, plain=plain, fewest=fewest, run=run))
+        failures = [failure]
+        with suppress(KeyboardInterrupt):
+            shrink(failure, 1000, plain=plain, fewest=fewest, run=run, on_smaller=failures.append)
+        return runner.with_line(failures[-1])
 
 
 def trace_run(part: Part, server_class: ServerClass, schedule: Schedule, program: str) -> bytes:

@@ -90,14 +90,37 @@ def random_search(
             strict=strict,
             progress=progress,
         )
-    shrunk = None if found.failure is None else shrink(found.failure)
-    if shrunk is not None:
+    shrunk = None
+    if found.failure is not None:
+        _announce(found.failure, output, nodes=nodes, seconds=seconds, strict=strict)
+        shrunk = _shrink_until_interrupted(found.failure)
         _write_trace(shrunk.schedule, output)
     if output.as_json:
         click.echo(msgspec.json.encode(_as_dict(found, shrunk, output)).decode())
     else:
         _print_result(found, shrunk, output)
     return 0 if shrunk is None else 1
+
+
+def _announce(failure: SearchResult, output: Output, *, nodes: int, seconds: float, strict: bool) -> None:
+    """Print a failure before it is shrunk. The command names its seed, because its schedule is long."""
+    options = f"--seed {failure.seed} --schedules 1 --nodes {nodes} --seconds {seconds}"
+    if not strict:
+        options += " --consequences"
+    if output.mutation:
+        options += f" --mutation {output.mutation}"
+    click.echo(f"seed {failure.seed} violates {failure.rule}; shrinking it", err=True)
+    click.echo(f"  to find it again: tercet sim explore --random {options}", err=True)
+
+
+def _shrink_until_interrupted(failure: SearchResult) -> SearchResult:
+    """Return the shrunk failure, or after Ctrl-C the smallest one so far."""
+    failures = [failure]
+    try:
+        return shrink(failure, on_smaller=failures.append)
+    except KeyboardInterrupt:
+        click.echo("shrinking was interrupted; this is the shortest schedule so far", err=True)
+        return failures[-1]
 
 
 def replay_schedule(schedule: Schedule, output: Output) -> int:

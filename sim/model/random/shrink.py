@@ -4,6 +4,9 @@ Ever smaller groups of actions are removed as long as the run violates the same 
 can be removed. A run stops at its first violation, so attempts are cheap and get cheaper as the schedule
 shrinks. Where the failure persists, settings are then reset to their defaults and nodes are removed. Finally,
 actions are merged: several proposals on a node become one batch, and two partitions become a longer one.
+
+The result is the run with the fewest actions, and of those the latest. The budget only decides where the
+sequence of candidates ends, so a larger budget never gives a longer schedule.
 """
 
 from __future__ import annotations
@@ -50,29 +53,34 @@ _MERGED = (
 class _Search:
     def __init__(
         self, failure: SearchResult, max_runs: int, plain: Settings, fewest: int,
-        run: Callable[[Schedule], SearchResult],
+        run: Callable[[Schedule], SearchResult], on_smaller: Callable[[SearchResult], None],
     ) -> None:  # fmt: skip
         self.best = failure
         self.runs_left = max_runs
         self.plain = plain
         self.fewest = fewest
         self.run = run
+        self.on_smaller = on_smaller
 
     def accepts(self, settings: Settings, actions: tuple[Action, ...]) -> bool:
-        """Return whether a candidate violates the same rule, and if so make it the new best."""
+        """Return whether a candidate violates the same rule and is no longer. If so, it is the new best."""
         if self.runs_left <= 0:
             return False
         self.runs_left -= 1
         outcome = self.run(Schedule(settings, actions))
         if outcome.rule != self.best.rule:
             return False
+        if len(outcome.schedule.actions) > len(self.best.schedule.actions):
+            return False
         self.best = outcome
+        self.on_smaller(outcome)
         return True
 
 
 def shrink(
     failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _DEFAULTS, fewest: int = 1,
     run: Callable[[Schedule], SearchResult] = replay,
+    on_smaller: Callable[[SearchResult], None] = lambda smaller: None,
 ) -> SearchResult:  # fmt: skip
     """Find a short schedule that violates the same rule as ``failure``.
 
@@ -83,6 +91,7 @@ def shrink(
         plain: The default settings to shrink toward.
         fewest: Minimum number of nodes.
         run: Runs a schedule.
+        on_smaller: Receives each new best result, so that the caller has it after Ctrl-C.
 
     Returns:
         The result of the shortest schedule found, which is reproducible from its ``schedule`` alone.
@@ -92,7 +101,7 @@ def shrink(
     """
     if failure.valid or run(failure.schedule).rule != failure.rule:
         raise ValueError(f"need a reproducible failure, got seed {failure.seed}: {failure.rule or 'valid'}")
-    search = _Search(failure, max_runs, plain, fewest, run)
+    search = _Search(failure, max_runs, plain, fewest, run, on_smaller)
     _remove_actions(search)
     _reset_settings(search)
     length = len(search.best.schedule.actions) + 1

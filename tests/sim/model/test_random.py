@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -52,7 +53,7 @@ from tercet.sim.model.random.schedule import (
     pack_changes,
     unpack_changes,
 )
-from tercet.sim.model.random.search import explore, replay, run_seed
+from tercet.sim.model.random.search import SearchResult, explore, replay, run_seed
 from tercet.sim.model.random.shrink import shrink
 from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.random.world import Recorder
@@ -271,6 +272,30 @@ def test_command_finds_bug_and_prints_replay_command() -> None:
     assert json.loads(again.stdout)["violation"] == row["violation"]
     shipped = CliRunner().invoke(command, [*args[5:], "--json"])
     assert shipped.exit_code == 0
+
+
+def test_command_prints_the_failure_before_shrinking_and_keeps_the_best_after_ctrl_c(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lengths = []
+
+    def shrink_until_first_success(failure: SearchResult, on_smaller: Callable[[SearchResult], None]) -> None:
+        def interrupt(smaller: SearchResult) -> None:
+            on_smaller(smaller)
+            lengths.append(len(smaller.schedule.actions))
+            raise KeyboardInterrupt
+
+        shrink(failure, on_smaller=interrupt)
+
+    monkeypatch.setattr("tercet.sim.model.random.report.shrink", shrink_until_first_success)
+    command = explore_command(plant)
+    result = CliRunner().invoke(command, ["--mutation", "double-vote", "--seed", "0"])
+    assert result.exit_code == 1
+    assert f" actions to {lengths[0]}:" in result.stdout
+    assert "reproduce with: " in result.stdout
+    _, _, rest = result.stderr.partition("to find it again: tercet sim explore ")
+    again = CliRunner().invoke(command, rest.splitlines()[0].split())
+    assert again.stdout.splitlines()[1:] == result.stdout.splitlines()[1:]
 
 
 def test_command_reports_valid_without_mutation() -> None:
