@@ -3,22 +3,62 @@
 Simulation is deterministic, so one run decides whether a smaller plan fails in the same way. Each pass tries
 one kind of reduction, and the passes repeat until none succeeds or the budget is spent. This module works on
 any plan with a schedule. Campaigns add the passes for workloads and knobs.
+
+A smaller plan can have a larger run, because any change may move the violation to a later time. The result is
+therefore the smallest failure of all that were seen. No pass knows the budget, which only decides where the
+sequence of candidates ends. So a larger budget never gives a larger result.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
-from math import inf
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from math import ceil, inf
+from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
 from .ddmin import ddmin
-from .faults.catalog import KINDS, Fault, Schedule
+from .faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
+from .timeline import FaultEvent, TimelineEvent
 
-__all__ = ["HasSchedule", "Shrinker", "Shrunk", "faults_of", "replaced", "shrink_schedule", "simpler_faults"]
+__all__ = [
+    "HasSchedule",
+    "ObservedFaults",
+    "Shrinker",
+    "Shrunk",
+    "Size",
+    "fault_complexity",
+    "faults_of",
+    "replaced",
+    "shrink_schedule",
+    "simpler_faults",
+    "simpler_kinds",
+    "timed_faults",
+    "with_fault_replaced",
+]
+
+_CRASHES: Final = ("kill", "power-cut")
+#: The kinds that may replace each kind, the simplest first. They lose less data, affect fewer hosts or links,
+#: or do not count operations.
+_SIMPLER_KINDS: Final = {
+    "power-cut": ("kill",),
+    "power-cut-all": _CRASHES,
+    "crash-at-disk": _CRASHES,
+    "crash-at-network": _CRASHES,
+    "crash-at-point": _CRASHES,
+    "crash-at-rare-point": _CRASHES,
+    "crash-in-sync": _CRASHES,
+    "torn-write": _CRASHES,
+    "pause-at-step": ("pause",),
+    "partition": ("isolate", "cut-link"),
+    "bridge": ("isolate", "cut-link"),
+    "ring": ("isolate", "cut-link"),
+    "isolate": ("cut-link",),
+    "deaf": ("one-way",),
+    "mute": ("one-way",),
+}
 
 
 class HasSchedule(Protocol):
@@ -32,6 +72,8 @@ P = TypeVar("P", bound=HasSchedule)
 V = TypeVar("V")
 R = TypeVar("R")  # what a failing run reveals
 Moves: TypeAlias = Callable[[P], Iterator[P]]
+#: The measures of a failure, the most important first. The lesser tuple is the smaller failure.
+Size: TypeAlias = tuple[int, ...]
 
 
 def replaced(value: V, **changes: Any) -> V:
@@ -54,34 +96,66 @@ class _BudgetSpent(Exception):
 
 
 class Shrinker(Generic[P, R]):
-    """The smallest failing plan so far, and the passes that apply to any plan with a schedule.
+    """The smallest failure so far, and the passes that apply to any plan with a schedule.
 
-    ``fails`` runs a plan. It returns False if the plan passes, and otherwise what the run revealed, or True,
-    which stands for ``unknown``.
+    The passes reduce ``plan``, whose run has revealed ``reproduction``. That run may be larger than the
+    smallest one, because a plan with fewer clients, for example, often shrinks further in the end.
+
+    Args:
+        fails: Runs a plan. It returns False if the plan passes, and otherwise what the run revealed, or True,
+            which stands for ``unknown``.
+        size: Orders the failures. Of two with equal sizes, the later one counts as the smaller.
+        reproduction: What the run of ``plan`` revealed. None stands for ``unknown``.
     """
 
     def __init__(
-        self, plan: P, fails: Callable[[P], R | bool], unknown: R, runs: int, seconds: float = inf
+        self,
+        plan: P,
+        fails: Callable[[P], R | bool],
+        unknown: R,
+        runs: int,
+        seconds: float = inf,
+        *,
+        size: Callable[[P, R], Size] = lambda plan, reproduction: (),
+        reproduction: R | None = None,
     ) -> None:
         if plan.schedule is None:
             raise ValueError("need a plan with a resolved schedule")
-        self.plan, self.reproduction, self._unknown = plan, unknown, unknown
+        self.plan = plan
+        self.reproduction = unknown if reproduction is None else reproduction
         self.progress: Callable[[int, R], None] = lambda runs, smallest: None
         #: Repairs each candidate, for example by removing the faults of a host that it no longer has.
         self.normalize: Callable[[P], P] = lambda candidate: candidate
-        self._fails, self._runs, self._limit = fails, 0, runs
+        self._fails = fails
+        self._unknown = unknown
+        self._size = size
+        self._runs = 0
+        self._limit = runs
         self._deadline = time.monotonic() + seconds
         self._rejected: set[bytes] = set()
+        self._smallest_plan = plan
+        self._smallest_reproduction = self.reproduction
+        self._adopts_larger_runs = True
 
     def run(self, one_round: Callable[[], None]) -> Shrunk[P, R]:
-        """Repeat ``one_round`` until it changes nothing or the budget is spent."""
+        """Repeat ``one_round`` until it changes nothing or the budget is spent. Return the smallest."""
+        is_complete = False
         with suppress(_BudgetSpent):
-            before = None
-            while before != self.plan:
-                before = self.plan
-                one_round()
-            return Shrunk(self.plan, self._runs, True, self.reproduction)
-        return Shrunk(self.plan, self._runs, False, self.reproduction)
+            self._repeat(one_round)
+            if self.plan != self._smallest_plan:
+                # The larger run has led to nothing better. The smallest one has yet to get the later passes.
+                self.plan = self._smallest_plan
+                self.reproduction = self._smallest_reproduction
+                self._adopts_larger_runs = False
+                self._repeat(one_round)
+            is_complete = True
+        return Shrunk(self._smallest_plan, self._runs, is_complete, self._smallest_reproduction)
+
+    def _repeat(self, one_round: Callable[[], None]) -> None:
+        before = None
+        while before != self.plan:
+            before = self.plan
+            one_round()
 
     def attempt(self, candidate: P, accept: Callable[[R], bool] = lambda reproduction: True) -> bool:
         """Adopt the candidate if it fails and ``accept`` agrees, and return whether it was adopted."""
@@ -91,15 +165,28 @@ class Shrinker(Generic[P, R]):
             return False
         if self._runs >= self._limit or time.monotonic() >= self._deadline:
             raise _BudgetSpent
-        self.progress(self._runs, self.reproduction)
+        self.progress(self._runs, self._smallest_reproduction)
         self._runs += 1
-        found = self._fails(candidate)
-        reproduction = self._unknown if isinstance(found, bool) else found
-        if not found or not accept(reproduction):
+        failure = self._fails(candidate)
+        reproduction = self._unknown if isinstance(failure, bool) else failure
+        if not failure or not self._may_adopt(candidate, reproduction, accept):
             self._rejected.add(key)
             return False
-        self.plan, self.reproduction = candidate, reproduction
+        self.plan = candidate
+        self.reproduction = reproduction
         return True
+
+    def _may_adopt(self, candidate: P, reproduction: R, accept: Callable[[R], bool]) -> bool:
+        """Keep a failure if it is the smallest so far, and return whether the passes go on from it."""
+        size = self._size(candidate, reproduction)
+        smallest_size = self._size(self._smallest_plan, self._smallest_reproduction)
+        # ``accept`` rejects changes without a benefit, which must not win a tie.
+        is_accepted = accept(reproduction)
+        if size < smallest_size or (size == smallest_size and is_accepted):
+            self._smallest_plan = candidate
+            self._smallest_reproduction = reproduction
+            return True
+        return is_accepted and self._adopts_larger_runs
 
     def apply(self, *passes: Moves[P]) -> None:
         """Repeat each pass until none of its candidates fails."""
@@ -133,13 +220,104 @@ def faults_of(plan: HasSchedule) -> Schedule:
     return plan.schedule or ()
 
 
+def with_fault_replaced(plan: P, old: Fault, new: Fault) -> P:
+    """Return the plan with ``new`` in place of the first fault that equals ``old``, sorted by time."""
+    faults = list(faults_of(plan))
+    faults[faults.index(old)] = new
+    return replaced(plan, schedule=tuple(sorted(faults, key=msgspec.structs.astuple)))
+
+
+def fault_complexity(plan: HasSchedule) -> int:
+    """Return a measure that falls whenever a fault gets a simpler kind or loses its trigger."""
+    return sum(_kind_complexity(fault.kind) + bool(fault.event) for fault in faults_of(plan))
+
+
+def _kind_complexity(kind: str) -> int:
+    return max((1 + _kind_complexity(simpler) for simpler in _kinds_simpler_than(kind)), default=0)
+
+
+def _kinds_simpler_than(kind: str) -> tuple[str, ...]:
+    name, _, _failpoint = kind.partition(":")
+    return _SIMPLER_KINDS.get(name, ())
+
+
+class ObservedFaults(msgspec.Struct, frozen=True):
+    """When the faults of a run took effect.
+
+    Attributes:
+        timeline: The events of the run. Those that are not faults are ignored.
+        began_seconds: The time in the timeline from which the times of the schedule count.
+    """
+
+    timeline: Sequence[TimelineEvent] = ()
+    began_seconds: float = 0.0
+
+    def as_timed(self, fault: Fault) -> Fault | None:
+        """Return the fault without a trigger, for the time in which it acted. None if it did not fire."""
+        for event in self.timeline:
+            if not isinstance(event, FaultEvent) or event.fault != fault.kind:
+                continue
+            at = ceil(round((event.at - self.began_seconds) * 1000, 3))
+            if at < fault.at:  # it belongs to an earlier fault of the same kind
+                continue
+            duration = fault.duration
+            if duration and event.end is not None:
+                duration = max(1, round((event.end - event.at) * 1000))
+            targets = event.targets if fault.targets else ()
+            return Fault(at, fault.kind, duration, targets, fault.amount)
+        return None
+
+
+def timed_faults(plan: P, observed: ObservedFaults) -> Iterator[P]:
+    """Replace one trigger that counts several events with the time at which it has fired."""
+    for fault in faults_of(plan):
+        if fault.count > 1:
+            timed = observed.as_timed(fault)
+            if timed is not None:
+                yield with_fault_replaced(plan, fault, timed)
+
+
+def simpler_kinds(
+    plan: P, observed: ObservedFaults, hosts: Sequence[str], kinds: Container[str]
+) -> Iterator[P]:
+    """Give one fault a simpler kind.
+
+    Args:
+        observed: Of the run of ``plan``.
+        hosts: Those that a new fault may affect.
+        kinds: Those that a new fault may have.
+    """
+    for fault in faults_of(plan):
+        model = fault
+        if has_trait(fault, Trait.ARMED):  # it has acted later than it started
+            model = observed.as_timed(fault) or fault
+        for kind in _kinds_simpler_than(fault.kind):
+            if kind in kinds:
+                for targets in _targets_for(kind, model, hosts):
+                    simpler = replaced(model, kind=kind, targets=targets, amount=0)
+                    yield with_fault_replaced(plan, fault, simpler)
+
+
+def _targets_for(kind: str, fault: Fault, hosts: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the possible targets of a fault of this kind that does a part of what ``fault`` does."""
+    affected: Sequence[str] = fault.targets
+    if not affected or fault.kind == "bridge":  # the target of a bridge is the only host that keeps its links
+        affected = [name for name in hosts if name not in fault.targets]
+        affected = sorted(affected, key=lambda name: name != fault.host)  # the host of the trigger first
+    if KINDS[kind].targets == "one":
+        return [(name,) for name in affected]
+    peers = [name for name in hosts if name not in fault.targets]
+    links: list[tuple[str, ...]] = [(name, peer) for name in affected for peer in peers if peer != name]
+    if fault.kind == "deaf":
+        return [link[::-1] for link in links]
+    return links
+
+
 def simpler_faults(plan: P) -> Iterator[P]:
     """Make one fault weaker or shorter, or round its start time."""
-    faults = faults_of(plan)
-    for position, fault in enumerate(faults):
+    for fault in faults_of(plan):
         for weaker in _weaker(fault):
-            changed = (*faults[:position], weaker, *faults[position + 1 :])
-            yield replaced(plan, schedule=tuple(sorted(changed, key=msgspec.structs.astuple)))
+            yield with_fault_replaced(plan, fault, weaker)
 
 
 def _weaker(fault: Fault) -> Iterator[Fault]:

@@ -80,13 +80,16 @@ class CampaignProgress(ProgressBar, CampaignListener):
         with self.hidden():
             click.echo(message, err=True)
 
-    def on_search(self, hypothetical: RunResult) -> None:
-        """Print why the campaign pauses."""
+    def on_search(self, hypothetical: RunResult, run_folder: Path | None) -> None:
+        """Print why the campaign pauses, and the command that replays the failure."""
         self._search_began = self.elapsed
         self.on_message(
             f"a hypothetical check of {hypothetical.violations[0].property} failed with seed "
             f"{hypothetical.seed}; trying up to {RUNS_MAX} other plans to make it happen"
         )
+        if run_folder is not None:
+            arguments = [str(run_folder), *trust_options(hypothetical.plan)]
+            self.on_message(f"  replay: {command('tercet', 'campaign', 'replay', *arguments)}")
 
     def on_search_end(self, runs: int, concrete: RunResult | None) -> None:
         """Print the result of the search."""

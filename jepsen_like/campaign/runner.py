@@ -17,7 +17,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from tercet.sim.shrink import Shrunk
+from tercet.sim.shrink import ObservedFaults, Shrunk
 from tercet.sim.violation import Checker, Violation
 
 from .concrete import find_concrete
@@ -46,8 +46,8 @@ class CampaignListener:
     def on_message(self, message: str) -> None:
         """Report a message for the user. May be called from any thread."""
 
-    def on_search(self, hypothetical: RunResult) -> None:
-        """Report that the search for a concrete failure begins."""
+    def on_search(self, hypothetical: RunResult, run_folder: Path | None) -> None:
+        """Report that the search for a concrete failure begins, and where the hypothetical one is saved."""
 
     def on_search_end(self, runs: int, concrete: RunResult | None) -> None:
         """Report its number of runs, and its result if it has one."""
@@ -207,13 +207,16 @@ def _made_concrete(
     hypothetical: RunResult, pool: _Pool, folder: Path | None, listener: CampaignListener
 ) -> RunResult:
     """Return a concrete failure that replaces a hypothetical one, or else the hypothetical one."""
-    listener.on_search(hypothetical)
+    run_folder = None
+    # Save it first: the user may interrupt the search, and the search may find another bug.
+    if folder is not None:
+        run_folder = _run_folder(folder / "hypothetical", hypothetical)
+        confirm(hypothetical, pool, run_folder)
+    listener.on_search(hypothetical, run_folder)
     concrete, runs = find_concrete(hypothetical, partial(_run_in_order, pool))
     listener.on_search_end(runs, concrete)
     if concrete is None:
         return hypothetical
-    if folder is not None:  # the search may have found another bug, so this one must not be lost
-        confirm(hypothetical, pool, _run_folder(folder / "hypothetical", hypothetical))
     return msgspec.structs.replace(concrete, arcs=hypothetical.arcs)
 
 
@@ -276,6 +279,8 @@ def shrink_run(
     The first violation is closest to the cause. It may be of an invariant, although a client later observed
     another one that determined the plan's verdict. It is hypothetical only if the plan has no other.
 
+    The result is the smallest failure that was seen, by ``run_size``. A larger budget never makes it larger.
+
     Args:
         runs: Maximum number of smaller plans to try.
         seconds: None is started after this much wall time.
@@ -295,18 +300,50 @@ def shrink_run(
     wanted, reproduction = _first_violation(first, record)
 
     def fails(candidate: Plan) -> Reproduction | Literal[False]:
-        kind, found = _first_violation(*run_plan(candidate))
-        return kind == wanted and found
+        outcome, record = run_plan(candidate)
+        cause, failure = _first_violation(outcome, record)
+        return cause == wanted and _without_later_operations(failure, record, wanted)
 
     shrunk = shrink_plan(
-        first.plan, fails, runs=runs, seconds=seconds, reproduction=reproduction,
+        first.plan,
+        fails,
+        runs=runs,
+        seconds=seconds,
+        reproduction=_without_later_operations(reproduction, record, wanted),
         progress=lambda tried, smallest: progress(tried, smallest.outcome or first),
-    )  # fmt: skip
-    best = shrunk.reproduction
-    if best.seconds is not None:
-        best = fails(msgspec.structs.replace(shrunk.plan, until=round(best.seconds + 0.001, 3))) or best
-    assert best.outcome is not None
-    return msgspec.structs.replace(shrunk, plan=best.outcome.plan), best.outcome
+    )
+    smallest = shrunk.reproduction.outcome
+    ended = _ended_at_violation(shrunk.reproduction, wanted).outcome
+    assert smallest is not None and ended is not None
+    if ended.operations == smallest.operations:  # the order of the results must not depend on this last step
+        smallest = ended
+    return msgspec.structs.replace(shrunk, plan=smallest.plan), smallest
+
+
+def _without_later_operations(
+    failure: Reproduction, record: Record, cause: tuple[str, str] | None
+) -> Reproduction:
+    """Return the failure, cut at its violation if a client has started an operation after that.
+
+    Each failure is cut before it is compared. A cut of only the final one could remove fewer operations than
+    that of an earlier one, and a larger budget would then give a larger result.
+    """
+    last_invoked_ns = max((operation.invoke for operation in record.history.operations), default=0)
+    if failure.seconds is None or last_invoked_ns / 1e9 <= failure.seconds:
+        return failure
+    return _ended_at_violation(failure, cause)
+
+
+def _ended_at_violation(failure: Reproduction, cause: tuple[str, str] | None) -> Reproduction:
+    """Return the run that stops right after the violation, or ``failure`` if that run does not show it."""
+    assert failure.outcome is not None
+    if failure.seconds is None:
+        return failure
+    plan = msgspec.structs.replace(failure.outcome.plan, until=round(failure.seconds + 0.001, 3))
+    if plan == failure.outcome.plan:
+        return failure
+    shorter_cause, shorter = _first_violation(*run_plan(plan))
+    return shorter if shorter_cause == cause else failure
 
 
 def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str] | None, Reproduction]:
@@ -315,4 +352,5 @@ def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str
         return None, Reproduction()
     concrete = [violation for violation in outcome.violations if not violation.is_hypothetical]
     first = min(concrete or outcome.violations, key=lambda one: inf if one.seconds is None else one.seconds)
-    return first.cause(), Reproduction(first.seconds, record.activity, outcome)
+    faults = ObservedFaults(record.result.timeline, outcome.began_seconds)
+    return first.cause(), Reproduction(first.seconds, record.activity, outcome, faults)

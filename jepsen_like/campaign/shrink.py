@@ -15,17 +15,30 @@ from typing import Final
 
 import msgspec
 
-from tercet.sim.shrink import Shrinker, Shrunk, replaced, simpler_faults
+from tercet.sim.cluster import member_names
+from tercet.sim.faults.catalog import KINDS, Trait
+from tercet.sim.shrink import (
+    ObservedFaults,
+    Shrinker,
+    Shrunk,
+    Size,
+    fault_complexity,
+    replaced,
+    simpler_faults,
+    simpler_kinds,
+    timed_faults,
+)
 
 from ..workloads.recorder import Activity, Idle
 from .plan import Plan, RunResult, without_impossible_faults
 
-__all__ = ["Reproduction", "shrink_plan"]
+__all__ = ["Reproduction", "run_size", "shrink_plan"]
 
 _SLACK_SECONDS: Final = 1.0  # how much later than the known violation a smaller plan may fail
 _IDLE_MS: Final = (4096, 1024, 256, 64, 16)  # the lengths of the idle intervals that are tried
 _WHOLE_RUN_MS: Final = 2**31
 _SIMPLEST_WORKLOAD: Final = "register"
+_CAMPAIGN_KINDS: Final = frozenset(name for name, kind in KINDS.items() if Trait.TESTBED not in kind.traits)
 
 
 class Reproduction(msgspec.Struct, frozen=True):
@@ -35,11 +48,32 @@ class Reproduction(msgspec.Struct, frozen=True):
         seconds: The virtual time of the violation; None if only the checks at the end of the run find it.
         activity: The operations and iterations that the workloads started.
         outcome: The run's result, which is passed on to ``progress``.
+        faults: When its faults took effect.
     """
 
     seconds: float | None = None
     activity: Sequence[Activity] = ()
     outcome: RunResult | None = None
+    faults: ObservedFaults = ObservedFaults()
+
+
+def run_size(plan: Plan, operations: int) -> Size:
+    """Return the key that orders failing runs, as "Replay and shrink" in ``docs/campaigns.md`` states it."""
+    return (
+        len(plan.all_faults),
+        operations,
+        fault_complexity(plan),
+        len(plan.workloads),
+        plan.nodes,
+        plan.clients,
+        len(plan.knobs or ()),
+    )
+
+
+def _size(plan: Plan, reproduction: Reproduction) -> Size:
+    if reproduction.outcome is None:
+        return run_size(plan, len(reproduction.activity))
+    return run_size(plan, reproduction.outcome.operations)
 
 
 def shrink_plan(
@@ -51,7 +85,7 @@ def shrink_plan(
     reproduction: Reproduction | None = None,
     progress: Callable[[int, Reproduction], None] | None = None,
 ) -> Shrunk[Plan, Reproduction]:
-    """Shrink a failing plan, whose schedule must be resolved (not None).
+    """Shrink a failing plan, whose schedule must be resolved (not None). The order is ``run_size``.
 
     Args:
         fails: Runs a plan and returns False unless it fails in the same way. Operations are removed and runs
@@ -61,9 +95,13 @@ def shrink_plan(
         reproduction: What the run of ``plan`` revealed.
         progress: Called before each run with the number of earlier runs and the smallest failure.
     """
-    shrinker = Shrinker[Plan, Reproduction](plan, fails, Reproduction(), runs, seconds)
+    if reproduction is not None and reproduction.seconds is not None and plan.until is not None:
+        # A plan that was shrunk before stops at its violation, which a smaller one may reach a little later.
+        plan = replaced(plan, until=max(plan.until, round(reproduction.seconds + _SLACK_SECONDS, 3)))
+    shrinker = Shrinker[Plan, Reproduction](
+        plan, fails, Reproduction(), runs, seconds, size=_size, reproduction=reproduction
+    )
     shrinker.normalize = without_impossible_faults
-    shrinker.reproduction = reproduction or Reproduction()
     shrinker.progress = progress or shrinker.progress
 
     def stop_early(plan: Plan) -> Iterator[Plan]:
@@ -71,12 +109,21 @@ def shrink_plan(
         if violation is not None and violation + 1.5 * _SLACK_SECONDS < (plan.until or inf):
             yield replaced(plan, until=round(violation + _SLACK_SECONDS, 3))
 
+    def with_simpler_kind(plan: Plan) -> Iterator[Plan]:
+        observed = shrinker.reproduction.faults
+        yield from simpler_kinds(plan, observed, member_names(plan.nodes), _CAMPAIGN_KINDS)
+        yield from timed_faults(plan, observed)
+
     def one_round() -> None:
         shrinker.apply(stop_early, _fewer_workloads)
         _remove_operations(shrinker, _WHOLE_RUN_MS)  # early, because it makes all later runs cheaper
         shrinker.apply(_no_knobs, _same_settings, stop_early)
         shrinker.remove_faults()
         shrinker.apply(stop_early)
+        complexity = fault_complexity(shrinker.plan)
+        shrinker.apply(with_simpler_kind)
+        if fault_complexity(shrinker.plan) < complexity:  # a fault that counted operations has needed them
+            _remove_operations(shrinker, _WHOLE_RUN_MS)
         _remove_operations(shrinker, *_IDLE_MS[:2])
         shrinker.apply(_fewer_hosts, _shorter, stop_early)
         _remove_operations(shrinker, _WHOLE_RUN_MS, in_one_process=True)

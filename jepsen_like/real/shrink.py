@@ -1,7 +1,8 @@
 """Shrink a failing schedule on real processes within a time limit.
 
 Real runs are not deterministic, so a smaller schedule is run several times before it counts as passing. The
-saved result is the actual failing run with the fewest faults, not a rerun.
+saved result is the actual failing run that is smallest by ``run_size``, not a rerun. The number of
+operations does not count, because it differs between runs of one plan.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from ..campaign.plan import Plan, RunResult
-from ..campaign.shrink import shrink_plan
+from ..campaign.shrink import run_size, shrink_plan
 from ..campaign.store import save_run
 from .processes import NeverStarted
 from .runner import RealRun, run_plan_on_processes
@@ -40,7 +41,8 @@ def shrink_on_processes(
     Returns:
         The saved run, or None if the failure was never reproduced.
     """
-    end, best = time.monotonic() + seconds, list[RealRun]()
+    end = time.monotonic() + seconds
+    failures: list[RealRun] = []
 
     def fails(candidate: Plan) -> bool:
         for _ in range(TRIES):
@@ -52,7 +54,7 @@ def shrink_on_processes(
                 progress(f"{_size(candidate)}: {str(error).partition(chr(10))[0]}")
                 return False
             if _same_failure(result.outcome, found):
-                best.append(result)
+                failures.append(result)
                 progress(f"{_size(candidate)}: still fails")
                 return True
         progress(f"{_size(candidate)}: passed {TRIES} runs")
@@ -62,11 +64,12 @@ def shrink_on_processes(
         shrink_plan(plan, fails, runs=plans)
     except* KeyboardInterrupt:
         pass  # keep the best result so far
-    if not best:
+    if not failures:
         return None
-    outcome, record, logs = best[-1]
-    save_run(target, outcome, record, logs=logs)
-    return best[-1]
+    # Of failures with equal sizes, the latest has the weakest faults.
+    smallest = min(reversed(failures), key=lambda run: run_size(run.outcome.plan, operations=0))
+    save_run(target, smallest.outcome, smallest.record, logs=smallest.logs)
+    return smallest
 
 
 def _size(plan: Plan) -> str:

@@ -44,6 +44,22 @@ def test_campaign_replaces_a_hypothetical_failure_with_one_that_replays(tmp_path
     assert "digest matches" in CliRunner().invoke(campaign, ["replay", str(tmp_path / "seed-1")]).output
 
 
+@pytest.mark.costly
+def test_hypothetical_failure_is_saved_before_the_search_for_a_concrete_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("tercet.jepsen_like.campaign.runner.find_concrete", interrupt)
+    options = "--seeds 1..1 --seconds 4 --workload stale-read --mutation read-without-quorum"
+    done = CliRunner().invoke(campaign, ["run", *options.split(), "--folder", str(tmp_path)])
+    assert done.exit_code == 130, done.output
+    saved = tmp_path / "hypothetical" / "seed-1"
+    assert f"tercet campaign replay {saved}\n" in done.output
+    assert load_run(saved).outcome.is_hypothetical
+
+
 @pytest.mark.parametrize(("checkers", "best", "tried"), [
     ({}, None, RUNS_MAX),
     ({2: "harness"}, None, RUNS_MAX),

@@ -1,17 +1,26 @@
 """Shrinking makes a failing schedule short and keeps it failing."""
 
 import random
+from pathlib import Path
+from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tercet.jepsen_like.campaign.plan import Plan
+from tercet.jepsen_like.campaign import runner
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios
-from tercet.jepsen_like.campaign.shrink import Reproduction, shrink_plan
+from tercet.jepsen_like.campaign.shrink import Reproduction, run_size, shrink_plan
+from tercet.jepsen_like.campaign.store import load_run, save_run
+from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.recorder import MAIN, Activity
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, has_trait, parse_kinds
 from tercet.sim.faults.knobs import generate_knobs
+from tercet.sim.schedules import read_faults
+from tercet.sim.shrink import ObservedFaults
+from tercet.sim.timeline import FaultEvent
 from tercet.strategies import fault_schedules
 
 NODES = ("n1", "n2", "n3")
@@ -86,6 +95,93 @@ def test_shrinking_keeps_only_the_operations_that_matter() -> None:
     )
     assert executed(shrunk.plan) == needed
     assert shrunk.is_complete and shrunk.plan.until == 6.0
+
+
+def with_operations(count: int) -> Reproduction:
+    return Reproduction(activity=[Activity(MAIN, 0, 0)] * count)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_result_is_the_smallest_failure_seen_with_every_budget(seed: int) -> None:
+    schedule = read_faults("power-cut@130+900:n1,partition@250+900:n1/n2,pause@900+900:n3")
+    plan = Plan(seed=1, nodes=5, schedule=schedule, clients=4, knobs={"snapshot_count": 5})
+    sizes = [run_size(plan, 50)]
+
+    def fails(candidate: Plan) -> Reproduction | bool:
+        rng = random.Random(f"{seed} {candidate}")  # any change may move the violation
+        if not candidate.all_faults or rng.random() < 0.5:
+            return False
+        operations = rng.randrange(1, 100)
+        sizes.append(run_size(candidate, operations))
+        return with_operations(operations)
+
+    results = []
+    for budget in range(40):
+        del sizes[1:]
+        shrunk = shrink_plan(plan, fails, runs=budget, reproduction=with_operations(50))
+        results.append(run_size(shrunk.plan, len(shrunk.reproduction.activity)))
+        assert results[-1] == min(sizes)
+    assert results == sorted(results, reverse=True)
+    assert results[-1] < results[0]
+
+
+def test_smallest_run_gets_the_passes_that_a_larger_run_has_had_in_its_place() -> None:
+    def fails(plan: Plan) -> Reproduction | bool:
+        if not plan.all_faults or plan.idle:
+            return False
+        return with_operations(10 if plan.clients == 2 else 20)
+
+    plan = Plan(seed=1, schedule=read_faults("pause@0+900:n1"), clients=2)
+    shrunk = shrink_plan(plan, fails, reproduction=with_operations(10))
+    assert (shrunk.plan.clients, shrunk.plan.schedule) == (2, read_faults("pause@0+200:n1"))
+    assert shrunk.is_complete
+
+
+@pytest.mark.parametrize(
+    ("original", "simpler"),
+    [
+        ("crash-at-disk@100+900:n2=31", "kill@700+300:n2"),
+        ("crash-in-sync@100+900:leader=3", "power-cut@700+300:n2"),
+        ("power-cut-all@100+900", "kill@100+900:n3"),
+        ("partition@100+900:n1/n2", "isolate@100+900:n2"),
+        ("bridge@100+900:n1", "isolate@100+900:n3"),
+        ("deaf@100+900:n1", "one-way@100+900:n3/n1"),
+        ("mute@100+900:n1", "one-way@100+900:n1/n3"),
+        ("kill@100+300:n2~send7:n2", "kill@700+300:n2"),
+    ],
+)
+def test_fault_gets_a_simpler_kind(original: str, simpler: str) -> None:
+    plan = Plan(seed=1, schedule=read_faults(original), clients=1)
+    event = FaultEvent(at=1.7, end=2.0, fault=plan.all_faults[0].kind, targets=("n2",))
+    failure = Reproduction(faults=ObservedFaults([event], began_seconds=1.0))
+
+    def fails(candidate: Plan) -> Reproduction | bool:
+        return candidate.schedule in (plan.schedule, read_faults(simpler)) and failure
+
+    assert shrink_plan(plan, fails, reproduction=failure).plan.schedule == read_faults(simpler)
+
+
+@pytest.mark.costly
+def test_interrupted_command_saves_the_result_of_the_runs_so_far(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = Plan(
+        seed=1, seconds=1.0, clients=3, pause_ms=500, workloads=("txn", "lock"), knobs={},
+        schedule=read_faults("latency@10+500:n2=5"), mutation="keys-only-lease", fail_fast=True,
+    )  # fmt: skip
+    save_run(tmp_path, *run_plan(plan))
+
+    def run_until_clients_are_removed(candidate: Plan) -> Any:
+        if candidate.clients < plan.clients:
+            raise KeyboardInterrupt
+        return run_plan(candidate)
+
+    monkeypatch.setattr(runner, "run_plan", run_until_clients_are_removed)
+    done = CliRunner().invoke(campaign, ["shrink", str(tmp_path)])
+    assert "shrinking stopped early" in done.output
+    saved = load_run(tmp_path / "shrunk").outcome
+    assert saved.verdict == "invalid"
+    assert saved.plan.schedule == ()
 
 
 def test_plan_without_a_schedule_cannot_be_shrunk() -> None:
