@@ -37,14 +37,16 @@ class DistinctFailures:
         #: In the order in which they were found.
         self.by_signature: dict[Hashable, DistinctFailure] = {}
 
-    def add(self, result: SimulationResult) -> None:
-        """Count a run that has failed."""
+    def add(self, result: SimulationResult) -> bool:
+        """Count a run that has failed, and return whether it has begun a new group."""
         assert result.error is not None
         key = error_signature(result.error)
         if key in self.by_signature:
             self.by_signature[key].runs += 1
         elif len(self.by_signature) < _FAILURES_MAX:
             self.by_signature[key] = DistinctFailure(result)
+            return True
+        return False
 
 
 def error_signature(error: BaseException) -> Hashable:

@@ -31,6 +31,7 @@ from .runs import SimulationResult
 from .stages import describe_disk_assumption
 
 __all__ = [
+    "error_headline",
     "format_failure",
     "format_failure_list",
     "format_fault_count",
@@ -127,7 +128,7 @@ def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[
         result = failure.result
         assert result.error is not None
         error = only_leaf(result.error)
-        lines.append(f"  {number}. {_error_headline(error)}")
+        lines.append(f"  {number}. {error_headline(error)}")
 
         source_line = raising_line(error)
         location = "" if source_line is None else f"in {source_line}, "
@@ -139,7 +140,7 @@ def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[
     return "\n".join(lines)
 
 
-def _error_headline(error: BaseException) -> str:
+def error_headline(error: BaseException) -> str:
     """Return an error's type and the first line of its message, shortened to fit in a line."""
     first_line, _, _ = str(error).partition("\n")
     headline = f"{type(error).__name__}: {first_line}"

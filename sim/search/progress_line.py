@@ -34,6 +34,8 @@ class ProgressOutput(NamedTuple):
     is_in_place: bool = False
     #: pytest may have left its own line unfinished.
     needs_line_break: bool = False
+    #: Only the messages of ``ProgressLine.print`` are shown.
+    is_quiet: bool = False
 
 
 STANDARD_ERROR: Final = ProgressOutput(2)
@@ -59,6 +61,10 @@ class ProgressLine:
         self._next_refresh_at = self._started_at + _FIRST_DRAW_SECONDS
         #: The output has text of this object.
         self._is_shown = False
+        #: It has ended the line that pytest may have left unfinished.
+        self._has_ended_line = False
+        #: Follows the rate, such as the smallest failure so far. "" adds nothing.
+        self.detail = ""
         #: The finished runs of all phases.
         self._runs = 0
         #: Such as "searching".
@@ -92,6 +98,15 @@ class ProgressLine:
         if self._output is not None and not self._is_shown:
             self._draw(self._output)
 
+    def print(self, message: str) -> None:
+        """Write whole lines now, which stay visible even if the process is killed in the next moment."""
+        output = self._output
+        if output is None:
+            return
+        if output.is_in_place and self._is_shown:
+            _write_text(output, _PRINT_BELOW_CURSOR.format(""))
+        _write_text(output, self._as_lines(output, message))
+
     def close(self) -> None:
         """Erase the line if it was updated in place, and show nothing afterward."""
         if self._output is not None and self._output.is_in_place and self._is_shown:
@@ -99,26 +114,33 @@ class ProgressLine:
         self._output = None
 
     def _draw(self, output: ProgressOutput) -> None:
+        if output.is_quiet:
+            return
         now = self._clock()
         seconds = now - self._started_at
         if output.is_in_place:
             text = _PRINT_BELOW_CURSOR.format(f"[{self._describe(seconds)}]")
             interval = _REFRESH_SECONDS
         else:
-            text = f"{self._test_name} [{self._describe(seconds)}]\n"
-            if output.needs_line_break and not self._is_shown:
-                text = "\n" + text
+            text = self._as_lines(output, f"{self._test_name} [{self._describe(seconds)}]")
             interval = min(max(seconds, _PLAIN_INTERVAL_SECONDS_MIN), _PLAIN_INTERVAL_SECONDS_MAX)
         self._next_refresh_at = now + interval
         self._is_shown = True
         _write_text(output, text)
+
+    def _as_lines(self, output: ProgressOutput, text: str) -> str:
+        """Return the text with the line breaks that it needs as the next output."""
+        line_break = "\n" if output.needs_line_break and not self._has_ended_line else ""
+        self._has_ended_line = True
+        return f"{line_break}{text}\n"
 
     def _describe(self, seconds: float) -> str:
         """Return text such as "searching: 12 runs in 4 s, 3.0 runs/s"."""
         if self._runs == 0:
             return f"{self._phase}: no run has ended in {seconds:.0f} s"
         runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
-        return f"{self._phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+        text = f"{self._phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s"
+        return f"{text}; {self.detail}" if self.detail else text
 
 
 def _write_text(output: ProgressOutput, text: str) -> None:

@@ -112,7 +112,9 @@ class Search:
         file_system: The weakest file system that the search may assume.
         shard: The shards of a search divide its fault points and seeds, and draw different random runs.
         summary: Receives each run.
+        on_failure: Receives a failing run as soon as it has ended; with ``failures``, each distinct one.
         on_shrink: Called when the search has ended and shrinking begins.
+        on_smaller: Receives each smaller failing run that shrinking finds.
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
         longest_fault_seconds: The longest duration or delay of a fault. None lets the search choose.
     """
@@ -127,7 +129,9 @@ class Search:
         shard: Shard,
         summary: Summary,
         failures: DistinctFailures | None = None,
+        on_failure: Callable[[SimulationResult], None] = lambda failure: None,
         on_shrink: Callable[[], None] = lambda: None,
+        on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
         longest_fault_seconds: float | None = None,
     ) -> None:
         self._longest_fault_seconds = longest_fault_seconds
@@ -138,7 +142,9 @@ class Search:
         self._shard = shard
         self._summary = summary
         self._failures = failures
+        self._on_failure = on_failure
         self._on_shrink = on_shrink
+        self._on_smaller = on_smaller
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
@@ -282,7 +288,7 @@ class Search:
     ) -> SimulationResult:
         """Announce that shrinking begins, and return the shrunk failure. See ``shrink``."""
         self._on_shrink()
-        return shrink(self._run, failure, error_key)
+        return shrink(self._run, failure, error_key, kinds=self._kinds, on_smaller=self._on_smaller)
 
     def _stages_with_ends(self) -> Iterator[tuple[Stage, float]]:
         """Yield each stage with the fraction of the budget that may be spent by its end."""
@@ -303,10 +309,15 @@ class Search:
         # As in Hypothesis, a run that ``assume`` has discarded does not count.
         if budget is not None and not result.is_rejected:
             budget.runs_made += 1
-        if result.error is not None and self._failures is not None:
-            self._failures.add(result)
-            return replace(result, error=None)  # the search goes on as after a pass
-        return result
+        if result.error is None:
+            return result
+        if self._failures is None:
+            self._on_failure(result)
+            return result
+        is_new = self._failures.add(result)
+        if is_new:
+            self._on_failure(result)
+        return replace(result, error=None)  # the search goes on as after a pass
 
     # -- random runs ------------------------------------------------------------------------------
 

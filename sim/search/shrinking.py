@@ -3,6 +3,9 @@
 Hypothesis's shrinker needs hundreds or thousands of runs, because it does not know which faults fired, or
 that another seed may need fewer of them.
 
+A variant is adopted only if its run is no larger by ``_size``. The time limit only decides where the sequence
+of variants ends, so more time never gives a larger result.
+
 This module uses these terms:
 
 - A *plan* is the seed and the fault schedule that determine a run.
@@ -14,7 +17,7 @@ This module uses these terms:
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from itertools import combinations
 from math import ceil, inf
 from typing import Final
@@ -24,10 +27,17 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 
 from ..engine.seeds import stream
-from ..faults.catalog import Fault
+from ..faults.catalog import KINDS, Fault
 from ..host_os.isolation.watchdog import RunStopped
-from ..host_os.preemption import Preempt
-from ..shrink import shrink_schedule
+from ..host_os.preemption import Preempt, Preemption
+from ..shrink import (
+    ObservedFaults,
+    Size,
+    fault_complexity,
+    shrink_schedule,
+    simpler_kinds,
+    with_fault_replaced,
+)
 from .fork_server import cpu_seconds
 from .plan import TestPlan, sorted_by_time
 from .runs import RunPlan, SimulationResult
@@ -47,6 +57,10 @@ _EXTRA_RUNS_PER_PREEMPTION: Final = 4
 _SHRINK_CPU_SECONDS: Final = 60.0
 #: With more preemptions left, ``_variants_with_one_fault_fewer`` would take too many runs.
 _PREEMPTIONS_TO_VARY_MAX: Final = 8
+#: A fault that one of these replaces includes its effect, so the test need not allow them by name.
+_MILDEST_KINDS: Final = ("kill", "power-cut", "pause")
+#: A duration above the first value and up to the second is bisected in steps of the third. All are in ms.
+_BISECTIONS: Final = ((10_000, inf, 1000), (1000, 10_000, 100))
 
 
 def error_type(error: BaseException) -> type:
@@ -55,7 +69,12 @@ def error_type(error: BaseException) -> type:
 
 
 def shrink(
-    run: RunPlan, failure: SimulationResult, error_key: Callable[[BaseException], Hashable] = error_type
+    run: RunPlan,
+    failure: SimulationResult,
+    error_key: Callable[[BaseException], Hashable] = error_type,
+    *,
+    kinds: Collection[str] = KINDS,
+    on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
 ) -> SimulationResult:
     """Return the simplest run that was found to fail like ``failure``: with fewer and weaker faults.
 
@@ -63,34 +82,60 @@ def shrink(
         run: Runs the test with a plan.
         failure: The failing run to start from.
         error_key: Two errors count as the same failure if this function returns equal values for them.
+        kinds: The kinds of fault that the test allows.
+        on_smaller: Receives each new smallest run, so that the caller has it after an interruption.
     """
-    shrinker = _Shrinker(run, failure, error_key)
+    shrinker = _Shrinker(run, failure, error_key, on_smaller)
     shrinker.make_preemptions_explicit()
     shrinker.remove_faults()
     shrinker.adopt_variants_repeatedly(_variants_with_simpler_trigger)
-    shrinker.prefer_milder_data_loss()
+    shrinker.prefer_simpler_kinds({*kinds, *_MILDEST_KINDS})
+    shrinker.prefer_common_file_system()
     shrinker.prefer_ordinary_scheduler()
+    shrinker.bisect_durations()
     return shrinker.smallest
+
+
+def _size(result: SimulationResult) -> Size:
+    """Return the key that orders failing runs, as "Shrinking" in ``docs/testing.md`` states it."""
+    plan = result.plan
+    faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
+    preemption_count = len(plan.schedule) - len(faults)
+    if plan.preempt:  # the seed has chosen them
+        preemption_count = len(result.preemptions)
+    return (
+        len(faults),
+        preemption_count,
+        fault_complexity(plan),
+        plan.file_system == "posix",
+        plan.pct,
+        sum(fault.duration for fault in faults),
+    )
 
 
 class _Shrinker:
     """Runs simpler variants of a failing plan, and adopts each one that fails in the same way."""
 
     def __init__(
-        self, run: RunPlan, failure: SimulationResult, error_key: Callable[[BaseException], Hashable]
+        self,
+        run: RunPlan,
+        failure: SimulationResult,
+        error_key: Callable[[BaseException], Hashable],
+        on_smaller: Callable[[SimulationResult], None],
     ) -> None:
         assert failure.error is not None
         #: The simplest failing run so far.
         self.smallest = failure
         self._run = run
         self._error_key = error_key
+        self._on_smaller = on_smaller
         #: A variant fails in the same way if its error has this key.
         self._original_error_key = error_key(failure.error)
         #: No variant is run after this value of ``cpu_seconds``.
         self._deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
 
     def _adopt_if_failing(self, plan: TestPlan) -> bool:
-        """Run a plan, and make the run ``smallest`` if it fails in the same way. Return whether it does."""
+        """Run a plan, and return whether it was adopted: it fails in the same way, and is no larger."""
         # Once the time is up, every variant is rejected without a run, which ends all passes quickly.
         if cpu_seconds() > self._deadline:
             return False
@@ -101,7 +146,10 @@ class _Shrinker:
             return False
         if result.error is None or self._error_key(result.error) != self._original_error_key:
             return False
+        if _size(result) > _size(self.smallest):  # the seed may have chosen more preemptions
+            return False
         self.smallest = result
+        self._on_smaller(result)
         return True
 
     def _adopt_first_failing_variant(self, variants_of: Callable[[TestPlan], Iterator[TestPlan]]) -> bool:
@@ -163,13 +211,41 @@ class _Shrinker:
         # The callback stores each success in ``smallest``, so the return value is not needed.
         shrink_schedule(self.smallest.plan, self._adopt_if_failing, runs=runs_max)
 
-    def prefer_milder_data_loss(self) -> None:
-        """Try a kill instead of each power cut, and the rules of ext4 and XFS instead of those of POSIX.
+    def prefer_simpler_kinds(self, kinds: Collection[str]) -> None:
+        """Try a simpler one of ``kinds`` for each fault, such as a kill instead of a power cut."""
 
-        These variants lose less data. If the test still fails with them, its bug needs less to show up.
-        """
+        def variants_of(plan: TestPlan) -> Iterator[TestPlan]:
+            return simpler_kinds(plan, ObservedFaults(self.smallest.timeline), self.smallest.hosts, kinds)
+
+        before = self.smallest
+        self.adopt_variants_repeatedly(variants_of)
+        if self.smallest is not before:  # a fault that no longer counts operations may now be shorter
+            self._delta_debug(runs_max=_DELTA_DEBUG_RUNS)
+
+    def bisect_durations(self) -> None:
+        """Shorten each long fault to nearly the least duration that fails, which points to a timeout."""
+        for low_ms, high_ms, step_ms in _BISECTIONS:
+            for fault in self.smallest.plan.schedule:
+                if not isinstance(fault, Preemption) and low_ms < fault.duration <= high_ms:
+                    self._bisect_duration(fault, step_ms)
+
+    def _bisect_duration(self, fault: Fault, step_ms: int) -> None:
+        """Search for the least multiple of ``step_ms`` for which the fault must last."""
+        failing_steps = ceil(fault.duration / step_ms)
+        passing_steps = 0
+        while failing_steps - passing_steps > 1:
+            steps = (passing_steps + failing_steps) // 2
+            shorter = replace(fault, duration=steps * step_ms)
+            if self._adopt_if_failing(with_fault_replaced(self.smallest.plan, fault, shorter)):
+                fault = shorter
+                failing_steps = steps
+            else:
+                passing_steps = steps
+
+    def prefer_common_file_system(self) -> None:
+        """Try the rules of ext4 and XFS instead of those of POSIX, under which a power cut loses more."""
         if self.smallest.uses_files:
-            self.adopt_variants_repeatedly(_variants_with_milder_data_loss)
+            self.adopt_variants_repeatedly(_variants_with_common_file_system)
         else:
             # The run uses no files. Switch to the default file system only to shorten the plan's text.
             self._adopt_if_failing(replace(self.smallest.plan, file_system="common"))
@@ -180,20 +256,8 @@ class _Shrinker:
             self._adopt_if_failing(replace(self.smallest.plan, pct=False))
 
 
-def _with_fault_replaced(plan: TestPlan, old: Fault, new: Fault) -> TestPlan:
-    others = [fault for fault in plan.schedule if fault is not old]
-    return replace(plan, schedule=sorted_by_time([*others, new]))
-
-
-def _variants_with_milder_data_loss(plan: TestPlan) -> Iterator[TestPlan]:
-    """Yield variants of a failing plan in which crashes lose less data, for the shrinker to try.
-
-    A kill loses no written data, unlike a power cut. And in a power cut, the "common" file system loses only
-    what ext4 or XFS can lose, whereas "posix" loses everything that POSIX allows.
-    """
-    for fault in plan.schedule:
-        if fault.kind == "power-cut":
-            yield _with_fault_replaced(plan, fault, replace(fault, kind="kill"))
+def _variants_with_common_file_system(plan: TestPlan) -> Iterator[TestPlan]:
+    """Yield variants of a failing plan in which a power cut loses only what ext4 or XFS can lose."""
     if plan.file_system == "posix":
         yield replace(plan, file_system="common")
         # The seed decides what a power cut loses, so the same failure may need another seed there.
@@ -202,7 +266,7 @@ def _variants_with_milder_data_loss(plan: TestPlan) -> Iterator[TestPlan]:
 
 
 def _variants_with_simpler_trigger(plan: TestPlan) -> Iterator[TestPlan]:
-    """Yield plans in which one triggered fault starts earlier, or affects only the triggering host."""
+    """Yield plans in which one triggered fault starts earlier."""
     for fault in plan.schedule:
         if not fault.event:  # it has no trigger
             continue
@@ -213,11 +277,9 @@ def _variants_with_simpler_trigger(plan: TestPlan) -> Iterator[TestPlan]:
             replace(fault, at=0),
             replace(fault, count=ceil(fault.count / 2)),
         ]
-        if fault.kind == "power-cut-all":
-            variants.append(replace(fault, kind="power-cut", targets=(fault.host,)))
         for variant in variants:
             if variant != fault:
-                yield _with_fault_replaced(plan, fault, variant)
+                yield with_fault_replaced(plan, fault, variant)
 
 
 def _variants_with_one_fault_fewer(plan: TestPlan) -> Iterator[TestPlan]:

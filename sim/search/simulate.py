@@ -44,6 +44,7 @@ from ..schedules import require_valid_schedule
 from .budget import Shard, TimeIsUp
 from .distinct_failures import DistinctFailures
 from .earlier_runs import StateLeaked, find_leak
+from .early_report import EarlyReport
 from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
 from .progress_line import STANDARD_ERROR, ProgressLine
@@ -388,7 +389,7 @@ class DecoratedTest:
                 if failed_set_up is not None:
                     runner.show_output(failed_set_up)
                     raise _set_up_error_with_report(failed_set_up)
-                self._search_and_report(runner, settings)
+                self._search_and_report(runner, settings, self._create_early_report(runner, arguments))
             except RunStopped as stopped:
                 if self._may_end_between_examples():
                     assert self.summary is not None
@@ -439,16 +440,25 @@ class DecoratedTest:
             return _temporary_directory()
         return nullcontext()
 
-    def _search_and_report(self, runner: Runner, settings: hypothesis.settings) -> None:
+    def _create_early_report(self, runner: Runner, arguments: Mapping[str, object]) -> EarlyReport:
+        example = {name: arguments[name] for name in self.generated_names}
+        # Many further examples fail while Hypothesis shrinks their data.
+        is_further_example = _is_called_by_given() and self.has_failed
+        return EarlyReport(
+            self.name, runner.progress, self._replay_command, example, prints_failures=not is_further_example
+        )
+
+    def _search_and_report(self, runner: Runner, settings: hypothesis.settings, early: EarlyReport) -> None:
         """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
         runner.progress.enter_phase("searching")
         summary = self.summary or self.create_summary()
         failures = DistinctFailures()  # only a search with a time limit goes on after its first failure
         try:
-            failure = self._find_failure(runner, settings, summary, failures)
+            failure = self._find_failure(runner, settings, summary, failures, early)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
             # A long search may already have collected failures, which must not be lost.
             self._note_collected_failures(failures, interruption)
+            early.report_interruption(interruption)
             raise
         if failure is None:
             if not _is_called_by_given():
@@ -460,14 +470,19 @@ class DecoratedTest:
         self.has_failed = True
         if self.replay_plan_text is None:
             runner.stop_at = None  # the report repeats a run that is known to end
-        error = self._error_with_report(runner, failure)
+        try:
+            error = self._error_with_report(runner, failure)
+            # The runs may share one interpreter, so the real cause may be state that an earlier run has left,
+            # such as a global variable. In that case, report the leak, and chain the failure to it.
+            leak = self._find_leaked_state(runner, failure, summary)
+        except BaseException as interruption:  # both steps repeat the run
+            self._note_collected_failures(failures, interruption)
+            early.report_interruption(interruption)
+            raise
         self._note_collected_failures(failures, error)
         if summary.stopped_run is not None:
             error.add_note(f"Also, {summary.stopped_run}")
         error = error.with_traceback(_trim_traceback(error))
-        # The runs may share one interpreter, so the real cause may be state that an earlier run has left,
-        # such as a global variable. In that case, report the leak, and chain the failure to it.
-        leak = self._find_leaked_state(runner, failure, summary)
         if leak is not None:
             raise leak from error
         raise error
@@ -638,6 +653,7 @@ class DecoratedTest:
         settings: hypothesis.settings,
         summary: Summary,
         failures: DistinctFailures,
+        early: EarlyReport,
     ) -> SimulationResult | None:
         """Make the replay or the search that the options select. Return a failing run, or None.
 
@@ -650,23 +666,24 @@ class DecoratedTest:
         # A search begins with a *baseline*: a run without faults, whose operations show where to put faults.
         baseline = _run_baseline(runner)
         if baseline.error is not None:
+            early.add_failure(baseline)
             return baseline
         summary.add_run(baseline)
         if _is_called_by_given():
             self.hosts_of_examples |= dict.fromkeys(_program_hosts(baseline, self.world_config))
-            return self._search_one_example(runner, baseline, summary)
+            return self._search_one_example(runner, baseline, summary, early)
         if not baseline.is_rejected:  # a discarded run may have stopped before it created its hosts
             _require_known_exempt_hosts(self.world_config, _program_hosts(baseline, self.world_config))
-        return self._search_whole_test(runner, baseline, settings, summary, failures)
+        return self._search_whole_test(runner, baseline, settings, summary, failures, early)
 
     def _search_one_example(
-        self, runner: Runner, baseline: SimulationResult, summary: Summary
+        self, runner: Runner, baseline: SimulationResult, summary: Summary, early: EarlyReport
     ) -> SimulationResult | None:
         """Make a few runs with faults for one example of ``@given``. Return a failing run, or None."""
         # A shard normally makes only its share of the runs. Here each shard gets different examples from
         # Hypothesis, so it must make all runs for its example.
         all_runs = Shard(number=1, total=1)
-        search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
+        search = self._create_search(runner, baseline, summary, early, shard=all_runs, failures=None)
         # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
         # Fault points are left out, because they would add runs to each of the many examples.
         return search.run_with_seeds(self._seeds_for_example(), tries_fault_points=False)
@@ -678,6 +695,7 @@ class DecoratedTest:
         settings: hypothesis.settings,
         summary: Summary,
         failures: DistinctFailures,
+        early: EarlyReport,
     ) -> SimulationResult | None:
         """Search the runs with faults of a test without ``@given``. Return a failing run, or None.
 
@@ -688,7 +706,9 @@ class DecoratedTest:
         """
         has_time_limit = self.search_seconds is not None
         collected_failures = failures if has_time_limit else None
-        search = self._create_search(runner, baseline, summary, shard=self.shard, failures=collected_failures)
+        search = self._create_search(
+            runner, baseline, summary, early, shard=self.shard, failures=collected_failures
+        )
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
             # A few random runs rarely hit a particular request, write or sync, so also try those moments.
@@ -705,6 +725,7 @@ class DecoratedTest:
         runner: Runner,
         baseline: SimulationResult,
         summary: Summary,
+        early: EarlyReport,
         *,
         shard: Shard,
         failures: DistinctFailures | None,
@@ -729,7 +750,9 @@ class DecoratedTest:
             shard=shard,
             summary=summary,
             failures=failures,
+            on_failure=early.add_failure,
             on_shrink=on_shrink,
+            on_smaller=early.add_smaller,
             longest_fault_seconds=self.world_config.longest_fault_seconds,
         )
 

@@ -151,7 +151,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--tercet-shards") > 1 and not _is_xdist_worker(config):
         config.pluginmanager.register(_ShardedSometimes())
     # The user's process shows the progress of a fork server.
-    if not address and config.getoption("verbose", 0) > _SILENT_VERBOSITY:
+    if not address:
         _keep_descriptor_for_progress(config)
 
 
@@ -186,7 +186,10 @@ def _create_progress_line(item: pytest.Item) -> ProgressLine:
     output = None
     if _PROGRESS_DESCRIPTOR in stash:
         output = ProgressOutput(
-            stash[_PROGRESS_DESCRIPTOR], is_in_place=stash[_IS_PROGRESS_IN_PLACE], needs_line_break=True
+            stash[_PROGRESS_DESCRIPTOR],
+            is_in_place=stash[_IS_PROGRESS_IN_PLACE],
+            needs_line_break=True,
+            is_quiet=item.config.getoption("verbose", 0) <= _SILENT_VERBOSITY,
         )
     return ProgressLine(output, item.nodeid)
 

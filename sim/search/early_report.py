@@ -1,0 +1,78 @@
+"""Report a failure in a few lines as soon as it is found, because the full report may never come.
+
+Shrinking can take minutes. Meanwhile, Ctrl-C or a time limit may end the process, the latter even without an
+exception. So the lines bypass pytest's capture, like the progress line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from tercet.net.common.exception_groups import only_leaf
+
+from .failure_report import error_headline, format_fault_count
+from .plan import TestPlan
+from .progress_line import ProgressLine
+from .runs import SimulationResult
+
+__all__ = ["EarlyReport"]
+
+
+class EarlyReport:
+    """Prints the failures of one search, and remembers the smallest run for an interruption.
+
+    Args:
+        replay_command: Returns the shell command that replays a plan.
+        example: The arguments from ``@given`` by name, which a plan does not include.
+        prints_failures: False leaves out the lines for a new failure.
+    """
+
+    def __init__(
+        self,
+        test_name: str,
+        progress: ProgressLine,
+        replay_command: Callable[[TestPlan], str],
+        example: Mapping[str, object],
+        *,
+        prints_failures: bool,
+    ) -> None:
+        self._test_name = test_name
+        self._progress = progress
+        self._replay_command = replay_command
+        self._example = example
+        self._prints_failures = prints_failures
+        #: The latest run that was found or that shrinking has adopted. None until a run has failed.
+        self._smallest: SimulationResult | None = None
+        self._is_smallest_printed = False
+        progress.detail = ""  # an earlier example may have left its own
+
+    def add_failure(self, failure: SimulationResult) -> None:
+        """Print a run that has just failed."""
+        self._smallest = failure
+        self._is_smallest_printed = self._prints_failures
+        if self._prints_failures:
+            self._progress.print(self._describe(failure, "found a failure"))
+
+    def add_smaller(self, smaller: SimulationResult) -> None:
+        """Remember a run that shrinking has adopted, and show its plan with the progress."""
+        self._smallest = smaller
+        self._is_smallest_printed = False
+        self._progress.detail = f"smallest so far: '{smaller.plan}'"
+
+    def report_interruption(self, interruption: BaseException) -> None:
+        """Add the smallest failure, if there is one, to the error that ends the test before its report."""
+        if self._smallest is None:
+            return
+        text = self._describe(self._smallest, "was interrupted after a failure")
+        interruption.add_note(text)
+        # After Ctrl-C, pytest-xdist does not show the error of a worker.
+        if not self._is_smallest_printed:
+            self._progress.print(text)
+
+    def _describe(self, failure: SimulationResult, event: str) -> str:
+        assert failure.error is not None
+        headline = error_headline(only_leaf(failure.error))
+        lines = [f"{self._test_name} {event} {format_fault_count(failure.timeline)}: {headline}"]
+        lines += [f"  {name}={value!r}" for name, value in self._example.items()]
+        lines.append(f"  {self._replay_command(failure.plan)}")
+        return "\n".join(lines)
