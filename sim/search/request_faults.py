@@ -24,6 +24,7 @@ __all__ = ["REQUEST_FAULTS", "group_equal_requests", "plan_request_faults"]
 # The names by which the summary counts the faults.
 _LOST_REPLY: Final = "lost reply"
 _KILL: Final = "kill"
+_POWER_CUT: Final = "power cut"  # instead of the kill, if the test excludes that
 _LONG_PAUSE: Final = "long pause"
 _LOST: Final = "lost"
 _LATE: Final = "late"
@@ -37,6 +38,7 @@ _PARTITION: Final = "long partition"
 _RANK_AT_CHANGE: Final = {
     _LOST_REPLY: 0,
     _KILL: 1,
+    _POWER_CUT: 1,
     _LONG_PAUSE: 1,
     _LOST: 2,
     _LATE: 2,
@@ -53,6 +55,7 @@ _RANK_ELSEWHERE: Final = {
     _LOST_REPLY: 1,
     _LATE: 2,
     _KILL: 2,
+    _POWER_CUT: 2,
     _LOST: 3,
     _PAUSE_IN_WAIT: 3,
     _SHORT_PAUSE: 4,
@@ -195,7 +198,8 @@ class _FaultBuilder:
         crash_kinds = ["kill-process"] if host in self._baseline.shared_hosts else []
         crash_kind = self._first_allowed([*crash_kinds, "kill", "power-cut"])
         if crash_kind is not None:
-            yield Attempt(_KILL, (point,), (point.fault(crash_kind),), request.last_send)
+            name = _POWER_CUT if crash_kind == "power-cut" else _KILL
+            yield Attempt(name, (point,), (point.fault(crash_kind),), request.last_send)
         if "pause" in self._kinds:
             yield from self._pauses(point, request)
         # No fault may affect the links of the test's own host, or of an exempt one.

@@ -179,6 +179,15 @@ def test_pause_that_the_test_does_not_wait_for_counts_until_its_end(
     assert "longest pause 20 s" in capsys.readouterr().err
 
 
+def test_power_cut_replaces_an_excluded_kill_under_its_own_name(capsys: pytest.CaptureFixture[str]) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("db", serve, len)
+        await world.host("worker").run(call, b"c")
+
+    aimed_runs(test, faults="power-cut")
+    assert "1 distinct request: power cut 1 of 1\n" in capsys.readouterr().err
+
+
 def test_request_that_is_sent_only_after_healing_is_counted_apart(capsys: pytest.CaptureFixture[str]) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("db", serve, len)
