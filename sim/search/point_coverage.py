@@ -7,7 +7,7 @@ point. It has *hit* if that fault has taken effect there. No fault can start aft
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
 from ..faults.kind import CALL_FAULTS
@@ -37,12 +37,15 @@ class PointCoverage:
         self._requests: dict[RequestKey, str] = {}
         #: The same for those that are sent only after ``wait_until_healed``.
         self._requests_after_healing: dict[RequestKey, str] = {}
+        #: The hosts that receive requests, but are exempt or run the test itself.
+        self._spared_peers: set[str] = set()
         #: The lines of the user's own code that change files only after that.
         self._lines_after_healing: set[SourceLine] = set()
 
-    def add_requests(self, points: Sequence[FaultPoint]) -> None:
-        """Record the distinct requests at these points. Points without a request are ignored."""
+    def add_requests(self, points: Sequence[FaultPoint], fault_targets: Collection[str]) -> None:
+        """Record the distinct requests at these points, and the hosts whose links faults may affect."""
         self._requests |= _requests_at(points)
+        self._spared_peers.update(point.io.peer for point in points if point.io.peer not in fault_targets)
 
     def add_points_after_healing(self, points: list[FaultPoint], earlier_points: list[FaultPoint]) -> None:
         """Record the requests and lines that occur at ``points``, and not at ``earlier_points``."""
@@ -89,7 +92,10 @@ class PointCoverage:
             return ""
         requests = _count(len(self._requests), "distinct request")
         counts = _hits_by_name(self._at_requests(is_repetition=False), order=REQUEST_FAULTS)
-        return f"{requests}: {', '.join(counts) or 'no fault was aimed at a request'}"
+        if not counts:
+            return f"{requests}: no fault was aimed at a request"
+        spared = f"; no network fault toward {', '.join(sorted(self._spared_peers))}"
+        return f"{requests}: {', '.join(counts)}{spared if self._spared_peers else ''}"
 
     def _describe_file_calls(self) -> str:
         """Return at how many of the points before and after file calls any kind of crash has happened."""

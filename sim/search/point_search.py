@@ -217,7 +217,7 @@ class PointSearch:
         self._points = _points_before_healing(all_points, baseline)
         #: The points of each distinct request of this shard.
         self._request_groups = shard.share_of(group_equal_requests(self._points))
-        coverage.add_requests([point for group in self._request_groups for point in group])
+        coverage.add_requests([point for group in self._request_groups for point in group], baseline.hosts)
         # No fault can start after the test has called ``wait_until_healed``. The summary warns about that.
         coverage.add_points_after_healing(all_points[len(self._points) :], earlier_points=self._points)
 

@@ -225,7 +225,7 @@ def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
     text = earlier.text
     if pattern != earlier.key.pattern:
         _protocol, _, later_text = later.text.partition(" ")
-        text = abbreviate(f"{earlier.text}; {later_text}", _TEXT_CHARS)
+        text = abbreviate(f"{earlier.text} | {later_text}", _TEXT_CHARS)
     return main._replace(key=main.key._replace(pattern=pattern), text=text, first_send=earlier.first_send)
 
 

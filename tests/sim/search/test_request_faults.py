@@ -145,7 +145,10 @@ def test_requests_get_only_the_allowed_faults_and_none_on_the_links_of_an_exempt
 ) -> None:
     fates, summary = fates_of_the_claim(capsys, faults="all,-kill,-crash", exempt=["db"], longest_fault=7)
     assert fates == {"7 s late"}
-    assert "2 distinct requests: long pause 2 of 2, long pause in the wait 2 of 2\n" in summary
+    assert (
+        "2 distinct requests: long pause 2 of 2, long pause in the wait 2 of 2; no network fault toward db\n"
+        in summary
+    )
     assert "longest pause 7 s" in summary
 
 
