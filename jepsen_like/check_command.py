@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -19,7 +20,7 @@ from .checkers.verdict import EXIT_CODES, Limits, Status, Verdict, worst
 from .file_hints import file_hint
 from .history.compression import SUFFIXES, decompress
 from .history.edn import parse
-from .history.format import History, Operation, Scalar, Term
+from .history.format import History, NemesisEvent, Operation, Scalar, Term
 from .history.readers import FORMATS, INCOMPLETE, detect, read_history, scalar
 from .history.robustness import is_report, read_report
 from .history.timeline import describe_batch, describe_watch, draw
@@ -38,12 +39,20 @@ _JEPSEN_HISTORIES = ("history.edn", "history.txt", "jepsen.log")
 _MAELSTROM_FILES = ("node-logs", "net-journal")
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One line of ``tercet check --json``."""
 
     history: str
     verdict: Verdict
+    nemesis: tuple[NemesisEvent, ...] = ()  # as in ``_Checked``
     cpu_seconds: float
+
+
+class _Checked(NamedTuple):
+    """A verdict. If it is invalid, ``nemesis`` has the nemesis's operations until the end of its core."""
+
+    verdict: Verdict
+    nemesis: tuple[NemesisEvent, ...] = ()
 
 
 def _initial_values(
@@ -105,16 +114,17 @@ def check(
     try:
         for path, problem in (entry for argument in histories for entry in _files(argument)):
             started = time.process_time()
-            verdict = (
-                _unread(problem) if problem else _check_file(path, format_, model, initial, limits, core)
-            )
+            if problem:
+                verdict, nemesis = _Checked(_unread(problem))
+            else:
+                verdict, nemesis = _check_file(path, format_, model, initial, limits, core)
             found.append(verdict.verdict)
             spent = time.process_time() - started
             if as_json:
-                row = Row(history=str(path), verdict=verdict, cpu_seconds=round(spent, 6))
+                row = Row(history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(spent, 6))
                 click.echo(msgspec.json.encode(row).decode())
             else:
-                _print(path, verdict, spent, core)
+                _print(path, verdict, nemesis, spent, core)
     except BrokenPipeError:  # the reader has seen enough, as with `| head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit fails too
         found.append("unknown")
@@ -135,34 +145,46 @@ def _check_file(
     initial: tuple[Scalar, ...],
     limits: Limits,
     core: bool,
-) -> Verdict:
+) -> _Checked:
     """Return the verdict of one file or report. Every failure to read or check it is the verdict unknown."""
     try:
         if path.is_dir():
-            return _check_report(path, model, limits)
+            return _Checked(_check_report(path, model, limits))
         data = decompress(path.read_bytes())
         format_ = format_ or detect(data)
         history = read_history(data, format_, partial(validate_operation, model))
         if history.header.model == "counter" and model is None:
             if reason := _counter_doubt(history, path):
-                return _unread(f"{reason}; pass --model counter to check it as a linearizable counter")
+                advice = "pass --model counter to check it as a linearizable counter"
+                return _Checked(_unread(f"{reason}; {advice}"))
         verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core)
         guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
         if guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
             if reason := _doubt(history, model, limits):
-                return Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+                return _Checked(
+                    Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+                )
         incomplete = [one.error for one in history.operations if one.error.startswith(INCOMPLETE)]
         if incomplete and verdict.verdict == "valid":
             note = f"{incomplete[0]} ({len(incomplete)} in total); check that the file is complete"
-            return replace(verdict, reason=note)
-        return verdict
+            return _Checked(replace(verdict, reason=note))
+        return _Checked(verdict, _nemesis_until_violation(history, verdict))
     except OSError as error:
-        return _unread(error.strerror or str(error))
+        return _Checked(_unread(error.strerror or str(error)))
     except ValueError as error:
-        return _unread(f"{error}{file_hint(path)}")
+        return _Checked(_unread(f"{error}{file_hint(path)}"))
     except Exception as error:
         traceback.print_exc()
-        return Verdict(verdict="unknown", checker="checker", reason=f"the checker crashed: {error!r}")
+        reason = f"the checker crashed: {error!r}"
+        return _Checked(Verdict(verdict="unknown", checker="checker", reason=reason))
+
+
+def _nemesis_until_violation(history: History, verdict: Verdict) -> tuple[NemesisEvent, ...]:
+    """Return every operation of the nemesis until the core ends: a history does not say which faults last."""
+    if verdict.verdict != "invalid" or not verdict.core:
+        return ()
+    end = max(operation.returned or operation.invoke for operation in verdict.core)
+    return tuple(event for event in history.nemesis if event.time <= end)
 
 
 def _is_of_maelstrom(path: Path) -> bool:
@@ -269,7 +291,7 @@ def _plain(path: Path) -> Path:
     return path.with_suffix("") if path.suffix in SUFFIXES else path
 
 
-def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:
+def _print(path: Path, verdict: Verdict, nemesis: tuple[NemesisEvent, ...], spent: float, core: bool) -> None:
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
         return
@@ -283,8 +305,9 @@ def _print(path: Path, verdict: Verdict, spent: float, core: bool) -> None:
         click.echo(f"  {verdict.property}: {verdict.reason}" if verdict.property else f"  {verdict.reason}")
     if verdict.core and core:
         noun = "operation" if len(verdict.core) == 1 else "operations"
-        click.echo(f"  smallest failing core, {len(verdict.core)} {noun}:")
-        for line in draw(verdict.core):
+        faults = ", and what the nemesis did until then" if nemesis else ""
+        click.echo(f"  smallest failing core, {len(verdict.core)} {noun}{faults}:")
+        for line in draw(verdict.core, nemesis):
             click.echo(f"    {line}")
     if verdict.watch is not None and core:
         click.echo(f"  {describe_watch(verdict.watch)} delivered, among other responses:")

@@ -28,6 +28,7 @@ __all__ = [
     "Header",
     "History",
     "Kv",
+    "NemesisEvent",
     "Operation",
     "Outcome",
     "Request",
@@ -162,6 +163,9 @@ class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="t
     latest). ``range_end`` is as in etcd: "" for one key. ``keep`` is what a put leaves unchanged: "", value,
     lease or both.
 
+    A record with ``is_note`` is not a call: a workload has observed something, or has made a check. The note
+    "expire" states that its ``lease`` may expire at any time after ``invoke``.
+
     Example::
 
         def check_operations(calls: tuple[tercet.Operation, ...]) -> str | None:  # in a workload file
@@ -186,6 +190,7 @@ class Operation(_Record, frozen=True, omit_defaults=True, tag="op", tag_field="t
     member: str = ""  # the member that received the request
     error: str = ""  # why the outcome is not ok; if it is ok, an anomaly that the workload found
     description: str = ""  # the call and its response as text, if the other fields cannot hold them
+    is_note: bool = False
 
 
 class WatchEvent(_Record, frozen=True, omit_defaults=True):
@@ -257,12 +262,21 @@ class Header(_Record, frozen=True, omit_defaults=True, tag="history", tag_field=
     initial: Scalar = None
 
 
+class NemesisEvent(_Record, frozen=True):
+    """The nemesis starts or ends a fault, just before the client's event that has this ``time``."""
+
+    time: int
+    f: str
+    value: str = ""  # as in the file; "" for nil
+
+
 class History(msgspec.Struct, frozen=True):
-    """A complete recording."""
+    """A complete recording. Only one in Jepsen's formats has ``nemesis``, and no checker reads it."""
 
     operations: tuple[Operation, ...]
     watches: tuple[Watch, ...] = ()
     header: Header = Header()
+    nemesis: tuple[NemesisEvent, ...] = ()
 
     @property
     def compactions(self) -> list[tuple[int, int]]:

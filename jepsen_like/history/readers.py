@@ -3,7 +3,7 @@
 A reader never guesses: input that it does not understand raises ``ValueError`` with the line. Jepsen's
 formats follow Jepsen's rules. ``:fail`` means that the operation did not take place, so a failed cas says
 nothing about the register. ``:info``, or no completion, means that it may take effect at any later time.
-Operations of the nemesis are ignored. The position of an event in the file is its time.
+The position of an event among those of the clients is its time. Operations of the nemesis are only listed.
 
 Source: the docstrings of ``knossos.history``, ``jepsen.independent`` and ``jepsen.util/op->str``.
 """
@@ -12,14 +12,24 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from .cbor_seq import is_sequence
 from .edn import Form, Map, parse, to_text
-from .format import Header, History, Operation, Scalar, Term, Validator, Value, decode, decode_lines
+from .format import (
+    Header,
+    History,
+    NemesisEvent,
+    Operation,
+    Scalar,
+    Term,
+    Validator,
+    Value,
+    decode,
+    decode_lines,
+)
 
 __all__ = ["FORMATS", "INCOMPLETE", "detect", "read_history", "scalar"]
 
@@ -97,7 +107,7 @@ def read_history(data: bytes, format: str | None = None, validate: Validator | N
         text = _without_bom(data).decode(errors="replace").replace("\r\n", "\n")
         if found == "jepsen":
             return _read_log(text, validate)
-        return _history(_decodable(list(_edn_events(text)), text), validate)
+        return _read_edn(text, validate)
     raise ValueError(f"unknown format {found!r}: need one of {', '.join(FORMATS)}")
 
 
@@ -124,6 +134,7 @@ def _decodable(events: list[_Event], text: str) -> list[_Event]:
 def _read_log(text: str, validate: Validator | None) -> History:
     """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
     events: list[_Event] = []
+    nemesis: list[NemesisEvent] = []
     skipped: list[int] = []
     crashes: dict[int, int] = {}  # the line, by process
     in_error = False  # the last column of history.txt may continue in this line
@@ -133,6 +144,8 @@ def _read_log(text: str, validate: Validator | None) -> History:
         found = _LOG_EVENT.fullmatch(line)
         if found is not None and bool(found[1]) == has_logger and not _hides_event(found):
             events += _log_event(number, found, values)
+            if found[2] == _NEMESIS.text:
+                nemesis.append(_nemesis_event(len(events), found[4], found[5]))
             in_error = found[3] in (":fail", ":info")
         elif line.strip() and (not (has_logger or in_error) or _LOG_REMAINS.search(line)):
             raise ValueError(f"line {number}: cannot read the operation in {line.strip()[:200]!r}")
@@ -159,7 +172,7 @@ def _read_log(text: str, validate: Validator | None) -> History:
         read = lines[-1].split()[-1]  # no newline follows, so "1" may be the beginning of "12"
         if read.isdigit() and any(other != read for other in re.findall(rf"\b{read}\d*", " ".join(values))):
             raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
-    return history
+    return replace(history, nemesis=tuple(nemesis))
 
 
 def _has_logger(text: str) -> bool:
@@ -187,8 +200,16 @@ def _log_event(line: int, found: re.Match[str], values: dict[str, Form]) -> list
     return _client_event(line, process, type_, f, {":value": values[rest]})
 
 
-def _edn_events(text: str) -> Iterator[_Event]:
-    """Yield the client events of a series of maps, or of one vector or list of maps."""
+def _nemesis_event(time: int, f: str, value: str) -> NemesisEvent:
+    """Return an event from the EDN text of its ``:f`` and its ``:value``."""
+    value = " ".join(value.split())
+    return NemesisEvent(time, f.removeprefix(":"), "" if value == "nil" else value)
+
+
+def _read_edn(text: str, validate: Validator | None) -> History:
+    """Read a series of maps, or one vector or list of maps."""
+    events: list[_Event] = []
+    nemesis: list[NemesisEvent] = []
     forms = parse(text)
     if len(forms) == 1 and isinstance(forms[0], list):
         forms = forms[0]
@@ -203,7 +224,11 @@ def _edn_events(text: str) -> Iterator[_Event]:
             if last_index is not None and index <= last_index:
                 raise ValueError(f"line {line}: :index {index} follows {last_index}; need events in order")
             last_index = index
-        yield from _client_event(line, fields[":process"], fields[":type"], fields[":f"], fields)
+        events += _client_event(line, fields[":process"], fields[":type"], fields[":f"], fields)
+        if fields[":process"] == _NEMESIS:
+            nemesis.append(_nemesis_event(len(events), to_text(fields[":f"]), to_text(fields.get(":value"))))
+    history = _history(_decodable(events, text), validate)
+    return replace(history, nemesis=tuple(nemesis))
 
 
 def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[str, Form]) -> list[_Event]:

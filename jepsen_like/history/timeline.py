@@ -1,19 +1,20 @@
 """Draw a few operations as a text timeline: one line each, with a bar, the request and the response.
 
 Time is compressed to the order of events, so that a core from an hour of history still fits a terminal. A bar
-that ends in ``~`` is an indeterminate operation.
+that ends in ``~`` is an indeterminate operation, and ``*`` is an operation of the nemesis.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .format import Comparison, Kv, Operation, Request, Response, Txn, Watch, WatchBatch
+from .format import Comparison, Kv, NemesisEvent, Operation, Request, Response, Txn, Watch, WatchBatch
 
 __all__ = ["describe", "describe_batch", "describe_watch", "draw", "shown"]
 
 _LONGEST = 40  # longer strings are abbreviated
 _WIDTH = 40
+_NEMESIS_CHARS = 120  # of the value of a nemesis operation
 _EVENTS = 4  # of one watch response
 
 
@@ -35,7 +36,9 @@ def describe(operation: Operation) -> str:
     """Describe one operation, e.g. ``put k1 'v7' -> revision 9``."""
     if operation.description:
         return operation.description
-    parts = [operation.f]
+    if operation.f == "expire":
+        return f"lease {operation.lease} may expire from now on"
+    parts = ["note:", operation.f] if operation.is_note else [operation.f]
     if operation.key:
         parts.append(_key(operation.key, operation.range_end))
     if isinstance(operation.value, Txn):
@@ -119,22 +122,30 @@ def _kv(kv: Kv) -> str:
     return f"{_key(kv.key)}={shown(kv.value)} (mod {kv.mod_revision}, version {kv.version})"
 
 
-def draw(operations: Sequence[Operation]) -> list[str]:
-    """Return one line per operation, in invocation order, with bars in compressed time."""
+def draw(operations: Sequence[Operation], nemesis: Sequence[NemesisEvent] = ()) -> list[str]:
+    """Return one line per operation and event of the nemesis, in order, with bars in compressed time."""
     if not operations:
         return []
-    ordered = sorted(operations, key=lambda o: o.invoke)
-    times = sorted({o.invoke for o in ordered} | {o.returned for o in ordered if o.returned is not None})
-    step = max(1, min(4, _WIDTH // max(len(times), 1)))
-    column = {time: position * step for position, time in enumerate(times)}
+    times: set[float] = {operation.invoke for operation in operations}
+    times |= {operation.returned for operation in operations if operation.returned is not None}
+    # All earlier faults share one column, so that a long history does not widen the lines.
+    fault_times = [max(event.time, min(times)) - 0.5 for event in nemesis]
+    times.update(fault_times)
+    step = max(1, min(4, _WIDTH // len(times)))
+    column = {time: position * step for position, time in enumerate(sorted(times))}
     end = len(times) * step
-    width = max(len(str(o.process)) for o in ordered)
-    lines = []
-    for operation in ordered:
+
+    rows = []  # (column, process, bar, text)
+    for event, time in zip(nemesis, fault_times, strict=True):
+        value = event.value if len(event.value) <= _NEMESIS_CHARS else f"{event.value[:_NEMESIS_CHARS]} ..."
+        rows.append((column[time], "nemesis", "*", f"{event.f} {value}".rstrip()))
+    for operation in operations:
         start = column[operation.invoke]
         if operation.returned is None:
-            bar = " " * start + "|" + "-" * (end - start - 1) + "~"
+            bar = "|" + "-" * (end - start - 1) + "~"
         else:
-            bar = " " * start + "|" + "-" * (column[operation.returned] - start - 1) + "|"
-        lines.append(f"p{operation.process:<{width}} {bar:<{end + 1}} {describe(operation)}")
-    return lines
+            bar = "|" + "-" * (column[operation.returned] - start - 1) + "|"
+        rows.append((start, f"p{operation.process}", bar, describe(operation)))
+    rows.sort(key=lambda row: row[0])
+    width = max(len(process) for _, process, _, _ in rows)
+    return [f"{process:<{width}} {' ' * start + bar:<{end + 1}} {text}" for start, process, bar, text in rows]

@@ -334,6 +334,31 @@ def test_directory_is_valid_only_if_every_file_was_checked(tmp_path: Path) -> No
     assert exit_code(tmp_path) == 1
 
 
+@EVERY_LAYOUT
+def test_core_is_shown_with_every_earlier_operation_of_the_nemesis(layout: str, tmp_path: Path) -> None:
+    events = [
+        ':nemesis info kill "n3"',
+        *done("write", 1),
+        ":nemesis info isolate-primary nil",
+        *done("write", 2),
+        *done("read", 1, process=1),
+        ":nemesis info heal nil",
+    ]
+    file = tmp_path / "history"
+    file.write_text(written(events, layout))
+    output = CliRunner().invoke(check_command.check, [str(file)]).stdout
+    drawn = [line.split()[0] + " " + " ".join(line.split()[2:]) for line in output.splitlines()[-5:]]
+    assert drawn == [
+        'nemesis kill "n3"',
+        "p0 write 1",
+        "nemesis isolate-primary",
+        "p0 write 2",
+        "p1 read -> 1",
+    ]
+    row = json.loads(CliRunner().invoke(check_command.check, ["--json", str(file)]).stdout)
+    assert [event["f"] for event in row["nemesis"]] == ["kill", "isolate-primary"]
+
+
 def maelstrom_store(directory: Path, last_read: int) -> None:
     """Write the files of a ``lin-kv`` test, with Maelstrom's errors, partitions and results."""
     events = [
