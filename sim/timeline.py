@@ -152,6 +152,7 @@ class ProgramCallEvent(_Event, kw_only=True):
         outcome: The result or the error, or "" for a success without an interesting result.
         line: The line of the user's own code that caused the call, or None if there is none.
         library_line: The line of an installed package that made the call, or None if ``line`` made it.
+        is_read: It has certainly changed nothing, although it has not failed.
         count: How many equal calls in a row this event stands for; see ``fold_repeated_calls``.
     """
 
@@ -164,6 +165,7 @@ class ProgramCallEvent(_Event, kw_only=True):
     has_failed: bool = False
     line: SourceLine | None = None
     library_line: SourceLine | None = None
+    is_read: bool = False
     count: int = 1
 
     @property
@@ -448,18 +450,22 @@ def current_timeline() -> Timeline | None:
 
 
 def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
-    """Replace equal calls in a row by the first, with their count.
+    """Replace equal reads or failures in a row by the first, with their count. Changes are never folded.
 
-    A thread that polls for a lock or a file repeats a failing call, which is folded across other events too.
+    A thread that polls for a lock or a file repeats a failing call, which is folded across other events too,
+    but not across a crash of its host.
     """
     folded: list[TimelineEvent] = []
     last_calls: dict[tuple[str, str], ProgramCallEvent] = {}
     for event in events:
         if isinstance(event, RequestEvent):  # a repeated write is no polling; see ``request_events``
             last_calls.pop((event.host, event.thread), None)
+        elif isinstance(event, CrashEvent):
+            last_calls = {key: call for key, call in last_calls.items() if call.host != event.host}
         elif isinstance(event, ProgramCallEvent):
             last = last_calls.get((event.host, event.thread))
-            if last is not None and not last.is_start and (last.has_failed or last is folded[-1]):
+            is_poll = last is not None and (last.has_failed or (last.is_read and last is folded[-1]))
+            if last is not None and is_poll and not last.is_start:
                 is_equal = (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line)
                 if is_equal and not event.is_start:
                     last.count += 1

@@ -240,7 +240,9 @@ class CallLog:
         call = "read" if name in ("readall", "readinto") else name
         text = f"{call}({', '.join([subject, *shown])})"
         if call in _READING_CALLS or (name == "open" and shown in _READING_MODES):
-            return self._record(text, perform, describe, is_minor=True, file_name=self._name_of(args[0]))
+            file_name = self._name_of(args[0])
+            is_read = call != "close"  # which releases locks
+            return self._record(text, perform, describe, is_minor=True, file_name=file_name, is_read=is_read)
         is_about_two = name in ("rename", "replace", "link", "symlink")
         self._changed_names.update(filter(None, map(self._name_of, args[: 2 if is_about_two else 1])))
         return self._record(text, perform, describe)
@@ -325,7 +327,8 @@ class CallLog:
             return ", ".join(parts)
 
         last = self._calls[-1] if self._calls else None
-        result = self._record(f"SQL {call}", perform, describe)
+        is_query = name == "execute" and call.upper().startswith("SELECT")
+        result = self._record(f"SQL {call}", perform, describe, is_read=is_query)
         if connection is not subject and self._calls and self._calls[-1] is not last:
             self._queries[self._kernel.running_thread] = self._calls[-1].event
         return result
@@ -377,6 +380,7 @@ class CallLog:
         *,
         is_minor: bool = False,
         file_name: str = "",
+        is_read: bool = False,
     ) -> Any:
         """Return ``perform()``, and record it. A minor call takes a lock, or reads the file ``file_name``."""
         thread = self._kernel.running_thread
@@ -399,6 +403,7 @@ class CallLog:
             raise
         finally:
             self._busy.discard(thread)
+        event.is_read = is_read or (is_minor and result is False)  # such a call has not acquired its lock
         self._finish(start, describe(result), has_failed=False)
         return result
 

@@ -73,15 +73,23 @@ def _changes_state(request: Request) -> bool:
     return request.exchange.is_write and not request.exchange.is_empty
 
 
+def _may_change_state(request: Request) -> bool:
+    """Return False only if the request has certainly changed nothing."""
+    return _changes_state(request) or request.exchange.has_unknown_effect
+
+
 # -- polling --------------------------------------------------------------------------------------
 
 
 def _fold_polling(requests: list[Request], advice: dict[Request, str]) -> dict[Request, list[Request]]:
     """Return the requests that remain, each with its later repetitions.
 
-    A unit is a transaction, or a request outside of any. A unit that changes nothing is folded into an equal
-    one of the same process, unless the process has changed something in between, or its thread does so next.
+    A unit is a transaction, or a request outside of any. A unit that has certainly changed nothing is folded
+    into the process's previous one with the same requests, if their outcomes are equal too. It is not folded
+    if the process may have changed something in between, or if its thread does so next. A unit with a result
+    is not folded across another client's change of its server either, because the result may be stale.
     """
+    changes = _changes_by_server(requests)
     units: dict[object, list[Request]] = {}
     for request in requests:
         units.setdefault(request.transaction or request, []).append(request)
@@ -89,7 +97,7 @@ def _fold_polling(requests: list[Request], advice: dict[Request, str]) -> dict[R
     previous_by_thread: dict[tuple[str, str], Request] = {}
     for unit in units.values():
         thread = (unit[0].connection.client.host, unit[0].author.thread)
-        if thread in previous_by_thread and any(map(_changes_state, unit)):
+        if thread in previous_by_thread and any(map(_may_change_state, unit)):
             precedes_change.add(previous_by_thread[thread])
         previous_by_thread[thread] = unit[0]
 
@@ -101,16 +109,41 @@ def _fold_polling(requests: list[Request], advice: dict[Request, str]) -> dict[R
         original = originals.get(calls)
         is_plain = all(_is_uneventful(request) and request not in advice for request in unit)
         is_needed = unit[0] in precedes_change and not unit[0].exchange.is_empty
-        if is_plain and not is_needed and original is not None and _outcomes(original) == _outcomes(unit):
+        if is_plain and not is_needed and original is not None and _repeats(original, unit, changes):
             for first, repetition in zip(original, unit, strict=True):
                 remaining[first].append(repetition)
             continue
         remaining.update({request: [] for request in unit})
-        if any(map(_changes_state, unit)):
+        if any(map(_may_change_state, unit)):
             originals.clear()
         elif is_plain:
             originals[calls] = unit
+        else:  # the next unit must not be folded across this one, whose outcome may differ
+            originals.pop(calls, None)
     return remaining
+
+
+def _changes_by_server(requests: list[Request]) -> dict[str, list[Moment]]:
+    """Return the moments at which the state of each server may have changed, in order."""
+    changes: dict[str, list[Moment]] = {}
+    for request in requests:
+        if request.arrived is not None and (_may_change_state(request) or _takes_effect(request)):
+            moments = changes.setdefault(request.connection.server.host, [])
+            moments += (request.arrived, request.responded or request.arrived)
+    for moments in changes.values():
+        moments.sort()
+    return changes
+
+
+def _repeats(original: list[Request], unit: list[Request], changes: dict[str, list[Moment]]) -> bool:
+    """Return whether a unit has the outcomes of an earlier one, and no result that a change may concern."""
+    if _outcomes(original) != _outcomes(unit):
+        return False
+    if all(request.exchange.is_empty for request in unit):
+        return True
+    moments = changes.get(unit[0].connection.server.host, [])
+    end = unit[-1].responded or unit[-1].sent
+    return bisect_left(moments, original[0].sent) == bisect_left(moments, end)
 
 
 def _pattern(request: Request) -> object:
@@ -126,7 +159,7 @@ def _outcomes(unit: list[Request]) -> list[str]:
 
 def _is_uneventful(request: Request) -> bool:
     has_waited_for_lock = request.connection.protocol is Protocol.POSTGRESQL and _has_waited(request)
-    return request.received is not None and not has_waited_for_lock and not _changes_state(request)
+    return request.received is not None and not has_waited_for_lock and not _may_change_state(request)
 
 
 # -- events ---------------------------------------------------------------------------------------

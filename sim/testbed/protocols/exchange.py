@@ -36,6 +36,8 @@ class Exchange(msgspec.Struct, kw_only=True):
         is_empty: The request has found or changed nothing, like an idle poll.
         is_negative: Its result has only false, 0 or nil. A function that returns that may have had an effect.
         calls_function: It is a query that calls a function, which may change the server's state.
+        has_unknown_effect: It runs a function or a script, or is not understood. So it may have changed the
+            server's state, whatever its result is.
         is_control: It begins an SQL transaction, or concerns a savepoint.
         is_routine: A driver or a framework sends this for itself, as in a handshake or a heartbeat.
         can_wait: The server may delay the response on purpose: for a lock, or in a blocking command.
@@ -60,6 +62,7 @@ class Exchange(msgspec.Struct, kw_only=True):
     is_empty: bool = False
     is_negative: bool = False
     calls_function: bool = False
+    has_unknown_effect: bool = False
     is_control: bool = False
     is_routine: bool = False
     can_wait: bool = False

@@ -183,6 +183,7 @@ def _exchange(commands: list[_Value], reply: _Value | None) -> Exchange:
         call=abbreviate("; ".join(map(_describe_command, shown)), _CALL_CHARS),
         request=(commands[0].start, commands[-1].end),
         is_write=any(not _READ.fullmatch(command[0].upper()) for command in executed),
+        has_unknown_effect=any(map(_is_writing_script, executed)),
         is_routine=all(map(_is_routine, executed)),
         can_wait=_BLOCKING.fullmatch(arguments[0][0].upper()) is not None,
     )
@@ -254,6 +255,11 @@ def _expiries(command: list[bytes]) -> Iterator[float]:
         number = b"".join(command[position : position + 1])
         if number.isdigit() and len(number) <= _NUMBER_BYTES_MAX:
             yield int(number) * unit
+
+
+def _is_writing_script(command: list[bytes]) -> bool:
+    name = command[0].upper()
+    return bool(_SCRIPT.fullmatch(name)) and not _READ.fullmatch(name)
 
 
 def _is_empty(command: list[bytes], result: Any) -> bool:

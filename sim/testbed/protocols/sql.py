@@ -52,6 +52,17 @@ _ROUTINE: Final = re.compile(
 _FUNCTION_CALL: Final = re.compile(
     r"^SELECT (?:[\w*, ]+ FROM )?(?!(?:COUNT|SUM|MIN|MAX|AVG|EXISTS|NOW|COALESCE|CAST|EXTRACT)\()[\w.]+\("
 )
+#: The statements whose response shows whether they have changed anything, unless they call a function.
+_PLAIN_STATEMENT: Final = re.compile(r"\(*(SELECT|WITH|VALUES|TABLE|SHOW|INSERT|UPDATE|DELETE)\b")
+#: A name before a parenthesis, anywhere in a statement, other than that of a table or a type.
+_CALLED_NAME: Final = re.compile(r'(?<!INTO )(?<!::)(?<![\w."])"?([\w.]+)"? ?\(')
+#: The keywords that precede a parenthesis, and common functions without effects.
+_HARMLESS_NAME: Final = re.compile(
+    r"SELECT|FROM|JOIN|LATERAL|WHERE|AND|OR|NOT|IN|AS|ON|USING|BY|HAVING|OVER|FILTER|WHEN|THEN|ELSE|SET"
+    r"|VALUES|CONFLICT|RETURNING|UNION|ALL|ANY|ARRAY|ROW|DISTINCT|EXISTS|MATERIALIZED|LIMIT|BETWEEN"
+    r"|COUNT|SUM|MIN|MAX|AVG|CAST|COALESCE|NULLIF|GREATEST|LEAST|LOWER|UPPER|LENGTH|UNNEST"
+    r"|NOW|CLOCK_TIMESTAMP|STATEMENT_TIMESTAMP|EXTRACT|MAKE_INTERVAL|TO_TIMESTAMP"
+)
 _VALUE: Final = re.compile(rf"{_LITERAL}|\$\d+|\b(?:\d+(?:\.\d+)?|NULL|true|false)\b")
 #: The lists whose length depends on the values, as after IN and VALUES.
 _VALUE_LIST: Final = re.compile(r"\?(?:::\w+)?(?:, ?\?(?:::\w+)?)++")
@@ -97,12 +108,19 @@ def describe_statement(sql: str, parameters: list[str]) -> Exchange:
         is_write=is_write,
         is_empty=is_control or ends_transaction,
         calls_function=calls_function,
+        has_unknown_effect=not (is_control or ends_transaction or _is_plain(words)),
         is_control=is_control,
         is_routine=is_routine,
         can_wait=not is_control,
         ends_transaction=ends_transaction,
         locks=frozenset(table.lower() for table in locks),
     )
+
+
+def _is_plain(words: str) -> bool:
+    """Return whether a statement only reads or writes rows. Any doubt gives False."""
+    names = _CALLED_NAME.findall(words)
+    return _PLAIN_STATEMENT.match(words) is not None and all(map(_HARMLESS_NAME.fullmatch, names))
 
 
 def _without_values(sql: str) -> str:

@@ -155,6 +155,15 @@ def test_polling_is_folded_into_one_line() -> None:
     assert calls(run(poll)) == ["poll: stat('ready') -> ENOENT (No such file or directory), 50 times"]
 
 
+def test_equal_writes_are_not_folded() -> None:
+    def append() -> None:
+        descriptor = os.open("log", os.O_WRONLY | os.O_CREAT)
+        for _ in range(3):
+            os.write(descriptor, b"x")
+
+    assert sum("write(" in call for call in calls(run(append))) == 3
+
+
 def test_busy_thread_does_not_displace_the_calls_around_a_stall() -> None:
     def call(thread: str) -> ProgramCallEvent:
         return ProgramCallEvent(at=0, began=0, thread=thread, call="read")

@@ -90,6 +90,37 @@ def test_statements_show_their_transactions_and_whose_lock_they_waited_for() -> 
     ]
 
 
+def test_query_that_calls_a_function_is_never_folded() -> None:
+    """The later unlocks were once folded into the first, so that two clients seemed to hold the lock."""
+    turn = ("SELECT pg_advisory_lock(1)", "SELECT pg_advisory_unlock(1)")
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("worker").start(sql, *turn * 3).wait()
+
+    events = run("postgresql", test)
+    assert [event.call.removeprefix("SQL ") for event in events] == [*turn * 3]
+
+
+def test_script_is_never_folded_and_a_result_not_across_a_change() -> None:
+    script = "EVAL redis.call('INCR','n');return{} 0"
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        def read_twice() -> None:
+            redis("STRLEN flag", "STRLEN flag")
+            time.sleep(2)
+            redis("STRLEN flag")
+
+        await world.host("writer").start(redis, script, script, "SET flag a").wait()
+        reader = world.host("reader").start(read_twice)
+        await trio.sleep(1)
+        await world.host("writer").start(redis, "SET flag b").wait()
+        await reader.wait()
+
+    events = run("redis", test)
+    commands = [(event.call.split()[1], event.count) for event in events]
+    assert commands == [("EVAL", 1), ("EVAL", 1), ("SET", 1), ("STRLEN", 2), ("SET", 1), ("STRLEN", 1)]
+
+
 def test_commit_whose_response_is_lost_is_marked_as_executed() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("web", sql, _TABLE, "BEGIN", _DEPOSIT, 2, "COMMIT")
