@@ -20,20 +20,22 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from .errors import Corruption, Rejected
+from .errors import Rejected
 from .raft.initial_state import restart
 from .raft.state import Config, RaftState, state_digest
 from .raft.step import step
 from .raft.types import Effects, Entry, Event, HardState, Message, SnapshotMeta
 
 __all__ = [
-    "FORMAT_VERSION",
+    "FORMAT_VERSION", "RAISED",
     "BadTrace", "Component", "Conditions", "Header", "Mismatch", "Note", "Record", "Replay", "Start", "Step",
     "Trace", "TraceEncoder", "Verification", "mark_down", "merge", "read_trace", "start_of", "verify",
     "write_trace",
 ]  # fmt: skip
 
 FORMAT_VERSION = 2
+#: The effects with which a driver records a step that has raised an exception. Compare it by identity.
+RAISED = Effects()
 _MAGIC = b"TERCETTR"
 _LENGTH = struct.Struct("<I")
 
@@ -185,7 +187,10 @@ class TraceEncoder:
             self._sequences[node] = 0
             return self.encode(start_of(state, time_ns))
         self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
-        return self.encode(Step(node, sequence, time_ns, event, effects, state_digest(state)))
+        frames = self.encode(Step(node, sequence, time_ns, event, effects, state_digest(state)))
+        if effects is RAISED:
+            frames += self.encode(Note(node, time_ns, "other", "this step raises an exception"))
+        return frames
 
     def encode(self, record: Record) -> bytes:
         """Encode a complete record, such as a note."""
@@ -392,7 +397,7 @@ class Replay:
             return "order", f"step {self._sequences[record.node]} is missing"
         try:
             after, effects = step(state, record.event)
-        except (Corruption, AssertionError, KeyError) as problem:
+        except Exception as problem:  # a trace includes the step that stopped its member, with any error
             return "error", f"the core rejects the event: {type(problem).__name__}: {problem}"
         if effects != record.effects:
             return "effects", _difference(effects, record.effects)

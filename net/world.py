@@ -615,7 +615,10 @@ class Probe(Protocol):
 
     @property
     def step(self) -> Callable[[object, object, object], None] | None:
-        """When set: called as ``step(event, effects, state_after)`` for every step of the core (traces)."""
+        """When set: called as ``step(event, effects, state_after)`` for every step of the core (traces).
+
+        For a step that raises, ``effects`` is ``core.trace.RAISED``, and the state is the one before it.
+        """
 
 
 class LogFile(Protocol):

@@ -113,6 +113,7 @@
 "{0} installs snapshots again": "{0} 继续安装快照"
 "state machines reject the change in entry {0}": "状态机拒绝条目 {0} 中的变更"
 "nothing changes": "没有变化"
+"this step raises an exception": "这一步抛出了异常"
 "a new cluster starts": "新的集群启动"
 "the branch starts": "分支开始"
 "safety is not checked, because the recorded steps fail a check: {0}": "已记录的步骤未通过检查，因此不再检查安全性：{0}"

@@ -55,6 +55,7 @@ from tercet.core.raft.types import (
     decode_conf_change,
 )
 from tercet.core.rpc_errors import RpcError
+from tercet.core.trace import RAISED
 
 from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
@@ -645,10 +646,15 @@ class Node:
 
     def _step(self, event: Event) -> None:
         before = self._state
-        transition = raft.step(before, event)
+        record = self._world.probe.step
+        try:
+            transition = raft.step(before, event)
+        except Exception:
+            if record is not None:  # or the trace would show the message that stops this member as lost
+                record(event, RAISED, before)
+            raise
         self._state = transition.state
         effects = transition.effects
-        record = self._world.probe.step
         if record is not None:
             record(event, effects, transition.state)
         raft.check_transition(before, transition.state)  # before any effect leaves this member
