@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final
 
-from tercet.jepsen_like.campaign.store import StoredLogLine
+from msgspec.structs import replace
+
+from tercet.jepsen_like.campaign.store import StoredLogLine, counted
 
 from .chart import Window, shortened
 from .timeline import Steps
@@ -21,26 +23,50 @@ _BEFORE_SECONDS: Final = 1.0  # also show lines shortly before the window, which
 def log_table(lines: Sequence[StoredLogLine], window: Window, steps: Steps | None) -> str:
     """Render the lines in ``window`` and the second before it. Return "" if there are none.
 
-    Repeated messages of a member share one row. If there are too many rows, levels other than info take
-    priority, then the most recent rows.
+    A line shares a row only with equal lines of its member that directly follow it. If there are too many
+    rows, the others are in a second table that the reader can open.
     """
     begin = max(0.0, window.begin - _BEFORE_SECONDS)
-    groups: dict[tuple[str, str], list[StoredLogLine]] = {}
-    for line in lines:
-        if begin <= line.seconds <= window.end:
-            groups.setdefault((line.member, line.message), []).append(line)
+    groups = _repetitions(line for line in lines if begin <= line.seconds <= window.end)
     if not groups:
         return ""
-    ranked = sorted(groups.values(), key=lambda group: (group[0].level != "info", group[0].seconds))
-    rows = "".join(_row(group, steps) for group in sorted(ranked[-_MAX_ROWS:]))
-    return (
-        f'<h2>Member logs</h2><p class="quiet">From {begin:.3f} to {window.end:.3f} s</p><table '
-        f'class="logs">{rows}</table>'
-    )
+    # One message that a member logs with ever new details must not displace all others.
+    latest = {(group[0].member, group[0].message): group for group in groups}
+
+    def importance(group: list[StoredLogLine]) -> tuple[bool, bool, float]:
+        first = group[0]
+        return latest[first.member, first.message] is group, first.level != "info", first.seconds
+
+    ranked = sorted(groups, key=importance)
+    html = f'<h2>Member logs</h2><p class="quiet">From {begin:.3f} to {window.end:.3f} s</p>'
+    html += _table(ranked[-_MAX_ROWS:], steps)
+    if others := ranked[:-_MAX_ROWS]:
+        summary = counted(sum(map(len, others)), "other line")
+        html += f"<details><summary>{summary}</summary>{_table(others, steps)}</details>"
+    return html
+
+
+def _repetitions(lines: Iterable[StoredLogLine]) -> list[list[StoredLogLine]]:
+    """Group the lines that a member has logged in a row, and that differ only in their times."""
+    groups: list[list[StoredLogLine]] = []
+    last_groups: dict[str, list[StoredLogLine]] = {}  # by member
+    for line in lines:
+        group = last_groups.get(line.member)
+        if group is None or replace(group[0], seconds=line.seconds) != line:
+            group = []
+            groups.append(group)
+            last_groups[line.member] = group
+        group.append(line)
+    return groups
+
+
+def _table(groups: Iterable[list[StoredLogLine]], steps: Steps | None) -> str:
+    rows = "".join(_row(group, steps) for group in sorted(groups))
+    return f'<table class="logs">{rows}</table>'
 
 
 def _row(group: Sequence[StoredLogLine], steps: Steps | None) -> str:
-    """Render the first line of a group of repeated messages, with the number of repeats."""
+    """Render the first line of a group of equal lines, with the number of repeats."""
     first = group[0]
     step_attribute = "" if steps is None else f' data-step="{steps.at_seconds(first.seconds)}"'
     repeats = f" <b>and {len(group) - 1} more</b>" if len(group) > 1 else ""

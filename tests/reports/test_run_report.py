@@ -109,6 +109,15 @@ def test_log_table_collapses_repeated_messages() -> None:
     assert table.count("it is late <b>and 3 more</b>") == table.count("it is late") == 2
 
 
+def test_log_table_has_every_line_that_differs_from_the_previous_one() -> None:
+    lines = [StoredLogLine(0.0, "n1", "info", "compacted", "revision=7")]
+    lines += [StoredLogLine(at / 100, "n1", "warn", "slow", f"took={at % 2}ms") for at in range(1, 41)]
+    visible, _, folded = log_table(lines, Window(0.0, 1.0), None).partition("<details>")
+    assert "revision=7" in visible
+    assert (visible + folded).count("took=") == 40
+    assert "17 other lines" in folded
+
+
 @pytest.mark.costly
 def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
     facts = dict(view_of(read_trace(load_run(run).trace)).facts)
