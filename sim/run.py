@@ -97,6 +97,9 @@ class ClientContext(Protocol):
     def should_retry(self) -> bool:
         """Return whether the client should retry a call whose outcome is indeterminate."""
 
+    def report_fault(self, description: str) -> None:
+        """Add a fault that the client's own proxy has just injected to the faults of the run."""
+
     def now(self) -> int:
         """Return the run's true time in ns, for the history. The members' clocks may differ from it."""
 
@@ -116,13 +119,14 @@ class _SimClientContext:
 
     timeout_factor = 1.0
 
-    def __init__(self, sim: SimWorld, cluster: Cluster, number: int, count: int) -> None:
+    def __init__(self, simulation: Simulation, number: int, count: int) -> None:
         self.number = number
         self.count = count
         self.host = client_names(count)[number % count]
         self.stop = trio.Event()
-        self._sim = sim
-        self._cluster = cluster
+        self._simulation = simulation
+        self._sim = simulation.sim
+        self._cluster = simulation.cluster
 
     @property
     def world(self) -> World:
@@ -134,7 +138,7 @@ class _SimClientContext:
 
     def next_incarnation(self) -> _SimClientContext:
         """Return the context for the client's next incarnation."""
-        found = _SimClientContext(self._sim, self._cluster, self.number + self.count, self.count)
+        found = _SimClientContext(self._simulation, self.number + self.count, self.count)
         found.stop = self.stop
         return found
 
@@ -149,6 +153,9 @@ class _SimClientContext:
         if self._sim.clients_retry:
             self._sim.host(self.host).count("tried again")
         return self._sim.clients_retry
+
+    def report_fault(self, description: str) -> None:
+        self._simulation.nemesis.add_proxy_fault(self.host, description)
 
     def now(self) -> int:
         return self._sim.engine.now
@@ -355,7 +362,7 @@ class _Run:
         self.plan = plan
         self.seconds = seconds
         self._checks_health = checks_health
-        self._contexts = [_SimClientContext(self.sim, self.cluster, n, clients) for n in range(clients)]
+        self._contexts = [_SimClientContext(simulation, n, clients) for n in range(clients)]
         # when the last fsync started before healing completes; a slow disk lasts until then
         self._disks_done = 0.0
         self._has_stalled = False  # the watchdog repeats its report until the run ends

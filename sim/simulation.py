@@ -207,7 +207,8 @@ class Simulation:
 
     def destructive_faults(self) -> list[str]:
         """Return the kinds of fault that have fired on a member and may have destroyed acknowledged data."""
-        destructive = [kind for kind in self.nemesis.fired if Trait.DESTRUCTIVE in KINDS[kind].traits]
+        scheduled = self.nemesis.fired.keys() & KINDS.keys()
+        destructive = [kind for kind in scheduled if Trait.DESTRUCTIVE in KINDS[kind].traits]
         members = {*self.cluster.names, *self.cluster.nodes}
         return [
             event.fault

@@ -39,7 +39,8 @@ _WATCH_RESPONSES: Final = 4
 _MEMBER_EVENTS_MAX: Final = 12
 #: A shorter operation only marks an event.
 INSTANT_NS: Final = 1000
-_BOOKKEEPING: Final = (".checked", ".wrong")  # records of a feature workload that are not calls
+#: The notes that record a check. The violation has their content.
+_CHECKS: Final = (".checked", ".wrong", "check_operations")
 
 
 class FailureTimeline(msgspec.Struct, frozen=True):
@@ -93,7 +94,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         """
         core = self.verdict.core
         violations = self.found
-        calls = [one for one in self.history.operations if not one.f.endswith(_BOOKKEEPING)]
+        calls = self._reportable()
         named = {one.invoke for one in core}
         before = [one for one in calls if not violations or one.invoke <= self._time_of(violations[0])]
         is_long = len(before) > _OPERATIONS_MAX
@@ -105,15 +106,29 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         chosen = [one for one in calls if one.invoke in shown or not violations]
         return sorted(chosen, key=lambda one: one.invoke)
 
+    def _reportable(self) -> list[Operation]:
+        """Return the calls and the observations. A possible expiry counts only if the checker names it."""
+        return [
+            operation
+            for operation in self.history.operations
+            if not (operation.is_note and operation.f.endswith(_CHECKS))
+            and (operation.f != "expire" or operation in self.verdict.core)
+        ]
+
     def watch_responses(self) -> list[WatchBatch]:
-        """Return the last responses of the invalid watch, if any, up to the one that makes it invalid."""
+        """Return the last responses of the verdict's watch, if any, up to the one with the violation."""
         watch, end = self.verdict.watch, self.verdict.time
         batches = () if watch is None else watch.batches
         return [one for one in batches if not end or one.time <= end][-_WATCH_RESPONSES:]
 
-    def call_event(self, operation: Operation) -> CallEvent:
-        """Return the event of an operation, with its member if known, its arguments and its result."""
+    def event_of(self, operation: Operation) -> CallEvent | NoteEvent:
+        """Return the event of a note, or of a call with its member if known, its arguments and its result."""
         call = describe(operation)
+        at = self._seconds(operation.invoke)
+        host = self.client(operation.process)
+        is_suspect = any(operation.invoke == named.invoke for named in self.verdict.core)
+        if operation.is_note:
+            return NoteEvent(at=at, host=host, text=call, is_suspect=is_suspect)
         if operation.error and operation.outcome != "ok":
             call += f" ({operation.error})"
         if operation.description:
@@ -124,11 +139,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         if end is not None and end - operation.invoke < INSTANT_NS:
             end = operation.invoke
         return CallEvent(
-            at=self._seconds(operation.invoke),
+            at=at,
             end=None if end is None else self._seconds(end),
-            host=self.client(operation.process),
+            host=host,
             call=call,
-            is_suspect=any(operation.invoke == named.invoke for named in self.verdict.core),
+            is_suspect=is_suspect,
         )
 
     def lines(self, result: Result) -> list[str]:
@@ -139,23 +154,24 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         recorded = sorted((event for event in recorded if event.at <= end), key=_start)
         faults = [event for event in recorded if event.kind in ("fault", "heal")]
         of_members = [event for event in recorded if event.kind in ("member", "error")]
-        calls = [self.call_event(operation) for operation in self.operations()]
+        calls = [self.event_of(operation) for operation in self.operations()]
         events = [*faults, *of_members[-_MEMBER_EVENTS_MAX:], *calls, *self._watch_events(), *violations]
         heading = "Timeline, in seconds"
-        total = sum(not operation.f.endswith(_BOOKKEEPING) for operation in self.history.operations)
-        if len(calls) < total:
-            heading += f", with {len(calls)} of {total} operations"
+        shown = sum(isinstance(event, CallEvent) for event in calls)
+        total = sum(not operation.is_note for operation in self.history.operations)
+        if shown < total:
+            heading += f", with {shown} of {total} operations"
         return format_timeline(sorted(events, key=_start), heading, len(events))
 
     def annotate(self, trace: bytes, verdict: str) -> bytes:
         """Return a trace with a note for each operation when it ends, and one for the first violation."""
         decoded = read_trace(trace)
         notes = []
-        for operation in self.history.operations:
-            if not operation.f.endswith(_BOOKKEEPING):
-                event = self.call_event(operation)
-                text = shorten(f"{event.host}: {event.label}")
-                notes.append(Note(0, operation.returned or operation.invoke, "client", text))
+        for operation in self._reportable():
+            event = self.event_of(operation)
+            label = event.label if isinstance(event, CallEvent) else event.text
+            text = shorten(f"{event.host}: {label}")
+            notes.append(Note(0, operation.returned or operation.invoke, "client", text))
         end = max((record.time_ns for record in decoded.records), default=0)
         notes.append(Note(0, self._time_of(self.found[0]) if self.found else end, "verdict", verdict))
         records = sorted((*decoded.records, *notes), key=lambda record: record.time_ns)

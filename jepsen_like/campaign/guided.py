@@ -22,6 +22,7 @@ import msgspec
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import AT_POINTS, Fault, generate_schedule
+from tercet.sim.faults.nemesis import PROXY_FAULT
 
 from ..workloads.registry import faults_for
 from .plan import Plan, RunResult, without_impossible_faults
@@ -73,7 +74,8 @@ class GuidedSearch:
     def _learn(self, outcome: RunResult) -> None:
         if outcome.plan.lasting:  # its bounds do not allow for further faults
             return
-        for name in (*outcome.points, *outcome.faults_fired):
+        scheduled = [kind for kind in outcome.faults_fired if kind != PROXY_FAULT]
+        for name in (*outcome.points, *scheduled):
             self._runs[name] = self._runs.get(name, 0) + 1
             self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome)
 

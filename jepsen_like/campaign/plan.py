@@ -307,7 +307,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         faults_fired=result.faults_fired,
         points=result.points,
         operations=result.operations,
-        unknown_operations=sum(1 for o in history.operations if o.outcome == "info"),
+        unknown_operations=sum(1 for o in history.operations if o.outcome == "info" and not o.is_note),
         violations=violations,
         plan=plan,
     )

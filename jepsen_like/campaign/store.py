@@ -28,6 +28,7 @@ from types import MappingProxyType
 import msgspec
 
 from tercet.sim.faults.catalog import describe_schedule
+from tercet.sim.faults.nemesis import PROXY_FAULT
 from tercet.sim.timeline import TimelineEvent
 from tercet.sim.world.host import LogLine
 
@@ -129,6 +130,8 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
     if conditions is not None:
         lines.append(f"lasting   {plan.lasting}, with its own timers and knobs")
         lines += (f"  {line}" for line in describe_schedule(conditions.faults))
+    if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):
+        lines.append(f"proxies   {counted(proxy_faults, 'fault')}, injected by the workloads themselves")
     unfired = sorted({fault.kind for fault in plan.all_faults} - outcome.faults_fired.keys())
     if outcome.verdict == "valid" and unfired:
         lines.append(f"not fired {', '.join(unfired)}")

@@ -22,6 +22,7 @@ from operator import attrgetter
 
 import msgspec
 
+from ..history.etcd_model import LEASE_ENDINGS
 from ..history.format import History, Operation, Response, Watch
 from .etcd_evidence import NON_KV_OPERATIONS, Contradiction, Evidence, collect, revision_of
 from .etcd_replay import replay
@@ -31,7 +32,7 @@ __all__ = ["EtcdCheck", "check_etcd", "examine"]
 
 #: Step limit for the search that ignores what watches omit, which has little evidence to prune with.
 _UNGUIDED_STEPS = 100_000
-_UNPLACED = NON_KV_OPERATIONS | {"revoke"}
+_UNPLACED = NON_KV_OPERATIONS | LEASE_ENDINGS
 _by_invoke = attrgetter("invoke")
 _by_return = attrgetter("returned")
 
@@ -52,7 +53,7 @@ class EtcdCheck(msgspec.Struct, frozen=True):
 
 
 def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
-    """Check a history of put, get, delete, txn and revoke.
+    """Check a history of put, get, delete, txn, revoke and expire.
 
     Raises:
         ValueError: An operation is not an etcd operation, or completed without a revision.

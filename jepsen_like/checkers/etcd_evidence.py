@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..history.etcd_model import Effects
+from ..history.etcd_model import LEASE_ENDINGS, Effects
 from ..history.etcd_ranges import Version, in_range
 from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch, WatchBatch
 
@@ -33,7 +33,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-_KINDS = frozenset({"put", "get", "delete", "txn", "revoke"})
+_KINDS = frozenset({"put", "get", "delete", "txn", *LEASE_ENDINGS})
 _TARGETS = ("value", "version", "create", "mod")
 #: Operations that do not affect keys. Other checkers handle them.
 NON_KV_OPERATIONS = frozenset({"grant", "keepalive", "compact", "hash"})
@@ -133,7 +133,7 @@ def validate_etcd(operation: Operation) -> None:
         return
     if operation.f not in _KINDS:
         raise ValueError(f"an etcd store has no operation {operation.f!r}")
-    if operation.f == "revoke":
+    if operation.f in LEASE_ENDINGS:
         return
     if operation.outcome == "ok":
         revision_of(operation)
@@ -231,7 +231,7 @@ def collect(history: History) -> Evidence | Contradiction:
             if operation.outcome == "info" and operation.f != "get":
                 facts.unknown.append(operation)
             continue
-        if operation.f == "revoke":  # only the replay knows whether the lease had keys
+        if operation.f in LEASE_ENDINGS:  # only the replay knows whether the lease had keys
             facts.unknown.append(operation)
             continue
         revision = revision_of(operation)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
-from ..history.etcd_model import Effects, execute, request_of
+from ..history.etcd_model import LEASE_ENDINGS, Effects, execute, request_of
 from ..history.etcd_ranges import Store, Version, in_range
 from ..history.format import Header, Operation, Request
 from .etcd_evidence import Evidence
@@ -52,7 +52,7 @@ class WriteCandidates:
                     self.reserved[key, value] = self.reserved.get((key, value), 0) + 1
 
     def _classify(self, number: int, operation: Operation) -> None:
-        if operation.f == "revoke":
+        if operation.f in LEASE_ENDINGS:
             self.revokes.setdefault(operation.lease, []).append(number)
             return
         for key, value in _puts(request_of(operation)):
@@ -223,7 +223,8 @@ def _puts(request: Request) -> Iterator[tuple[str, str]]:
 def _value_sensitive_ranges(facts: Evidence) -> frozenset[tuple[str, str]]:
     """Return the ranges whose values are compared or kept, so that a later revision reveals them."""
     reads = (operation for part in facts.reads.values() for operation in part)
-    requests = [request_of(o) for o in (*facts.unknown, *facts.written.values(), *reads) if o.f != "revoke"]
+    operations = (*facts.unknown, *facts.written.values(), *reads)
+    requests = [request_of(operation) for operation in operations if operation.f not in LEASE_ENDINGS]
     spans: set[tuple[str, str]] = set()
     while requests:
         request = requests.pop()

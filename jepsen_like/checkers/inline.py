@@ -16,7 +16,7 @@ def is_feature_operation(operation: Operation) -> bool:
 def check_features(history: History) -> Verdict:
     """Return invalid with the first anomaly, or unknown if a feature workload checked nothing.
 
-    The core has the calls that the anomaly names by their invocation times, or else the client's last call.
+    The core has the calls that the anomaly names by their invocation times, if any, and then the anomaly.
     """
     operations = sorted(
         filter(is_feature_operation, history.operations), key=lambda operation: operation.invoke
@@ -26,13 +26,8 @@ def check_features(history: History) -> Verdict:
     for position, operation in enumerate(operations):
         kind = operation.f.partition(".")[0]
         if operation.outcome == "ok" and operation.error:
-            last = [
-                one
-                for one in operations[:position]
-                if (one.process, one.f.partition(".")[0]) == (operation.process, kind)
-            ]
             named = operation.value if isinstance(operation.value, tuple) else ()
-            core = [one for one in operations if one.invoke in named] or last[-1:]
+            core = [call for call in operations if call.invoke in named]
             return Verdict(
                 verdict="invalid", checker=kind, reason=operation.error, core=(*core, operation),
                 property=operation.key,

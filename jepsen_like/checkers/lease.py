@@ -13,6 +13,8 @@ Source: etcd's lease documentation; Jepsen's analysis of etcd 3.4.3 for what lea
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from ..history.format import Header, History, Operation
@@ -43,19 +45,14 @@ def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
     """
     leases = _leases(history)
     total = len(leases)
-    for name, violation in (
-        ("no early expiry", _early_expiry(history, leases, history.header.fast_clocks)),
-        ("timely expiry", _late_expiry(history, leases, bound_seconds)),
-    ):
-        if violation is not None:
-            reason, core = violation
-            return Verdict(
-                verdict="invalid", checker="lease", property=name, reason=reason, core=core, total=total
-            )
+    violations = [
+        *_early_expiries(history, leases, history.header.fast_clocks),
+        *_late_expiries(history, leases, bound_seconds),
+    ]
+    if violations:
+        first = min(violations, key=lambda verdict: verdict.time)
+        return msgspec.structs.replace(first, total=total)
     return Verdict(verdict="valid", checker="lease", checked=total, total=total)
-
-
-_Violation = tuple[str, tuple[Operation, ...]]
 
 
 def _leases(history: History) -> dict[int, _Lease]:
@@ -75,19 +72,13 @@ def _leases(history: History) -> dict[int, _Lease]:
                 lease.renewals.append(operation)
             if operation.outcome != "fail":
                 lease.attempts.append(operation)
-        elif operation.f == "revoke" and _is_explicit(operation) and lease.revoked is None:
+        elif operation.f == "revoke" and lease.revoked is None:
             lease.revoked = operation.invoke
     return found
 
 
-def _is_explicit(operation: Operation) -> bool:
-    """Return whether a client sent this revoke. A possible expiry is recorded as a revoke without an
-    error.
-    """
-    return operation.outcome == "ok" or bool(operation.error)
-
-
-def _early_expiry(history: History, leases: dict[int, _Lease], slack: float) -> _Violation | None:
+def _early_expiries(history: History, leases: dict[int, _Lease], slack: float) -> Iterator[Verdict]:
+    """Yield a verdict for each deletion that a watch has delivered too early, at the time of the delivery."""
     by_key = {lease.key: lease for lease in leases.values() if lease.key}
     for watch in history.watches:
         for batch in watch.batches:
@@ -102,12 +93,17 @@ def _early_expiry(history: History, leases: dict[int, _Lease], slack: float) -> 
                     expires_at = renewal.invoke + int(lease.ttl * _SECOND * (1 - slack))
                     if renewal.returned < batch.time < expires_at:
                         early = (expires_at - batch.time) / _SECOND
-                        return (
-                            f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
+                        deletion = msgspec.structs.replace(batch, events=(event,))
+                        yield Verdict(
+                            verdict="invalid",
+                            checker="lease",
+                            property="no early expiry",
+                            reason=f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
                             f"{lease.ttl} s could expire",
-                            (lease.grant, renewal),
+                            core=(lease.grant,) if renewal is lease.grant else (lease.grant, renewal),
+                            watch=msgspec.structs.replace(watch, batches=(deletion,)),
+                            time=batch.time,
                         )
-    return None
 
 
 def _expiry_deadline(header: Header, last: int, wait: int) -> int:
@@ -126,10 +122,11 @@ def _expiry_deadline(header: Header, last: int, wait: int) -> int:
     return begin + cost + left
 
 
-def _late_expiry(history: History, leases: dict[int, _Lease], bound_seconds: float) -> _Violation | None:
+def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: float) -> Iterator[Verdict]:
+    """Yield a verdict for each key that a read has returned too late, at the time of the response."""
     healed = history.header.healed
     if not healed:
-        return None
+        return
     for read in history.operations:
         if read.f != "get" or read.outcome != "ok" or read.serializable or read.at:
             continue
@@ -145,9 +142,13 @@ def _late_expiry(history: History, leases: dict[int, _Lease], bound_seconds: flo
             )
             if read.invoke > end:
                 late = (read.invoke - end) / _SECOND
-                return (
-                    f"the key {kv.key!r} still existed {late:.3f} s after its lease of {lease.ttl} s and "
-                    f"the bound of {bound_seconds:g} s had passed",
-                    (lease.grant, lease.attempts[-1], read),
+                last_renewal = lease.attempts[1:][-1:]  # the first attempt is the grant
+                yield Verdict(
+                    verdict="invalid",
+                    checker="lease",
+                    property="timely expiry",
+                    reason=f"the key {kv.key!r} still existed {late:.3f} s after its lease of {lease.ttl} s "
+                    f"and the bound of {bound_seconds:g} s had passed",
+                    core=(lease.grant, *last_renewal, read),
+                    time=read.returned or read.invoke,
                 )
-    return None

@@ -63,8 +63,8 @@ class Budget:
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The result of one checker.
 
-    ``core`` is the smallest invalid sub-history found (empty if valid). ``watch`` is the watch that violated
-    a guarantee, with only the events that show it. ``checked`` is the length of the longest prefix known to
+    ``core`` is the smallest invalid sub-history found (empty if valid). ``watch`` is the watch that shows
+    the violation, with only the events that do so. ``checked`` is the length of the longest prefix known to
     be valid, out of ``total`` operations. ``time`` is when the violation became visible; 0 means when the
     last operation of the core ended.
     """

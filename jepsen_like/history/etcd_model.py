@@ -14,11 +14,14 @@ from typing import Any, Final, TypeAlias
 from .etcd_ranges import Store, Version, check_get, compare_kvs, matching
 from .format import Comparison, Operation, Request, Response, Txn
 
-__all__ = ["Effects", "execute", "request_of"]
+__all__ = ["LEASE_ENDINGS", "Effects", "execute", "request_of"]
 
 Effects: TypeAlias = list[tuple[str, Version | None]]
 #: Returns the store at an older revision.
 StoreAt: TypeAlias = Callable[[int], Store]
+
+#: The operations that delete the keys of a lease: a client's call, and the note that it may expire.
+LEASE_ENDINGS: Final = frozenset({"revoke", "expire"})
 
 _NOTHING: Final[Version] = ("", 0, 0, 0, 0)
 _TARGETS: Final = {"value": 0, "create": 1, "mod": 2, "version": 3, "lease": 4}
@@ -63,7 +66,7 @@ def execute(
         The effects, and a description of how the recorded response differs. The description is "" if the
             response matches or the outcome is indeterminate.
     """
-    if operation.f == "revoke":
+    if operation.f in LEASE_ENDINGS:
         return [(key, None) for key in sorted(store) if store[key][4] == operation.lease], ""
     response = operation.result if isinstance(operation.result, Response) else None
     run = _Run(store, before, past)

@@ -11,6 +11,7 @@ import trio
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.real.world import real_world
 from tercet.net.world import World
+from tercet.sim.faults.nemesis import Nemesis
 
 from ..history.format import History
 
@@ -31,11 +32,13 @@ class RealClientContext:
         count: int,
         stop: trio.Event,
         began_ns: int = 0,
+        nemesis: Nemesis | None = None,
     ) -> None:
         self.number, self.count, self.stop = number, count, stop
         self.host = f"c{number + 1}"
         self.world: World = real_world(self.host, seed=number + 1, write_log=lambda line: None)
         self._urls, self._began_ns = urls, began_ns
+        self._nemesis = nemesis  # None if the run has no faults
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -52,6 +55,11 @@ class RealClientContext:
     def should_retry(self) -> bool:
         """Return False: real clients never retry an operation with an unknown outcome."""
         return False
+
+    def report_fault(self, description: str) -> None:
+        """See ``ClientContext``. Only feature workloads have proxies, and their runs have a nemesis."""
+        assert self._nemesis is not None
+        self._nemesis.add_proxy_fault(self.host, description)
 
     def now(self) -> int:
         return time.monotonic_ns() - self._began_ns

@@ -323,7 +323,9 @@ class _Run:
             self.violations.append(Violation(Checker.LIVENESS, "availability", detail))
 
     def _client_context(self, number: int, stop: trio.Event, began: int) -> RealClientContext:
-        return RealClientContext(lambda: self.members.endpoints, number, self.plan.clients, stop, began)
+        return RealClientContext(
+            lambda: self.members.endpoints, number, self.plan.clients, stop, began, self.nemesis
+        )
 
     def _check_exits(self) -> None:
         for name in self.members.names:

@@ -76,8 +76,8 @@ class _Holder:
         if not isinstance(granted, tuple) or not isinstance(granted[0], int):
             return
         lease = granted[0]
-        # From now on, the lease may expire at any time. Record that as an indeterminate revoke.
-        self.recorder.note(Operation(number, "revoke", self.recorder.time(now()), lease=lease))
+        # From now on, an expiry may explain a revision that no call has created.
+        self.recorder.note(Operation(number, "expire", self.recorder.time(now()), lease=lease))
         key = f"{self.prefix}{number}.{self.serial}"
         put = Operation(number, "put", 0, key=key, value=f"leased {number}.{self.serial}", lease=lease)
         await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), now)

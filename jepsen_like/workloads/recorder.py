@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -80,12 +81,25 @@ class Recorder:
         self._done: list[Operation] = []
         self._open: dict[int, Operation] = {}
         self._watches: list[WatchRecord] = []
-        self._last = 0
+        self._last = 0  # the last timestamp
+        self._last_number = 0  # see ``unique_number``
 
-    def time(self, now: int) -> int:
-        """Return an unused timestamp at or just after ``now`` (ns)."""
+    def time(self, now: int, *, is_passive: bool = False) -> int:
+        """Return an unused timestamp at or just after ``now`` (ns).
+
+        Args:
+            is_passive: It is for a record that only reports need. It has no effect on ``unique_number``, so
+                adding such a record to a workload changes no key or value, and no digest.
+        """
+        if not is_passive:
+            self._last_number = max(now, self._last_number + 1)
         self._last = max(now, self._last + 1)
         return self._last
+
+    def unique_number(self, now: int) -> int:
+        """Return a number for a key or a value, which is higher than all earlier ones and near ``now``."""
+        self.time(now)
+        return self._last_number
 
     @property
     def latest(self) -> int:
@@ -120,15 +134,24 @@ class Recorder:
         return result
 
     async def call_once(
-        self, invoked: Operation, action: Callable[[], Awaitable[Result]], now: Callable[[], int]
+        self,
+        invoked: Operation,
+        action: Callable[[], Awaitable[Result]],
+        now: Callable[[], int],
+        *,
+        is_passive: bool = False,
     ) -> tuple[Result | None, bool]:
-        """Execute and record an operation without retries. Return its result and whether it is definite."""
-        number = self._begin(invoked, now())
+        """Execute and record an operation without retries. Return its result and whether it is definite.
+
+        ``is_passive`` is as for ``time``.
+        """
+        time = partial(self.time, is_passive=is_passive)
+        number = self._begin(invoked, time(now()))
         try:
             result = await action()
         except Rejected as error:
             self.last_error = str(error)
-            self._close(number, outcome="fail", returned=self.time(now()), error=str(error))
+            self._close(number, outcome="fail", returned=time(now()), error=str(error))
             return None, True
         except OutcomeUnknown as error:
             self.last_error = str(error)
@@ -137,21 +160,21 @@ class Recorder:
         self.last_error = ""
         if isinstance(result, Response):
             self.newest = max(self.newest, result.revision)
-        self._close(number, outcome="ok", returned=self.time(now()), result=result)
+        self._close(number, outcome="ok", returned=time(now()), result=result)
         return result, True
 
     @contextmanager
     def interval(self, invoked: Operation, now: Callable[[], int]) -> Iterator[int]:
         """Record the body as an operation, such as holding a lock. Yield its invocation time."""
-        number = self._begin(invoked, now())
+        number = self._begin(invoked, self.time(now()))
         try:
             yield self.latest
         finally:
             self._close(number, outcome="ok", returned=self.time(now()))
 
-    def _begin(self, invoked: Operation, now: int) -> int:
+    def _begin(self, invoked: Operation, time: int) -> int:
         self.invoked += 1
-        self._open[self.invoked] = msgspec.structs.replace(invoked, invoke=self.time(now))
+        self._open[self.invoked] = msgspec.structs.replace(invoked, invoke=time)
         return self.invoked
 
     def _close(self, number: int, **known: object) -> None:
@@ -180,8 +203,8 @@ class Recorder:
         )
 
     def note(self, operation: Operation) -> None:
-        """Add an operation that no client waits for, such as the possible expiry of a lease."""
-        self._done.append(operation)
+        """Add a record that is not a call, such as the possible expiry of a lease."""
+        self._done.append(msgspec.structs.replace(operation, is_note=True))
 
     def watch(self, watch: Watch) -> WatchRecord:
         """Start recording a watch stream."""

@@ -182,6 +182,8 @@ def _zoom_window(calls: list[Row], whole: Window) -> Window | None:
 def _latencies(history: History) -> dict[str, Latencies]:
     found: defaultdict[str, Latencies] = defaultdict(Latencies)
     for operation in history.operations:
+        if operation.is_note:
+            continue
         if operation.returned is not None and operation.returned - operation.invoke >= INSTANT_NS:
             found[operation.f].record((operation.returned - operation.invoke) / _SECOND)
     return dict(sorted(found.items()))

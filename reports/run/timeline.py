@@ -100,7 +100,9 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
         case FaultEvent():
             label = event.label
             css_class = "fault"
-            summary = [KINDS[event.fault].summary] if event.fault in KINDS else []  # a preemption has none
+            summary = (
+                [KINDS[event.fault].summary] if event.fault in KINDS else []
+            )  # unless it is in no schedule
             small = "; ".join([*summary, *event.details])
         case CallEvent():
             label = event.label.replace("->", "→")
@@ -116,6 +118,9 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
         case ViolationEvent():
             label = f"Violation: {event.violation}"
             css_class = "wrong"
+        case _ if event.kind == "note":
+            label = event.text
+            css_class = "suspect" if event.is_suspect else ""
         case _:
             label = event.text
             css_class = "wrong"
@@ -169,7 +174,7 @@ def _role_bars(roles: list[tuple[float, str, int, int]], last: float) -> Iterato
 def operation_rows(timeline: FailureTimeline, steps: Steps | None) -> list[Row]:
     """Return one row per operation, in invocation order. Those that the checker names are suspects."""
     return [
-        event_row(timeline.call_event(operation), -1 if steps is None else steps.for_operation(operation))
+        event_row(timeline.event_of(operation), -1 if steps is None else steps.for_operation(operation))
         for operation in timeline.operations()
     ]
 
@@ -186,8 +191,7 @@ def watch_rows(timeline: FailureTimeline, watch: Watch, steps: Steps | None) -> 
     at = -1 if steps is None else steps.at(watch.invoke)
     marks = [_response_marker(batch, "delivery", steps) for batch in watch.batches]
     whole = Bar(begin=begin, end=end, css_class="watch", step=at)
-    times = "once" if len(watch.batches) == 1 else f"{len(watch.batches)} times"
-    small = f"at {begin:.3f} s, notified {times}"
+    small = f"at {begin:.3f} s"  # the verdict has only some of the responses, so their number means nothing
     rows = [Row(label=f"{client}: {describe_watch(watch)}", small=small, bars=(whole, *marks), step=at)]
     for batch in timeline.watch_responses():
         bar = _response_marker(

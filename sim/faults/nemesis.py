@@ -22,8 +22,10 @@ from .kind import grace_period
 from .operator import Job
 from .triggers import Triggers
 
-__all__ = ["Nemesis"]
+__all__ = ["PROXY_FAULT", "Nemesis"]
 
+#: The kind of every fault that a workload's own proxy injects. It is not in ``KINDS``: no schedule has it.
+PROXY_FAULT = "proxy"
 _MS = 1_000_000
 _DOWN_MS = 300  # how long a fault at a named failpoint lasts after it has fired
 
@@ -98,7 +100,7 @@ class Nemesis:
     def _check_healed(self) -> None:
         """Assert that healing was complete, so that an injector bug is not mistaken for a member bug."""
         assert not self.overrides, "a fault left an override active"
-        if not self.fired:
+        if not self.fired.keys() - {PROXY_FAULT}:
             return  # no fault fired, so none can be responsible
         hosts = list(self.sim.hosts)
         for link in self.sim.network.links(hosts, hosts):
@@ -161,10 +163,18 @@ class Nemesis:
             self.nodes = nodes
             self.exempt_hosts = exempt_hosts
 
+    def add_proxy_fault(self, host: str, description: str) -> None:
+        """Record a fault that a workload has just injected into the connections of its client ``host``."""
+        now = self.timeline.now()
+        self._add(FaultEvent(at=now, end=now, fault=PROXY_FAULT, targets=(host,), details=(description,)))
+
     def _count(self, event: FaultEvent) -> None:
+        self._add_details(event)
+        self._add(event)
+
+    def _add(self, event: FaultEvent) -> None:
         self.fired[event.fault] = self.fired.get(event.fault, 0) + 1
         self.events.append(event)
-        self._add_details(event)
         self.timeline.add_fault(event)
 
     def _add_details(self, event: FaultEvent) -> None:

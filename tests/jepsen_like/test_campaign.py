@@ -44,7 +44,7 @@ def test_every_workload_is_valid_without_faults(workload: str) -> None:
     assert outcome.operations > 10
     assert outcome.faults_fired == {}
     assert {operation.process for operation in record.history.operations} == {0, 1, 2}
-    may_fail = ("revoke", "cas", "delete", "refresh") if workload == "v2" else ("revoke",)
+    may_fail = ("cas", "delete", "refresh") if workload == "v2" else ("revoke", "expire")
     failed = [o for o in record.history.operations if o.outcome != "ok" and o.f not in may_fail]
     allowed = KEY_ERRORS | ({NO_SPACE.message} if workload == "quota" else set())
     assert {o.error for o in failed} <= allowed, "no other error is allowed without faults"

@@ -32,7 +32,7 @@ def test_run_with_client_faults_is_valid_and_replays() -> None:
     plan = replace(PLAN, schedule=schedule)
     outcome, record = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
-    assert outcome.faults_fired.keys() == {"isolate", "pause", "kill"}
+    assert outcome.faults_fired.keys() >= {"isolate", "pause", "kill"}
     again, second_record = run_plan(plan)
     assert again.digest == outcome.digest
     assert second_record.history == record.history

@@ -25,8 +25,10 @@ from tercet.core.v2.values import Expiry
 from tercet.jepsen_like.campaign.plan import Plan, Record, RunResult, run_plan
 from tercet.jepsen_like.campaign.scenarios import SCENARIOS
 from tercet.jepsen_like.checkers.dispatch import check_history
+from tercet.jepsen_like.history.format import Header
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
+from tercet.jepsen_like.real.load import RealClientContext
 from tercet.jepsen_like.workloads.features import leases, membership
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import FeatureClient, Indeterminate
@@ -34,6 +36,7 @@ from tercet.jepsen_like.workloads.features.machines import failures, lifecycle, 
 from tercet.jepsen_like.workloads.features.machines.upgrades import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
+from tercet.jepsen_like.workloads.recorder import Recorder
 from tercet.jepsen_like.workloads.registry import faults_for, workload_names
 from tercet.net.background.compactor import Compactor
 from tercet.net.background.lease_expiry import LeaseExpirer
@@ -604,7 +607,7 @@ def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
         Plan(seed=7, seconds=4.0, workloads=workloads, clients=3, pause_ms=2000, schedule=leaps)
     )
     assert outcome.verdict == "valid", outcome.reason
-    assert outcome.faults_fired == {"clock-leap": len(leaps)}
+    assert outcome.faults_fired["clock-leap"] == len(leaps)
     assert any(call.f == f"{feature}.hold" and call.outcome == "ok" for call in record.history.operations)
 
 
@@ -614,7 +617,7 @@ def test_killed_client_restarts_as_a_new_process() -> None:
         Plan(seed=4, seconds=3.0, workloads=("register", "lock"), clients=3, schedule=faults)
     )
     assert outcome.verdict == "valid", outcome.reason
-    assert outcome.faults_fired == {"kill": 1, "pause": 1}
+    assert outcome.faults_fired.items() >= {("kill", 1), ("pause", 1)}
     processes = {one.process for one in record.history.operations if one.f == "lock.checked"}
     assert processes == {0, 1, 2, 1 + 3}
     silent = [one for one in record.history.operations if one.process == 0 and one.returned]
@@ -652,9 +655,12 @@ async def test_member_that_stops_is_not_evidence_about_permissions() -> None:
     async def fail(error: rpc_errors.RpcError) -> None:
         raise error.with_traceback(None)
 
-    assert await error_of(lambda: fail(rpc_errors.AUTH_FAILED)) == rpc_errors.AUTH_FAILED
+    context = RealClientContext(lambda: ("http://unused:2379",), 0, 1, trio.Event())
+    feature = FeatureClient("permissions", Recorder(Header()), context, context.client())
+    assert await error_of(feature, "get", lambda: fail(rpc_errors.AUTH_FAILED)) == rpc_errors.AUTH_FAILED
     with pytest.raises(Indeterminate):
-        await error_of(lambda: fail(rpc_errors.STOPPED))
+        await error_of(feature, "get", lambda: fail(rpc_errors.STOPPED))
+    assert len(feature.recorder.history()) == 2, "a report needs both calls"
 
 
 def test_ttls_workload_stops_changing_keys_after_healing() -> None:

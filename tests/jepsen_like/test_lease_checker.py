@@ -24,7 +24,7 @@ def at(seconds: float) -> int:
 
 
 GRANT = Operation(0, "grant", at(1), at(1.1), "ok", value=2, result=(LEASE, 2))
-EXPIRY = Operation(0, "revoke", at(1.2), lease=LEASE)
+EXPIRY = Operation(0, "expire", at(1.2), lease=LEASE, is_note=True)
 PUT = Operation(0, "put", at(1.3), at(1.4), "ok", key="k", value="v", lease=LEASE, result=Response(2))
 RENEW = Operation(0, "keepalive", at(2), at(2.1), "ok", lease=LEASE, result=2)
 
@@ -61,6 +61,9 @@ def test_key_deleted_before_renewed_lease_expires_is_invalid() -> None:
     assert (found.verdict, found.checker) == ("invalid", "lease")
     assert "0.500 s before" in found.reason
     assert found.core == (GRANT, RENEW)
+    assert found.time == at(3.5), "the violation is the deletion, not the renewal"
+    assert found.watch is not None
+    assert found.watch.batches == deleted_at(3.5).batches[1:]
 
 
 def test_fast_clocks_allow_earlier_expiry() -> None:

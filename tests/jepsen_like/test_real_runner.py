@@ -83,7 +83,7 @@ def run_until_complete(plan: Plan, directory: Path, operations_min: int = 1) -> 
     for _ in range(5):
         (outcome,) = run_against([plan], directory)
         assert outcome.verdict != "invalid", outcome.reason
-        is_complete = outcome.faults_fired == faults and outcome.operations >= operations_min
+        is_complete = outcome.faults_fired.items() >= faults.items() and outcome.operations >= operations_min
         if is_complete and outcome.verdict == "valid":
             return outcome
     pytest.fail(f"{outcome.operations} operations, faults {outcome.faults_fired}: {outcome.reason}")

@@ -27,7 +27,6 @@ async def test_retrying_client_records_each_attempt(insists: bool, calls: int) -
 
 
 async def test_call_of_a_killed_client_has_an_error_text() -> None:
-    """The error text distinguishes it from a recorded possible expiry, which has none."""
     recorder = Recorder(Header(model="etcd", seed=0))
 
     async def forever() -> None:

@@ -6,6 +6,8 @@ with Toxiproxy or Envoy's fault filter. The proxy uses only ``World``, so it als
 
 Invariant: the proxy never lies about a request. It reports a request as unprocessed only if it has not
 forwarded it. It cannot read TLS connections, where only the faults of endpoints have an effect.
+
+The proxy reports each fault when it takes effect, so that the run's timeline lists it with the nemesis's.
 """
 
 from __future__ import annotations
@@ -78,6 +80,22 @@ AFTER_REQUEST: Final = (
 )  # fmt: skip
 
 
+#: What each fault does to a call of the method ``{}``, for reports.
+_CALL_FAULT_TEXTS: Final = {
+    CallFault.REFUSE: "refuses the stream of {}, and does not forward it",
+    CallFault.GO_AWAY: "responds to {} with GOAWAY, and does not forward it",
+    CallFault.REJECT: 'rejects {} with "too many requests", and does not forward it',
+    CallFault.DRAIN: "sends GOAWAY before the response to {}",
+    CallFault.CLOSE: "drops the response to {}, and closes the connection",
+    CallFault.DRAIN_AND_CLOSE: "drops the response to {}, sends GOAWAY, and closes the connection",
+    CallFault.TRUNCATE: "truncates the response to {}, and closes the connection",
+    CallFault.FAIL: "replaces the response to {} with a reset or an error",
+    CallFault.GARBLE: "replaces the response to {} with invalid HTTP/2",
+    CallFault.STALL: "drops the response to {}, and stalls the connection",
+    CallFault.OUTAGE: "drops the response to {}, and refuses all connections",
+}
+
+
 class EndpointFault(Enum):
     """How an endpoint fails."""
 
@@ -90,17 +108,18 @@ class EndpointFault(Enum):
 
 @asynccontextmanager
 async def open_proxy(
-    world: World, rng: Random, environment: Mapping[str, str] = {}
+    world: World, rng: Random, report_fault: Callable[[str], None], environment: Mapping[str, str] = {}
 ) -> AsyncIterator[FaultyProxy]:
     """Run a proxy during the body, whose exception propagates without an exception group.
 
     Args:
+        report_fault: ``ClientContext.report_fault``.
         environment: The variables of ``FaultyProxy.world``.
     """
     manager = trio.open_nursery()
     nursery = await manager.__aenter__()
     try:
-        yield FaultyProxy(world, rng, nursery, environment)
+        yield FaultyProxy(world, rng, nursery, report_fault, environment)
     finally:
         nursery.cancel_scope.cancel()
         await manager.__aexit__(None, None, None)
@@ -113,7 +132,12 @@ class FaultyProxy:
     """
 
     def __init__(
-        self, world: World, rng: Random, nursery: trio.Nursery, environment: Mapping[str, str]
+        self,
+        world: World,
+        rng: Random,
+        nursery: trio.Nursery,
+        report_fault: Callable[[str], None],
+        environment: Mapping[str, str],
     ) -> None:
         #: The host as the client sees it. Its network can only ``connect``.
         self.world = dataclasses.replace(world, net=cast("Network", self), environment=environment)
@@ -134,6 +158,7 @@ class FaultyProxy:
         self.ignored_method = ""
         self.on_call: Callable[[], None] = lambda: None  # called for each call that the client starts
         self.requests: list[bytearray] = []  # the body of each call so far, forwarded or not
+        self._report_fault = report_fault  # receives a description of each fault
         self._delays_watches = False  # see ``delaying_watches``
         self._outage: trio.Event | None = None  # set at the end of ``offline``; None: online
         self._net = world.net  # reaches the members
@@ -158,6 +183,8 @@ class FaultyProxy:
     @contextmanager
     def failing_endpoint(self, fault: EndpointFault, endpoint: str = "") -> Iterator[None]:
         """Let one endpoint fail during the body; "": all. Its stalled connections close at exit."""
+        state = fault.name.lower().replace("_", " ")
+        self._report_fault(f"makes {endpoint or 'every endpoint'} fail: {state}")
         self._fail_endpoint(fault, endpoint)
         try:
             yield
@@ -172,7 +199,8 @@ class FaultyProxy:
         """Close all connections. A dial that begins during the body waits for its end."""
         outage = trio.Event()
         self._outage = outage
-        self.close_connections()
+        self._report_fault("closes all connections, and delays new ones")
+        self._hang_up_all()
         try:
             yield
         finally:
@@ -205,16 +233,25 @@ class FaultyProxy:
 
     def close_connections(self) -> None:
         """Close all connections."""
+        if self._links:
+            self._report_fault("closes all connections")
+        self._hang_up_all()
+
+    def _hang_up_all(self) -> None:
         for link in self._links_to(""):
             link.hang_up()
 
     def stall_connections(self) -> None:
         """Make all connections half-open: they carry nothing, and the client is not notified."""
+        if self._links:
+            self._report_fault("stalls all connections")
         for link in self._links:
             link.is_stalled = True
 
     def end_streams(self) -> None:
         """End all open calls with a reset or an error status, and keep their connections."""
+        if not self.is_idle:
+            self._report_fault("ends all open calls with a reset or an error")
         for link in self._links:
             link.end_streams()
 
@@ -426,12 +463,15 @@ class _Link(ReceiveLoop):
         if proxy._fault_of(self.remote) is EndpointFault.NO_LEADER:
             self._withhold(stream, status_frame(stream, rpc_errors.NO_LEADER))
         elif fault is CallFault.REJECT:
+            self._report(fault, method)
             self._withhold(stream, status_frame(stream, rpc_errors.TOO_MANY_REQUESTS))
         elif fault is CallFault.REFUSE:
+            self._report(fault, method)
             self._withhold(stream, reset_frame(stream, ErrorCode.REFUSED_STREAM))
         elif fault is CallFault.GO_AWAY or self._is_going_away:
             # The client may start more calls before it reads the GOAWAY, which covers them too.
             self._is_going_away = True
+            self._report(CallFault.GO_AWAY, method)
             self._withhold(stream, goaway_frame(max(self._open, default=0), ErrorCode.NO_ERROR))
         else:
             self._open[stream] = method
@@ -439,7 +479,11 @@ class _Link(ReceiveLoop):
             if fault is not None:
                 self._faults[stream] = fault
             if method == "Watch" and proxy._delays_watches and self._delayed is None:
+                proxy._report_fault("delays Watch and the later requests of its connection")
                 self._delayed = b""
+
+    def _report(self, fault: CallFault, method: str) -> None:
+        self._proxy._report_fault(_CALL_FAULT_TEXTS[fault].format(method))
 
     def _withhold(self, stream: int, response: bytes) -> None:
         self._withheld.add(stream)
@@ -467,9 +511,11 @@ class _Link(ReceiveLoop):
             method = self._open[frame.stream]
             if method == proxy.ignored_method:
                 proxy.ignored_method = ""
+                proxy._report_fault(f"drops the response to {method}, and keeps the connection open")
                 self._ignored.add(frame.stream)
             elif proxy.losses_left and proxy.rng.random() < _LOSS_RATES.get(method, _LOSS_RATE):
                 proxy.losses_left -= 1
+                self._report(CallFault.CLOSE, method)
                 self.hang_up()
                 return True
         if frame.stream not in self._ignored:
@@ -487,10 +533,13 @@ class _Link(ReceiveLoop):
             message_bytes = 5 + int.from_bytes(frame.payload[1:5], "big")
             self._deliver(Frame(FrameType.DATA, 0, frame.stream, frame.payload[:message_bytes]).encode())
         if fault is not None:
+            self._report(fault, self._open.get(frame.stream, "a call"))
             self._inject(fault, frame.stream)
         if proxy.replacement and frame.kind == FrameType.DATA and self._open.get(frame.stream) == "Watch":
             changed = frame._replace(payload=frame.payload.replace(*proxy.replacement))
-            proxy.replaced += changed != frame
+            if changed != frame:
+                proxy.replaced += 1
+                proxy._report_fault("changes a response to Watch")
             frame = changed
         if frame.ends_stream:
             self._open.pop(frame.stream, None)

@@ -7,12 +7,14 @@ start of the next one (``deferred_check``), when members may have crashed or ins
 healing, one more iteration must complete, so every workload checks something. That iteration meets no
 fault, so a campaign lets most workloads skip it once they have checked something (``Pacing.brief``).
 
-Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of an ok operation.
+Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` of the note ``kind.wrong``,
+which has the time at which the check failed. A report marks only the calls that the check has named.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
@@ -27,6 +29,7 @@ from tercet.net.client.client import Client
 from tercet.net.request_memory import HOLD_SECONDS
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import LOGIN, with_login
+from tercet.sim.world.host import CURRENT_PROCESS
 
 from ..accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..clients.gateway import via_gateway
@@ -51,6 +54,8 @@ _PROGRESS_SECONDS: Final = HOLD_SECONDS + 2
 _RETRY_SECONDS: Final = 1.0
 _JUSTIFIED: Final = "justified rejection"  # the property that an unexpected error violates
 _GATEWAY_FRACTION: Final = 0.25  # fraction of eligible clients that use the JSON gateway
+#: The workload to which the current task belongs.
+_CURRENT_FEATURE: Final[ContextVar[FeatureClient | None]] = ContextVar("feature", default=None)
 
 
 class Indeterminate(Exception):
@@ -60,14 +65,26 @@ class Indeterminate(Exception):
 class Anomaly(Exception):
     """A response that violates the model.
 
+    It gets its time when it is created, because it may take seconds to reach ``FeatureClient.run``: other
+    tasks finish first, and clients release their leases.
+
     Attributes:
-        calls: The invocation times of the calls that show it.
+        calls: The invocation times of the calls that show it (``FeatureClient.last_call``). May be empty.
+        seen_at: When the check failed, on the history's clock. None outside of the workload's tasks.
         violates: The name of the property (``sim.violation.Violation``); "" for ``Workload.checks``.
     """
 
     def __init__(self, text: str, *calls: int, violates: str = "") -> None:
         super().__init__(text)
-        self.calls, self.violates = calls, violates
+        self.calls = calls
+        self.violates = violates
+        self.seen_at: int | None = None
+        feature = _CURRENT_FEATURE.get()
+        if feature is not None:
+            self.seen_at = feature.timestamp()
+            process = CURRENT_PROCESS.get(None)
+            if process is not None and process.alive:  # a killed client still unwinds, and may fail checks
+                feature.anomalies.append(self)
 
 
 class OpenClient(Client):
@@ -93,7 +110,12 @@ class FeatureClient:
         self.db: Client = OpenClient(client)  # shares the connection and the session of ``client``
         self.checked = 0
         self.iterations = 0  # the number of iterations that have ended
-        self.last_call = 0  # the invocation time of the call that ``request`` has just completed
+        #: The invocation time of the call that has just ended. All tasks of the workload share it, so read it
+        #: before the next ``await``.
+        self.last_call = 0
+        self.pending_calls: set[int] = set()  # the invocation times of the calls that have not ended
+        #: Those that a simulated client has seen in the current iteration, the earliest first.
+        self.anomalies: list[Anomaly] = []
         self.timeout_scale = context.timeout_factor
         self.known_until = inf  # true time in seconds; later responses are inconclusive
         # verifies the state that the last iteration left
@@ -102,10 +124,16 @@ class FeatureClient:
         self._pacer = Pacer(recorder.pacing, context)
         self._task: trio.lowlevel.Task | None = None  # the one that runs the iterations
         self._last_error = ""  # why the last iteration did not complete
+        #: The errors that ``concurrently`` has held back in this iteration, each with the time it was raised.
+        self._held_errors: list[tuple[Exception, int]] = []
 
     def name(self) -> str:
         """Return a unique key prefix."""
-        return f"g/{self.kind}/{self.recorder.time(self.context.now()):x}"
+        return f"g/{self.kind}/{self.recorder.unique_number(self.context.now()):x}"
+
+    def timestamp(self) -> int:
+        """Return the current time on the history's clock, in ns."""
+        return self.recorder.time(self.context.now(), is_passive=True)
 
     @property
     def now(self) -> float:
@@ -139,7 +167,7 @@ class FeatureClient:
         """
         response = await self.request(f, call, key=key, value=value)
         if isinstance(response, RpcError):
-            raise Anomaly(f"{f} {key} was rejected: {response}", violates=_JUSTIFIED)
+            raise Anomaly(f"{f} {key} was rejected: {response}", self.last_call, violates=_JUSTIFIED)
         return response
 
     async def expect_error(
@@ -154,8 +182,9 @@ class FeatureClient:
         """Make a call that must be rejected with the ``expected`` error. Raises like ``expect_ok``."""
         response = await self.request(f, call, key=key, value=value)
         if not isinstance(response, RpcError):
-            raise Anomaly(f"{f} {key} should fail with {expected.message!r}, but returned {response}")
-        self.check_equal(f"the error of {f} {key}", response.message, expected.message)
+            text = f"{f} {key} should fail with {expected.message!r}, but returned {response}"
+            raise Anomaly(text, self.last_call)
+        self.check_equal(f"the error of {f} {key}", response.message, expected.message, self.last_call)
 
     async def request(
         self,
@@ -183,6 +212,7 @@ class FeatureClient:
             nonlocal times, invoked
             times, invoked = times + 1, self.recorder.latest
             self.recorder.descriptions[invoked] = describe
+            self.pending_calls.add(invoked)
             try:
                 found.append(request := await with_login(client or self.client, call))
                 return _revision_in(request)
@@ -190,9 +220,10 @@ class FeatureClient:
                 if not is_inconclusive(error):
                     found.append(error)
                 raise
+            finally:
+                self.pending_calls.discard(invoked)
 
-        endpoint, *others = (client or self.client).endpoints
-        member = "" if others else Cluster.host_at(endpoint)
+        member = _member_of(client or self.client)
         operation = Operation(self.context.number, f"{self.kind}.{f}", 0, key=key, value=value, member=member)
         await self.recorder.call_once(operation, act, self.context.now)  # a retry would change the response
         self.last_call = invoked
@@ -206,23 +237,60 @@ class FeatureClient:
 
     async def attempt(self, f: str, call: Callable[[], Awaitable[T]]) -> T | TercetError:
         """Make a call once, without a pause before it. Return its result or its error, of any kind."""
+        return await self._attempt(f, call)
+
+    async def observe(
+        self,
+        f: str,
+        call: Callable[[], Awaitable[T]],
+        *,
+        value: str | int | None = None,
+        client: RpcClient | None = None,
+    ) -> T:
+        """Return ``await call()``, and record it for reports. This has no effect on the run.
+
+        Args:
+            client: The client that the call uses. If it has only one endpoint, the report names the member.
+        """
+        member = "" if client is None else _member_of(client)
+        outcome = await self._attempt(f, call, value=value, member=member, is_passive=True)
+        if isinstance(outcome, TercetError):
+            raise outcome
+        return outcome
+
+    async def _attempt(
+        self,
+        f: str,
+        call: Callable[[], Awaitable[T]],
+        *,
+        value: str | int | None = None,
+        member: str = "",
+        is_passive: bool = False,
+    ) -> T | TercetError:
         outcomes: list[T | TercetError] = []
+        invoked = 0
 
         def describe() -> str:
             response = describe_response(outcomes[0]) if outcomes else "unknown"
-            return f"{describe_call(f, call)} -> {response}"
+            return f"{describe_call(f, call, value)} -> {response}"
 
         async def act() -> int:
-            self.recorder.descriptions[self.recorder.latest] = describe
+            nonlocal invoked
+            invoked = self.recorder.latest
+            self.recorder.descriptions[invoked] = describe
+            self.pending_calls.add(invoked)
             try:
                 outcomes.append(await call())
             except TercetError as error:
                 outcomes.append(error)
                 raise
+            finally:
+                self.pending_calls.discard(invoked)
             return 0
 
-        operation = Operation(self.context.number, f"{self.kind}.{f}", 0)
-        await self.recorder.call_once(operation, act, self.context.now)
+        operation = Operation(self.context.number, f"{self.kind}.{f}", 0, value=value, member=member)
+        await self.recorder.call_once(operation, act, self.context.now, is_passive=is_passive)
+        self.last_call = invoked
         return outcomes[0]
 
     async def pace(self) -> None:
@@ -239,7 +307,8 @@ class FeatureClient:
         call = partial(self.client.compact, revision, physical=physical)
         response = await self.request("compact", call, value=revision)
         if isinstance(response, RpcError) and response != rpc_errors.COMPACTED:
-            raise Anomaly(f"the compaction at {revision} was rejected: {response}", violates=_JUSTIFIED)
+            text = f"the compaction at {revision} was rejected: {response}"
+            raise Anomaly(text, self.last_call, violates=_JUSTIFIED)
 
     async def concurrently(self, *actions: Callable[[], Awaitable[object]]) -> None:
         """Run the actions concurrently to completion, then raise one of their errors, preferring an
@@ -252,6 +321,7 @@ class FeatureClient:
                 await action()
             except (Indeterminate, Anomaly, TercetError) as problem:
                 problems.append(problem)
+                self._held_errors.append((problem, self.timestamp()))
 
         async with trio.open_nursery() as nursery:
             for action in actions:
@@ -261,11 +331,11 @@ class FeatureClient:
 
     # -- checks -----------------------------------------------------------------------------------
 
-    def check_equal(self, what: str, found: object, expected: object) -> None:
-        """Raise ``Anomaly`` with the first difference, if the values differ."""
+    def check_equal(self, what: str, found: object, expected: object, *calls: int) -> None:
+        """Raise ``Anomaly`` with the first difference and with ``calls``, if the values differ."""
         self.checked += 1
         if found != expected:
-            raise Anomaly(describe_mismatch(what, found, expected))
+            raise Anomaly(describe_mismatch(what, found, expected), *calls)
 
     def check_events(
         self, watch: str, received: Sequence[ModelEvent], expected: Sequence[ModelEvent]
@@ -291,6 +361,7 @@ class FeatureClient:
             checks: The property of an anomaly that names none.
         """
         self._task = trio.lowlevel.current_task()
+        token = _CURRENT_FEATURE.set(self)
         try:
             while not self.context.stop.is_set():
                 if self.recorder.admit(self.kind, self.context.number, self.context.now()):
@@ -301,10 +372,32 @@ class FeatureClient:
             else:
                 await self._run_final_iteration(iteration)
         except Anomaly as anomaly:
-            self.recorder.has_anomaly = True
-            self.record("wrong", key=anomaly.violates or checks, value=anomaly.calls, error=str(anomaly))
+            self._report(anomaly, checks)
+        except BaseException:  # the client is killed, or the run stops
+            # A shrunk run stops right after its violation, while ``concurrently`` may still hold the anomaly.
+            # A check that fails only now may be a result of the cancellation.
+            if self.anomalies and (self.anomalies[0].seen_at or inf) < self.context.now():
+                self._report(self.anomalies[0], checks)
+            raise
         finally:  # also if the client is killed or the run stops early
+            _CURRENT_FEATURE.reset(token)
             self.record("checked", value=self.checked)
+
+    def _report(self, anomaly: Anomaly, checks: str) -> None:
+        """Add an anomaly to the history, at the time when its check failed."""
+        self.recorder.has_anomaly = True
+        seen_at = anomaly.seen_at or self.timestamp()
+        note = Operation(
+            self.context.number,
+            f"{self.kind}.wrong",
+            seen_at,
+            self.timestamp(),
+            "ok",
+            key=anomaly.violates or checks,
+            value=anomaly.calls,
+            error=str(anomaly),
+        )
+        self.recorder.note(note)
 
     async def _run_final_iteration(self, iteration: Iteration) -> None:
         """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it."""
@@ -325,6 +418,12 @@ class FeatureClient:
 
     async def _run_iteration(self, iteration: Iteration) -> bool:
         """Run one iteration and return whether it completed."""
+        is_complete = await self._try_iteration(iteration)
+        self.anomalies.clear()
+        self._held_errors.clear()
+        return is_complete
+
+    async def _try_iteration(self, iteration: Iteration) -> bool:
         try:
             await self._run_deferred_check()
             await iteration(self)
@@ -339,7 +438,10 @@ class FeatureClient:
                 return False
             if self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 return False
-            raise Anomaly(str(error), violates=_JUSTIFIED) from error
+            anomaly = Anomaly(str(error), violates=_JUSTIFIED)
+            raised_at = (time for held, time in self._held_errors if held is error)
+            anomaly.seen_at = min(raised_at, default=anomaly.seen_at)
+            raise anomaly from error
         finally:
             self.iterations += 1
         return True
@@ -351,13 +453,11 @@ class FeatureClient:
             await deferred_check()
             self.known_until = inf
 
-    def record(self, f: str, *, key: str = "", value: Value = None, error: str = "") -> None:
-        """Record an event in the history at the current time. ``error`` marks it as an anomaly."""
+    def record(self, f: str, *, key: str = "", value: Value = None) -> None:
+        """Add a note to the history: an observation at the current time, which is not a call."""
         begin, end = (self.recorder.time(self.context.now()) for _ in range(2))
         number, unique_name = self.context.number, f"{self.kind}.{f}"
-        self.recorder.note(
-            Operation(number, unique_name, begin, end, "ok", key=key, value=value, error=error)
-        )
+        self.recorder.note(Operation(number, unique_name, begin, end, "ok", key=key, value=value))
 
 
 Iteration: TypeAlias = Callable[[FeatureClient], Awaitable[None]]
@@ -378,6 +478,12 @@ async def run_feature(
         context = via_gateway(context)
     async with context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         await FeatureClient(kind, recorder, context, client).run(iteration, pause_ms, checks)
+
+
+def _member_of(client: RpcClient) -> str:
+    """Return the only member that a client uses, or "" if it has several."""
+    endpoint, *others = client.endpoints
+    return "" if others else Cluster.host_at(endpoint)
 
 
 def _revision_in(response: object) -> int:

@@ -191,7 +191,9 @@ class ClientGroup:
                 await self._write()
             if steps == self._steps:
                 text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._step}"
-                raise Anomaly(text, violates="progress")
+                last_wait_began = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
+                stuck = sorted(invoked for invoked in feature.pending_calls if invoked < last_wait_began)
+                raise Anomaly(text, *stuck, violates="progress")
 
 
 @asynccontextmanager
@@ -210,7 +212,9 @@ async def open_group(
             like = feature.context.client(request_timeout=request_timeout)
             endpoints = list(like.endpoints)
             feature.rng.shuffle(endpoints)
-            proxy = await clients.enter_async_context(open_proxy(like.world, feature.rng))
+            proxy = await clients.enter_async_context(
+                open_proxy(like.world, feature.rng, feature.context.report_fault)
+            )
             proxy.reframed_fraction = 0  # it costs time, and the workloads of the client's API cover it
             proxy.losses_left = _FIRST_LOSSES
             proxy.on_call = feature.count_call

@@ -100,7 +100,8 @@ async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
     ttl = await feature.expect_ok(
         "renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id
     )
-    feature.check(not ttl or not lease.gone, f"lease {lease.id} was renewed after it had ended")
+    text = f"lease {lease.id} was renewed after it had ended"
+    feature.check(not ttl or not lease.gone, text, feature.last_call)
     if ttl:
         lease.alive_until = sent_at + ttl * (1 - feature.fast_clocks)
     else:
@@ -113,10 +114,10 @@ async def _verify(feature: FeatureClient, lease: _Lease) -> None:
     found = await feature.expect_ok("get", partial(feature.client.get, lease.key), key=lease.key.decode())
     if lease.gone:
         text = f"lease {lease.id} was reported as expired, but its key still exists"
-        feature.check(not found.count, text, violates="final expiry")
+        feature.check(not found.count, text, feature.last_call, violates="final expiry")
         await _renew(feature, lease)
     elif feature.now < lease.alive_until:
-        feature.check_equal(f"the key count of renewed lease {lease.id}", found.count, 1)
+        feature.check_equal(f"the key count of renewed lease {lease.id}", found.count, 1, feature.last_call)
 
 
 async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
@@ -143,7 +144,7 @@ async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     await _renew(feature, lease)
     call = partial(feature.client.get, lease.key, range_end=late + b"\0")
     found = await feature.expect_ok("range", call, key=lease.key.decode())
-    feature.check_equal(f"the keys of revoked lease {lease.id}", found.kvs, ())
+    feature.check_equal(f"the keys of revoked lease {lease.id}", found.kvs, (), feature.last_call)
 
 
 def _allow_not_found(response: object) -> None:

@@ -21,7 +21,7 @@ from tercet.net.client.rpc.watch import PATH as WATCH_PATH
 from tercet.sim.faults.operator import LOGIN
 
 from ...accepted_errors import ErrorCause, cause_of, is_inconclusive
-from ..base import Indeterminate
+from ..base import FeatureClient, Indeterminate
 from .model import READ, WRITE
 
 if TYPE_CHECKING:
@@ -137,19 +137,23 @@ async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     old.metadata = client.metadata
     await admin.change_password("last")
     async with anonymous, old, admin.user_client() as new:
-        errors = {
-            "the old password": (await error_of(client.log_in), rpc_errors.AUTH_FAILED),
-            "the new password": (await error_of(new.log_in), None),
-            "the old token": (await error_of(partial(old.put, key, b"no")), rpc_errors.INVALID_AUTH_TOKEN),
-            "no credentials": (await error_of(partial(anonymous.put, key, b"no")), rpc_errors.USER_EMPTY),
+        attempts: dict[str, tuple[str, Callable[[], Awaitable[object]], RpcError | None]] = {
+            "the old password": ("log-in", client.log_in, rpc_errors.AUTH_FAILED),
+            "the new password": ("log-in", new.log_in, None),
+            "the old token": ("put", partial(old.put, key, b"no"), rpc_errors.INVALID_AUTH_TOKEN),
+            "no credentials": ("put", partial(anonymous.put, key, b"no"), rpc_errors.USER_EMPTY),
         }
+        errors = {}
+        for what, (f, call, expected) in attempts.items():
+            error = await error_of(feature, f, call)
+            errors[what] = (error, expected, feature.last_call)
     if await admin.status() != (True, revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
     admin.stale_tokens.append(new.metadata)  # becomes invalid when the user is deleted
     if errors["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # the error for signed tokens
         del errors["the old token"]
-    for what, (found, expected) in errors.items():
-        feature.check_equal(f"the error for {what}", found, expected)
+    for what, (error, expected, invoked) in errors.items():
+        feature.check_equal(f"the error for {what}", error, expected, invoked)
     await admin.keys.verify()
 
 
@@ -160,7 +164,7 @@ async def race_password_change(admin: AuthAdmin, client: RpcClient) -> None:
     async def log_in() -> None:
         await feature.clock.sleep(feature.rng.random() * _LOGIN_SECONDS)
         with suppress(TercetError):
-            await late.log_in()
+            await feature.observe("log-in", late.log_in)
 
     async with admin.user_client() as late:
         change = partial(admin.change_password, feature.name())
@@ -178,10 +182,11 @@ async def check_stale_tokens(admin: AuthAdmin) -> None:
             await feature.request("catch-up", partial(root.get, key), client=root)
         client.metadata = token
         async with client:
-            rejection = await error_of(partial(client.get, key))
+            rejection = await error_of(feature, "get", partial(client.get, key), client)
+            get_call = feature.last_call
         # the new user has no permissions, and members ignore tokens while authentication is disabled
         known = rejection == rpc_errors.PERMISSION_DENIED
-        feature.check(not known, f"member {member} accepted an invalidated token")
+        feature.check(not known, f"member {member} accepted an invalidated token", get_call)
 
 
 async def check_renewal_denied(admin: AuthAdmin) -> None:
@@ -196,33 +201,43 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
     async with admin.user_client(feature.rng.randrange(len(feature.context.endpoints))) as client:
         await feature.request("log-in", client.log_in, client=client)
         call = (await client.connection()).start(KEEP_ALIVE_PATH, client.metadata)
+
+        async def renew() -> None:
+            call.send(renewal)
+            await call.receive()
+
         with feature.clock.timeout(_TIMEOUT_SECONDS) as scope:
             try:
-                call.send(renewal)
-                await call.receive()
+                await feature.observe("keep-alive", renew, value=lease, client=client)
                 await feature.expect_ok(
                     "put", partial(feature.client.put, key, b"", lease=lease), key=key.decode()
                 )
-                await error_of(partial(client.get, key))  # ensures that the member has applied the put
-                call.send(renewal)
-                await call.receive()
+                # This ensures that the member has applied the put.
+                await error_of(feature, "get", partial(client.get, key), client)
+                await feature.observe("keep-alive", renew, value=lease, client=client)
             except TercetError as error:
                 if is_inconclusive(error):
                     raise Indeterminate(str(error)) from error
                 rejection = error
             finally:
                 call.cancel()
+            last_renewal = feature.last_call
     await feature.expect_ok("revoke", partial(feature.client.lease_revoke, lease))
     if scope.cancelled_caught or await admin.status() != (True, revision):
         raise Indeterminate("timed out, or another client changed the auth state")
     expected = None if admin.is_allowed([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
-    feature.check_equal("the error of the renewal", rejection, expected)
+    feature.check_equal("the error of the renewal", rejection, expected, last_renewal)
 
 
-async def error_of(call: Callable[[], Awaitable[object]]) -> RpcError | None:
-    """Make a call and return its RPC error, or None if it succeeded. A transient error is indeterminate."""
+async def error_of(
+    feature: FeatureClient, f: str, call: Callable[[], Awaitable[object]], client: RpcClient | None = None
+) -> RpcError | None:
+    """Make a call and return its RPC error, or None if it succeeded. A transient error is indeterminate.
+
+    The arguments are as for ``FeatureClient.observe``.
+    """
     try:
-        await call()
+        await feature.observe(f, call, client=client)
     except TercetError as error:
         if isinstance(error, RpcError) and cause_of(error) is not ErrorCause.UNAVAILABLE:
             return error

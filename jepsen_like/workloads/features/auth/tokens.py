@@ -87,13 +87,16 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
         await feature.request("log-in", owner.log_in, client=owner)
         finder.metadata, owner.metadata = owner.metadata, ()  # each use of a simple token would extend it
         get = partial(finder.get, b"g/tokens")
-        if not finder.metadata or await error_of(get):
+        if not finder.metadata or await error_of(feature, "get", get, finder):
             return
         connection = await finder.connection()
         expired_at = feature.now + TOKEN_TTL_SECONDS * _LATE
         while (left := expired_at - feature.now) > 0.001:  # a leap of this client's clock ends a sleep early
             await feature.clock.sleep(left)
-        before, late, after = await status(), await error_of(get), await status()
+        before = await status()
+        late = await error_of(feature, "get", get, finder)
+        late_call = feature.last_call
+        after = await status()
         # A member that has restarted issues the tokens in its log again.
         if (
             before == after
@@ -101,7 +104,8 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
             and connection is await finder.connection()
             and not feature.clocks_jump
         ):
-            feature.check_equal("the error for an expired token", late, rpc_errors.INVALID_AUTH_TOKEN)
+            expected = rpc_errors.INVALID_AUTH_TOKEN
+            feature.check_equal("the error for an expired token", late, expected, late_call)
 
 
 async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) -> None:
@@ -162,7 +166,8 @@ class _User:
     async def renew(self) -> None:
         """Renew the user's lease."""
         left = await self._expect_ok("renew", partial(self.client.lease_keep_alive_once, self.lease))
-        self.feature.check(left > 0 or self.feature.clocks_jump, "a 10-minute lease expired immediately")
+        is_alive = left > 0 or self.feature.clocks_jump
+        self.feature.check(is_alive, "a 10-minute lease expired immediately", self.feature.last_call)
 
     async def watch(self) -> None:
         """Replay and verify all events of the user's keys."""
@@ -197,12 +202,12 @@ class _User:
         key = other.keys.key(self.rng.choice(_NAMES))
         before = await self.admin.status()
         response = await self._request("intrude", partial(self.client.put, key, b"not mine"))
+        put_call = self.feature.last_call
         if not isinstance(response, RpcError):
             other.keys.put(key, b"not mine", 0, response.header.revision)
         if before[0] and await self.admin.status() == before:
-            self.feature.check_equal(
-                "the response to a write of another user's key", response, rpc_errors.PERMISSION_DENIED
-            )
+            what = "the response to a write of another user's key"
+            self.feature.check_equal(what, response, rpc_errors.PERMISSION_DENIED, put_call)
 
     # -- calls ------------------------------------------------------------------------------------
 
@@ -212,9 +217,10 @@ class _User:
         response = await self._request(f, call)
         if not isinstance(response, RpcError):
             return response
+        rejected_call = self.feature.last_call
         if self.feature.clocks_jump or await self.admin.status() != before:
             raise Indeterminate(str(response))
-        raise Anomaly(f"{f} by an authorized user was rejected: {response}")
+        raise Anomaly(f"{f} by an authorized user was rejected: {response}", rejected_call)
 
     async def _request(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
         """Make a call as an application does, leaving token renewal to the client."""

@@ -146,7 +146,7 @@ async def _check_eviction(feature: FeatureClient, application: Application) -> N
 async def _watch(feature: FeatureClient, application: Application) -> None:
     """Follow keys with the application's watches and views, through a faulty proxy."""
     urls = feature.rng.sample(feature.context.endpoints, len(feature.context.endpoints))
-    async with open_proxy(feature.context.world, feature.rng) as proxy:
+    async with open_proxy(feature.context.world, feature.rng, feature.context.report_fault) as proxy:
 
         def create() -> Client:
             world = proxy.world

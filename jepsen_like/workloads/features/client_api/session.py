@@ -59,7 +59,8 @@ async def open_session(
         environment = {"ETCDCTL_ENDPOINTS": ",".join(urls), "ETCDCTL_USER": ":".join(LOGIN)}
         if rng.random() < 0.5:
             environment.update(ETCDCTL_USER=LOGIN[0], ETCDCTL_PASSWORD=LOGIN[1])
-    async with open_proxy(world or feature.context.world, rng, environment) as proxy:
+    report_fault = feature.context.report_fault
+    async with open_proxy(world or feature.context.world, rng, report_fault, environment) as proxy:
         if keepalive is not None:
             db = Client(
                 open_client(proxy.world, urls, request_timeout=timeout, login=LOGIN, keepalive=keepalive)
@@ -145,7 +146,8 @@ class Session:
         is_retried = isinstance(outcome, NotProcessed | Unreachable)
         if is_retried or (is_idempotent and isinstance(outcome, ConnectionLost)):
             text = f"{f} failed before its timeout with an error that the client must retry: {outcome!r}"
-            self.feature.check(clock.monotonic() >= deadline, text, violates="progress")
+            is_late = clock.monotonic() >= deadline
+            self.feature.check(is_late, text, self.feature.last_call, violates="progress")
         return outcome
 
     async def stored(self, key: bytes) -> KeyValue[bytes] | None:

@@ -315,7 +315,8 @@ class _CallModel:
         # The padding makes some calls and results exceed the size limits that a run may have lowered.
         padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
         try:
-            receipt = await self._send_variant(variant, token, padding)
+            send = partial(self._send_variant, variant, token, padding)
+            receipt = await self.feature.observe("call", send, value=token)
         except OutcomeUnknown as error:
             self._on_unknown_outcome(variant, token, error)
         except Rejected as error:
@@ -335,9 +336,8 @@ class _CallModel:
         """Record that a call has not run, and check that a call of this kind may get this error."""
         self.possible_run_counts[token] = _NEVER_RAN
         self.feature.record("rejected", key=variant, value=token)
-        self.feature.check(
-            _is_rejection_justified(variant, token, error), f"call {token} ({variant}) raised {error!r}"
-        )
+        is_justified = _is_rejection_justified(variant, token, error)
+        self.feature.check(is_justified, f"call {token} ({variant}) raised {error!r}", self.feature.last_call)
 
     def _on_result(self, variant: str, token: int, padding: str, receipt: Receipt) -> None:
         """Record that a call has run. Check that it got its own result, not another one of its batch."""
@@ -345,11 +345,12 @@ class _CallModel:
         self.possible_run_counts[token] = _RAN_ONCE
         feature.record("applied", key=variant, value=token)
         what = f"call {token} ({variant})"
-        feature.check(variant not in _REJECTED_VARIANTS, f"{what} returned {receipt}")
-        feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
+        feature.check(variant not in _REJECTED_VARIANTS, f"{what} returned {receipt}", feature.last_call)
+        text = f"{what} ran {receipt.runs} times"
+        feature.check(receipt.runs == 1, text, feature.last_call, violates="exactly-once")
         method = "debit" if variant == "debit" else "credit"  # all other successful variants call ``credit``
         expected = Receipt(method, token, runs=1, padding=padding)
-        feature.check_equal(f"the result of {what}", receipt, expected)
+        feature.check_equal(f"the result of {what}", receipt, expected, feature.last_call)
 
     async def _send_variant(self, variant: str, token: int, padding: str) -> Receipt:
         """Call a command with the client under test, and return its result.
@@ -400,7 +401,8 @@ class _CallModel:
         tokens = list(self.possible_run_counts)
         is_serializable = self.rng.random() < 0.3
         method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
-        counts = await self.db.call(method_or_name, tokens, serializable=is_serializable)
+        query = partial(self.db.call, method_or_name, tokens, serializable=is_serializable)
+        counts = await self.feature.observe("query", query)
         self._compare_run_counts(tokens, counts, may_be_stale=is_serializable)
 
     def _compare_run_counts(self, tokens: list[int], counts: list[int], *, may_be_stale: bool) -> None:
@@ -418,12 +420,12 @@ class _CallModel:
     async def _check_query_with_outdated_class(self) -> None:
         """Check that a query raises if the caller's class expects a str, but the cluster returns a list."""
         try:
-            result = await self.db.call(OutdatedJournal.count, [0])
+            result = await self.feature.observe("query", partial(self.db.call, OutdatedJournal.count, [0]))
         except (Rejected, OutcomeUnknown):
             # The error may come from the wrong type or from a fault. ``Rejected`` promises that the call had
             # no effect, which always holds for a query, so both errors are acceptable.
             return
-        raise Anomaly(f"a query returned {result!r} instead of a str")
+        raise Anomaly(f"a query returned {result!r} instead of a str", self.feature.last_call)
 
     async def _check_command_with_outdated_class(self) -> None:
         """Check that a command raises if the caller's class expects a str, but the cluster returns a float.
@@ -431,13 +433,13 @@ class _CallModel:
         The command has run, so the error must not be ``Rejected``, which promises that it had no effect.
         """
         try:
-            result = await self.db.call(OutdatedJournal.time)
+            result = await self.feature.observe("call", partial(self.db.call, OutdatedJournal.time))
         except TercetError as error:
             # A fault may keep the command from running, and a rejection is then correct. Such errors are
             # subclasses of ``Rejected``, such as ``Unreachable``, so only the base class itself is wrong.
             self.feature.check(type(error) is not Rejected, f"an applied command raised {error!r}")
         else:
-            raise Anomaly(f"a command returned {result!r} instead of a str")
+            raise Anomaly(f"a command returned {result!r} instead of a str", self.feature.last_call)
 
     async def _check_usage_errors(self) -> None:
         """Check that each misuse of the client raises the documented exception."""

@@ -74,7 +74,7 @@ def weighted_choice(rng: Random, weights: Mapping[T, float]) -> T:
 
 def unique_number(feature: FeatureClient) -> int:
     """Return a number that is higher than any that this function has returned to any client of the run."""
-    return feature.recorder.time(feature.context.now())
+    return feature.recorder.unique_number(feature.context.now())
 
 
 def was_time_reset(feature: FeatureClient) -> bool:
