@@ -13,6 +13,7 @@ import msgspec
 
 from tercet.net.common.command_hints import command
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
+from tercet.sim.faults.nemesis import PROXY_FAULT
 from tercet.sim.progress_bar import ProgressBar
 
 from .concrete import RUNS_MAX
@@ -126,7 +127,10 @@ def describe_size(outcome: RunResult) -> str:
         "operation": outcome.operations, "knob": len(plan.knobs or ()),
     }  # fmt: skip
     sizes = (counted(count, noun) for noun, count in counts.items())
-    return f"{', '.join(sizes)}, {outcome.virtual_seconds:.1f} s"
+    text = f"{', '.join(sizes)}, {outcome.virtual_seconds:.1f} s"
+    if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):  # "0 faults" alone would be false
+        text += f", and {counted(proxy_faults, 'proxy fault')}"
+    return text
 
 
 def valid_line(outcome: RunResult) -> str:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from tercet.core.raft.types import Receive
 from tercet.core.trace import Note, Step, read_trace
 from tercet.jepsen_like.campaign.plan import Plan, Record, RunResult, run_plan, timeline_of
+from tercet.jepsen_like.campaign.progress import describe_size
 from tercet.jepsen_like.campaign.store import describe_run, load_run, save_run
 from tercet.jepsen_like.checkers.inline import check_features
 from tercet.jepsen_like.history.format import History, Operation
@@ -116,6 +117,7 @@ def checked_report(outcome: RunResult, record: Record, truth: Truth, directory: 
     faults = [event for event in record.result.timeline if event.kind == "fault"]
     assert len(faults) >= scheduled + len(dropped)
     assert f", {len(faults)} injected fault" in page
+    assert describe_size(outcome).endswith(("proxy fault", "proxy faults")) == bool(dropped)
     text = "\n".join(describe_run(directory, outcome, record))
     end = max(event.at for event in timeline.violations())
     assert text.count("  fault: ") == sum(fault.at <= end for fault in faults)
