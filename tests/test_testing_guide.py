@@ -51,6 +51,7 @@ async def test_no_name_is_lost(world):
 
 TEST_STORE = """\
 import os
+import socket
 from pathlib import Path
 
 import tercet
@@ -69,11 +70,15 @@ def save(saved):
     os.rename("state.new", "state")
     sync(".")
     saved.append(True)
+    with socket.socket(type=socket.SOCK_DGRAM) as monitor:
+        monitor.sendto(b"saved", ("10.0.0.3", 80))
 
 
 @tercet.simulate(clients=1, seeds=50)
 async def test_save(world):
+    world.host("monitor")
     await world.clients[0].run(save, [])
+    await world.wait_until_healed()
 """
 
 

@@ -1,7 +1,7 @@
 """Count which faults a search has planned and injected at the fault points, and say what it has left out.
 
 The points are those of the *baseline*, the test's run without faults. An *attempt* is a run with a fault at a
-point. It has *hit* if that fault has taken effect there. No fault can start after the test has called
+point. No fault can start after the test has called
 ``wait_until_healed``, so the points that follow have no attempts.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 
 from ..faults.kind import CALL_FAULTS
 from ..testbed.sent_requests import RequestKey
@@ -16,16 +17,28 @@ from ..timeline import SourceLine
 from .fault_points import Attempt, FaultPoint
 from .request_faults import REQUEST_FAULTS, group_equal_requests
 
-__all__ = ["PointCoverage"]
+__all__ = ["Outcome", "PointCoverage"]
+
+
+class Outcome(IntEnum):
+    """What has become of an attempt. If it is made several times, the highest value counts."""
+
+    NOT_MADE = 0
+    MISSED = 1  # its fault has not taken effect at its point
+    CUT_SHORT = 2  # the test has ended during its pause or partition
+    HIT = 3
 
 
 @dataclass
 class _Progress:
-    """What has become of a planned attempt."""
+    """A planned attempt with its outcome."""
 
     attempt: Attempt
-    is_made: bool = False
-    has_hit: bool = False
+    outcome: Outcome = Outcome.NOT_MADE
+
+    @property
+    def has_hit(self) -> bool:
+        return self.outcome is Outcome.HIT
 
 
 class PointCoverage:
@@ -60,18 +73,17 @@ class PointCoverage:
         for attempt in attempts:
             self._progress.setdefault(attempt.key, _Progress(attempt))
 
-    def add_made(self, attempt: Attempt, *, has_hit: bool) -> None:
+    def add_made(self, attempt: Attempt, outcome: Outcome) -> None:
         """Record that a run has had the faults of an attempt."""
         progress = self._progress.setdefault(attempt.key, _Progress(attempt))
-        progress.is_made = True
-        progress.has_hit |= has_hit
+        progress.outcome = max(progress.outcome, outcome)
 
     # -- text -------------------------------------------------------------------------------------
 
     def lines(self) -> list[str]:
         """Return the lines of the summary: on requests, on file calls, and on what is left out."""
         lines = [self._describe_requests(), self._describe_file_calls()]
-        lines += [self._describe_left_out(), self._describe_missed(), self._describe_after_healing()]
+        lines += [self._describe_left_out(), *self._describe_misses(), self._describe_after_healing()]
         return [line for line in lines if line]
 
     def _at_requests(self, *, is_repetition: bool) -> list[_Progress]:
@@ -127,18 +139,24 @@ class PointCoverage:
         }
         phrases = []
         for name, group in groups.items():
-            left = sum(not progress.is_made for progress in group)
+            left = sum(progress.outcome is Outcome.NOT_MADE for progress in group)
             if left:
                 phrases.append(f"{left:,} of {len(group):,} {name}")
         return f"left for lack of time: {', '.join(phrases)}" if phrases else ""
 
-    def _describe_missed(self) -> str:
-        """Return how many faults at requests have not hit, which a deterministic test never has."""
+    def _describe_misses(self) -> list[str]:
+        """Return lines on the faults at requests that have not had their whole effect."""
         attempts = self._at_requests(is_repetition=False) + self._at_requests(is_repetition=True)
-        missed = sum(progress.is_made and not progress.has_hit for progress in attempts)
-        if not missed:
-            return ""
-        return f"missed, because a run did not repeat the first one: {_count(missed, 'fault')} at requests"
+        reasons = {
+            Outcome.CUT_SHORT: "cut short, because the test ended without wait_until_healed",
+            Outcome.MISSED: "missed, because a run did not repeat the first one",
+        }
+        lines = []
+        for outcome, reason in reasons.items():
+            count = sum(progress.outcome is outcome for progress in attempts)
+            if count:
+                lines.append(f"{reason}: {_count(count, 'fault')} at requests")
+        return lines
 
     def _describe_after_healing(self) -> str:
         phrases = []

@@ -18,8 +18,9 @@ from typing import Final
 
 from ..faults.catalog import Fault
 from ..faults.kind import CALL_FAULTS
+from ..timeline import FaultEvent
 from .budget import SearchBudget, Shard
-from .fault_lengths import FaultLengths
+from .fault_lengths import PAUSES, FaultLengths, is_partition
 from .fault_points import (
     Attempt,
     CrashSequence,
@@ -33,7 +34,7 @@ from .fault_points import (
     split_one_per_line,
 )
 from .plan import TestPlan, sorted_by_time
-from .point_coverage import PointCoverage
+from .point_coverage import Outcome, PointCoverage
 from .request_faults import group_equal_requests, plan_request_faults
 from .runs import SimulationResult
 from .stages import POWER_CUTS, Stage
@@ -99,8 +100,8 @@ class _Attempts:
         self._baseline = baseline
         self._coverage = coverage
         self._seeds = PointSeeds(baseline.plan.seed)
-        #: The plans that were run, each with whether its faults have hit their points.
-        self._has_hit: dict[TestPlan, bool] = {}
+        #: The plans that were run, each with its outcome.
+        self._outcomes: dict[TestPlan, Outcome] = {}
 
     def run_while_allowed(
         self, attempts: Iterable[Attempt], allowance: _Allowance, *, share: float = 1.0, required: int = 0
@@ -121,11 +122,11 @@ class _Attempts:
             made += 1
             plan = self._plan(attempt.faults, self._seed_for(attempt))
             if self._is_redundant(attempt, plan):
-                self._coverage.add_made(attempt, has_hit=self._has_hit[plan])
+                self._coverage.add_made(attempt, self._outcomes[plan])
                 continue
             result = allowance.run(plan)
-            self._has_hit[plan] = self._has_hit_points(attempt, result)
-            self._coverage.add_made(attempt, has_hit=self._has_hit[plan])
+            self._outcomes[plan] = self._outcome_of(attempt, result)
+            self._coverage.add_made(attempt, self._outcomes[plan])
             yield attempt, result
 
     def run_all_allowed(
@@ -138,7 +139,7 @@ class _Attempts:
     def _is_redundant(self, attempt: Attempt, plan: TestPlan) -> bool:
         """Return whether the plan has been run, as when the kill at a request was also that of its line."""
         needs_recovery_points = self._baseline.uses_files and not attempt.is_at_request
-        return plan in self._has_hit and not needs_recovery_points
+        return plan in self._outcomes and not needs_recovery_points
 
     def run_lagged_crash(self, point: FaultPoint, kind: str, allowance: _Allowance) -> SimulationResult:
         """Make a run with a crash a few ms after ``point``, which is a host's last file call.
@@ -158,6 +159,17 @@ class _Attempts:
         if attempt.is_at_request:
             return self._baseline.plan.seed
         return self._seeds.choose(attempt.faults[0].kind, attempt.points)
+
+    def _outcome_of(self, attempt: Attempt, result: SimulationResult) -> Outcome:
+        if not self._has_hit_points(attempt, result):
+            return Outcome.MISSED
+        kind = attempt.faults[0].kind
+        # A pause that is still going on when the test checks its assertions has not outlasted any lease.
+        if kind in PAUSES or is_partition(kind):
+            events = (event for event in result.timeline if isinstance(event, FaultEvent))
+            if any(event.fault == kind and event.end is None for event in events):
+                return Outcome.CUT_SHORT
+        return Outcome.HIT
 
     def _has_hit_points(self, attempt: Attempt, result: SimulationResult) -> bool:
         """Return whether the faults have fired, and a fault at a request has done so at that request.
@@ -248,8 +260,8 @@ class PointSearch:
         random_fraction = left_in_stage - request_fraction - file_fraction
         if try_random_runs is None:
             request_fraction += random_fraction
-        crash_fraction = file_fraction * (1 - _FAILED_CALL_SHARE) if line_calls else file_fraction
-        sweeps = self._create_sweeps(attempts, budget, crash_fraction)
+        crash_part = 1 - _FAILED_CALL_SHARE if line_calls else 1.0  # of ``file_fraction``
+        sweeps = self._create_sweeps(attempts, budget, file_fraction * crash_part)
         required = self._required_attempts()
 
         # One crash for each line of the user's own code is the quickest way to cover a program.
@@ -264,13 +276,17 @@ class PointSearch:
             yield try_random_runs(budget.spent + random_fraction * _EARLY_RANDOM_SHARE)
         yield from attempts.run_all_allowed(later_attempts, request_allowance, required - len(first_attempts))
 
+        # A few requests must not take a large part of the budget from the crashes.
+        unspent_fraction = max(left_in_stage * _REQUEST_SHARE - request_allowance.spent, 0.0)
+        extra_fraction = unspent_fraction * self._crash_share() if request_attempts else 0.0
         for sweep in sweeps:
+            sweep.allowance.fraction += extra_fraction * crash_part / len(sweeps)
             if sweep is not sweeps[0]:
                 yield from sweep.crash_at_each_line(required)
             yield from sweep.crash_at_other_points()
 
         # The failing calls also get whatever the crashes have not used.
-        call_fraction = file_fraction - sum(sweep.allowance.spent for sweep in sweeps)
+        call_fraction = file_fraction + extra_fraction - sum(sweep.allowance.spent for sweep in sweeps)
         call_allowance = _Allowance(self._run_and_charge, budget, call_fraction)
         yield from attempts.run_all_allowed(
             line_calls + other_calls, call_allowance, min(len(line_calls), required)

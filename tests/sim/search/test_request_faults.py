@@ -179,7 +179,10 @@ def test_pause_that_the_test_does_not_wait_for_counts_until_its_end(
         await trio.sleep(20)
 
     aimed_runs(test, faults="pause")
-    assert "longest pause 20 s" in capsys.readouterr().err
+    summary = capsys.readouterr().err
+    assert "longest pause 20 s" in summary
+    assert "long pause 0 of 1, short pause 1 of 1" in summary
+    assert "cut short, because the test ended without wait_until_healed: 1 fault at requests" in summary
 
 
 def test_power_cut_replaces_an_excluded_kill_under_its_own_name(capsys: pytest.CaptureFixture[str]) -> None:
