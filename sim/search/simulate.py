@@ -981,7 +981,7 @@ def register_with_hypothesis(test: Any) -> None:
     function that is already marked as a Hypothesis test. So this must run after all decorators.
     """
     simulation = test.tercet_simulation
-    if simulation.is_registered:  # pytest collects a parametrized test several times
+    if simulation.is_registered:  # a parametrized test gets here several times
         return
     simulation.is_registered = True
     # Replace the user's ``@settings``: a slow simulation would fail the deadline and some health checks.

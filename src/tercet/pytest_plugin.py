@@ -222,13 +222,10 @@ def disable_assert_rewriting(manager: pytest.PytestPluginManager) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Register each simulated test with Hypothesis, now that all of its decorators have been applied."""
-    test = getattr(item, "obj", None)
-    if hasattr(test, "tercet_simulation"):
-        from tercet.sim.search.simulate import register_with_hypothesis
-
-        function = getattr(test, "__func__", test)  # a test in a class is a bound method
-        register_with_hypothesis(function)
+    """Let ``-m hypothesis`` select the simulated tests, if Hypothesis's plugin has defined that marker."""
+    has_marker = any(line.startswith("hypothesis:") for line in item.config.getini("markers"))
+    if has_marker and _simulation_of(item) is not None:
+        item.add_marker("hypothesis")
 
 
 @pytest.hookimpl(trylast=True)  # so that the shard is the last part of the test's ID
@@ -254,8 +251,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         return
     from tercet.sim.host_os import patches
     from tercet.sim.search.budget import Shard
+    from tercet.sim.search.simulate import register_with_hypothesis
 
     item.config.stash[_PROGRESS] = _create_progress_line(item)
+    # If Hypothesis knew the test during the collection, it would scan all modules for constants there. That
+    # takes seconds, which a replay, a fork server and a search that ends in its aimed runs do not need.
+    assert isinstance(item, pytest.Function)
+    register_with_hypothesis(getattr(item.obj, "__func__", item.obj))  # a test in a class is a bound method
     patches.prepare()
     option = item.config.getoption
     callspec = getattr(item, "callspec", None)  # only a parametrized test has one
