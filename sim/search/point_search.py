@@ -74,6 +74,7 @@ class _Allowance:
     def __init__(self, run_and_charge: _RunAndCharge, budget: SearchBudget, fraction: float) -> None:
         self._run_and_charge = run_and_charge
         self._budget = budget
+        #: It may grow when another group leaves a part of its own unused.
         self.fraction = fraction
         #: The fraction of the budget that its runs have spent.
         self.spent = 0.0
@@ -258,10 +259,8 @@ class PointSearch:
         request_fraction = left_in_stage * _REQUEST_SHARE if request_attempts else 0.0
         file_fraction = (left_in_stage - request_fraction) * self._crash_share()
         random_fraction = left_in_stage - request_fraction - file_fraction
-        if try_random_runs is None:
-            request_fraction += random_fraction
-        crash_part = 1 - _FAILED_CALL_SHARE if line_calls else 1.0  # of ``file_fraction``
-        sweeps = self._create_sweeps(attempts, budget, file_fraction * crash_part)
+        sweeps = self._create_sweeps(attempts, budget)
+        _divide_among_sweeps(sweeps, file_fraction, has_failing_calls=bool(line_calls))
         required = self._required_attempts()
 
         # One crash for each line of the user's own code is the quickest way to cover a program.
@@ -269,6 +268,8 @@ class PointSearch:
             yield from sweeps[0].crash_at_each_line(required)
 
         request_allowance = _Allowance(self._run_and_charge, budget, request_fraction)
+        if try_random_runs is None:
+            request_allowance.fraction += random_fraction
         first_attempts = request_attempts[:_ATTEMPTS_BEFORE_RANDOM_RUNS]
         later_attempts = request_attempts[_ATTEMPTS_BEFORE_RANDOM_RUNS:]
         yield from attempts.run_all_allowed(first_attempts, request_allowance, required)
@@ -276,28 +277,25 @@ class PointSearch:
             yield try_random_runs(budget.spent + random_fraction * _EARLY_RANDOM_SHARE)
         yield from attempts.run_all_allowed(later_attempts, request_allowance, required - len(first_attempts))
 
-        # A few requests must not take a large part of the budget from the crashes.
-        unspent_fraction = max(left_in_stage * _REQUEST_SHARE - request_allowance.spent, 0.0)
-        extra_fraction = unspent_fraction * self._crash_share() if request_attempts else 0.0
+        # The crashes get their share of what the requests have not used.
+        file_fraction += max(request_fraction - request_allowance.spent, 0.0) * self._crash_share()
+        _divide_among_sweeps(sweeps, file_fraction, has_failing_calls=bool(line_calls))
         for sweep in sweeps:
-            sweep.allowance.fraction += extra_fraction * crash_part / len(sweeps)
             if sweep is not sweeps[0]:
                 yield from sweep.crash_at_each_line(required)
             yield from sweep.crash_at_other_points()
 
-        # The failing calls also get whatever the crashes have not used.
-        call_fraction = file_fraction + extra_fraction - sum(sweep.allowance.spent for sweep in sweeps)
+        # The failing calls get whatever the crashes have not used.
+        call_fraction = file_fraction - sum(sweep.allowance.spent for sweep in sweeps)
         call_allowance = _Allowance(self._run_and_charge, budget, call_fraction)
-        yield from attempts.run_all_allowed(
-            line_calls + other_calls, call_allowance, min(len(line_calls), required)
-        )
+        required_calls = min(len(line_calls), required)
+        yield from attempts.run_all_allowed(line_calls + other_calls, call_allowance, required_calls)
 
-    def _create_sweeps(self, attempts: _Attempts, budget: SearchBudget, fraction: float) -> list[_CrashSweep]:
-        """Return a sweep for each kind of crash of a stage. They share ``fraction`` of the budget equally."""
-        points_by_kind = self._points_by_crash_kind(attempts.stage)
+    def _create_sweeps(self, attempts: _Attempts, budget: SearchBudget) -> list[_CrashSweep]:
+        """Return a sweep for each kind of crash of a stage, each with an empty allowance."""
         sweeps = []
-        for kind, points in points_by_kind.items():
-            allowance = _Allowance(self._run_and_charge, budget, fraction / len(points_by_kind))
+        for kind, points in self._points_by_crash_kind(attempts.stage).items():
+            allowance = _Allowance(self._run_and_charge, budget, fraction=0.0)
             sweeps.append(_CrashSweep(kind, points, attempts, allowance, self._shard, self._coverage))
         return sweeps
 
@@ -443,6 +441,14 @@ class _CrashSweep:
                     pair = (first_point, second_point)
                     self._double_crashes[first_point.key, second_point.key] = pair
             yield result
+
+
+def _divide_among_sweeps(sweeps: list[_CrashSweep], fraction: float, *, has_failing_calls: bool) -> None:
+    """Give the sweeps equal parts of a fraction of the budget, less the part for failing file calls."""
+    if has_failing_calls:
+        fraction *= 1 - _FAILED_CALL_SHARE
+    for sweep in sweeps:
+        sweep.allowance.fraction = fraction / len(sweeps)
 
 
 def _attempt_at(kind: str, point: FaultPoint) -> Attempt:

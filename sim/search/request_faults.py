@@ -145,7 +145,11 @@ def _attempts_in_group(
         for attempt in builder.attempts_at(occurrence.point):
             yield occurrence, attempt
     # The first occurrence often belongs to the program's start, and only later ones follow a wait.
-    pauses = {point: pause for point in points if (pause := builder.pause_in_wait(point)) is not None}
+    pauses = {}
+    for point in points:
+        pause = builder.pause_in_wait(point)
+        if pause is not None:
+            pauses[point] = pause
     for occurrence in _occurrences_to_try(list(pauses), effect):
         yield occurrence, pauses[occurrence.point]
 
