@@ -91,7 +91,7 @@ def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
 
 
 def _describe_long_fault(plan: TestPlan) -> list[str]:
-    """Return a line that says how to avoid a fault that outlasts the timeouts of many tests, or no line."""
+    """Return a line on how to avoid a fault that outlasts the timeouts of many tests, or no line."""
     longest_ms = max((fault.duration for fault in plan.schedule), default=0)
     if longest_ms < _LONG_FAULT_MS_MIN:
         return []

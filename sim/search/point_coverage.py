@@ -1,4 +1,4 @@
-"""Count which faults a search has planned and injected at the fault points, and say what it has left out.
+"""Count which faults a search has planned and injected at the fault points, and report what it has left out.
 
 The points are those of the *baseline*, the test's run without faults. An *attempt* is a run with a fault at a
 point. No fault can start after the test has called
@@ -21,7 +21,7 @@ __all__ = ["Outcome", "PointCoverage"]
 
 
 class Outcome(IntEnum):
-    """What has become of an attempt. If it is made several times, the highest value counts."""
+    """The result of an attempt. If it is made several times, the highest value counts."""
 
     NOT_MADE = 0
     MISSED = 1  # its fault has not taken effect at its point

@@ -28,7 +28,7 @@ _SET_UP: Final = "connection set-up"
 
 
 class Effect(IntEnum):
-    """What a request has done, in the order in which the search turns to it."""
+    """The effects that a request can have, in the order in which the search tries them."""
 
     CHANGE = 0  # a lasting change, as far as is known
     RESULT = 1  # it has found something or has failed, or its change still awaits a COMMIT
@@ -190,7 +190,7 @@ class _Lister:
         client_sends = [moment.position for moment in connection.client.send_moments]
         self._other_parts.update(send for send in client_sends if send < decoded_until)
         later_sends = [send for send in client_sends if send > decoded_until]
-        # Only HTTP can switch to another protocol. On other connections, a driver says goodbye or pings.
+        # Only HTTP can switch to another protocol. On other connections, a driver pings, or ends its session.
         if decoded_until >= 0 and not (connection.protocol is Protocol.HTTP and later_sends):
             text = f"{connection.protocol} {_SET_UP}"
             for send in later_sends:
@@ -268,7 +268,7 @@ def _replies_by_send(connection: RecordedConnection) -> dict[int, int]:
 
 
 def _continuations(connection: RecordedConnection) -> Iterator[int]:
-    """Yield the server's sends that follow its previous one at once, as a body follows a header."""
+    """Yield the server's sends that follow its previous one immediately, as a body follows a header."""
     for previous, send in pairwise(connection.server.send_moments):
         if send.at == previous.at:
             yield send.position

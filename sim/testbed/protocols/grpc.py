@@ -33,9 +33,9 @@ _SUBJECT_CHARS: Final = 60
 _READ: Final = re.compile(
     r"Range.*|Watch|Observe|Leader|Events|Inspect|Lease(TimeToLive|Leases)|.*(List|Get)"
 )
-#: What a client asks for itself, to log in and to choose a member.
+#: The methods that a client calls to log in and to choose a member.
 _ROUTINE: Final = re.compile(r"Authenticate|MemberList|Status|Check")
-#: The fields that say what a request is about.
+#: The fields that name the subject of a request.
 _SUBJECT_FIELDS: Final = ("key", "name", "machine", "method")
 
 

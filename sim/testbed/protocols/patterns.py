@@ -53,7 +53,7 @@ def form_of(result: object, depth: int = 0) -> str:
     """Return a result without its values, such as "[0, text]" or "{header, succeeded}".
 
     A script or an HTTP call does different things with the same request. Only its result shows whether it
-    has, for example, granted or refused a lock.
+    has, for example, granted or denied a lock.
     """
     result = _decoded(result)
     if isinstance(result, dict):

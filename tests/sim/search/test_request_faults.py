@@ -1,4 +1,4 @@
-"""Each distinct request gets each kind of fault, faults outlast leases, and a pass says so truthfully."""
+"""Each distinct request gets each kind of fault, faults outlast leases, and a pass reports the truth."""
 
 from __future__ import annotations
 
