@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import NamedTuple, TypeVar
 
@@ -50,6 +51,15 @@ class SearchBudget:
         self._seconds_max = seconds
         self._clock = clock
         self._started_at = clock()
+
+    @contextmanager
+    def without_charge(self) -> Iterator[None]:
+        """Do not count the time of the body."""
+        began_at = self._clock()
+        try:
+            yield
+        finally:
+            self._started_at += self._clock() - began_at
 
     @property
     def spent(self) -> float:

@@ -86,7 +86,8 @@ class _Allowance:
     def run(self, plan: TestPlan) -> SimulationResult:
         """Run a plan. Beyond the allowance, do not charge it, so that the random runs keep their share."""
         if not self.has_left():
-            return self._run_and_charge(plan, None)
+            with self._budget.without_charge():
+                return self._run_and_charge(plan, None)
         spent_before = self._budget.spent
         result = self._run_and_charge(plan, self._budget)
         self.spent += self._budget.spent - spent_before

@@ -18,6 +18,7 @@ import trio
 from hypothesis import Phase, settings
 
 import tercet
+from tercet.sim.search.budget import SearchBudget
 from tercet.sim.search.fault_lengths import choose_fault_lengths
 from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
@@ -289,6 +290,33 @@ def test_random_runs_get_a_turn_before_the_last_of_many_aimed_runs() -> None:
     assert all(is_aimed[:51])
     assert sum(is_aimed[51:70]) < 10
     assert sum(is_aimed[70:]) >= 10
+
+
+def announce() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.sendto(b"x", ("a", 80))
+
+
+def budget_without_minimum(**limits: Any) -> SearchBudget:
+    return SearchBudget(**{**limits, "runs_min": 1})
+
+
+def test_aimed_runs_beyond_the_budget_leave_the_random_runs_their_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    runs = []
+    cpu_seconds = [0.0]
+    monkeypatch.setattr("tercet.sim.search.search.cpu_seconds", lambda: cpu_seconds[0])
+    monkeypatch.setattr("tercet.sim.search.search.SearchBudget", budget_without_minimum)
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        runs.append(world)
+        cpu_seconds[0] += 9 if 2 <= len(runs) <= 6 else 1  # the five aimed runs alone take over 40 s
+        world.host("a")
+        await world.host("b").run(announce)
+
+    assert search(test, faults="drop-message,delay-message,pause") == ""
+    assert len(runs) == 1 + 5 + 22  # the first two aimed runs fit into their share, and are charged
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
