@@ -23,7 +23,7 @@ python3 -m venv env && env/bin/pip install -q --disable-pip-version-check distri
   cannot_run "failed to install packages from PyPI"
 
 cat >locks.py <<'PYTHON'
-"""Hold two locks, which are renewed every 10 s. The database refuses connections during one renewal of the first."""
+"""Hold two locks, which are renewed every 10 s. The database rejects connections during one renewal of the first."""
 import logging, os, time
 from contextlib import contextmanager
 import psycopg2

@@ -180,7 +180,7 @@ def _check_file(
 
 
 def _nemesis_until_violation(history: History, verdict: Verdict) -> tuple[NemesisEvent, ...]:
-    """Return every operation of the nemesis until the core ends: a history does not say which faults last."""
+    """Return every operation of the nemesis until the core ends: a history has no durations of faults."""
     if verdict.verdict != "invalid" or not verdict.core:
         return ()
     end = max(operation.returned or operation.invoke for operation in verdict.core)

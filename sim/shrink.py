@@ -105,7 +105,7 @@ class Shrinker(Generic[P, R]):
         fails: Runs a plan. It returns False if the plan passes, and otherwise what the run revealed, or True,
             which stands for ``unknown``.
         size: Orders the failures. Of two with equal sizes, the later one counts as the smaller.
-        reproduction: What the run of ``plan`` revealed. None stands for ``unknown``.
+        reproduction: The result of ``fails`` for ``plan``. None stands for ``unknown``.
     """
 
     def __init__(
@@ -221,7 +221,7 @@ def faults_of(plan: HasSchedule) -> Schedule:
 
 
 def with_fault_replaced(plan: P, old: Fault, new: Fault) -> P:
-    """Return the plan with ``new`` in place of the first fault that equals ``old``, sorted by time."""
+    """Return the plan with ``new`` instead of the first fault that equals ``old``, sorted by time."""
     faults = list(faults_of(plan))
     faults[faults.index(old)] = new
     return replaced(plan, schedule=tuple(sorted(faults, key=msgspec.structs.astuple)))

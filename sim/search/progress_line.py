@@ -1,4 +1,4 @@
-"""Show the progress of a search: in place on a terminal, or as plain lines at growing intervals.
+"""Show the progress of a search: as one redrawn line on a terminal, or as plain lines at growing intervals.
 
 No thread draws it, because a thread would make a fixture's ``fork`` unsafe. The test's own thread does, while
 it waits for the thread of a run or for the fork server. For that reason, ``sim.progress_bar`` does not fit.
@@ -30,8 +30,8 @@ class ProgressOutput(NamedTuple):
     """Where progress is shown."""
 
     descriptor: int
-    #: It is a terminal to which nothing else writes during a test, so one line can be updated in place.
-    is_in_place: bool = False
+    #: It is a terminal to which nothing else writes during a test, so one line can be redrawn.
+    can_redraw: bool = False
     #: pytest may have left its own line unfinished.
     needs_line_break: bool = False
     #: Only the messages of ``ProgressLine.print`` are shown.
@@ -103,13 +103,13 @@ class ProgressLine:
         output = self._output
         if output is None:
             return
-        if output.is_in_place and self._is_shown:
+        if output.can_redraw and self._is_shown:
             _write_text(output, _PRINT_BELOW_CURSOR.format(""))
         _write_text(output, self._as_lines(output, message))
 
     def close(self) -> None:
-        """Erase the line if it was updated in place, and show nothing afterward."""
-        if self._output is not None and self._output.is_in_place and self._is_shown:
+        """Erase the line on a terminal, and show nothing afterward."""
+        if self._output is not None and self._output.can_redraw and self._is_shown:
             _write_text(self._output, _PRINT_BELOW_CURSOR.format(""))
         self._output = None
 
@@ -118,7 +118,7 @@ class ProgressLine:
             return
         now = self._clock()
         seconds = now - self._started_at
-        if output.is_in_place:
+        if output.can_redraw:
             text = _PRINT_BELOW_CURSOR.format(f"[{self._describe(seconds)}]")
             interval = _REFRESH_SECONDS
         else:

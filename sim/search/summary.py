@@ -105,7 +105,7 @@ class Summary:
         return phrases
 
     def _describe_situations(self, names: Sequence[str]) -> list[str]:
-        """Return a phrase that says how many runs have reached each situation, if there are any names."""
+        """Return a phrase on how many runs have reached each situation, if there are any names."""
         return [f"reached {self.situations.describe(names)}"] if names else []
 
     def details(self) -> list[str]:

@@ -51,8 +51,8 @@ _HASH_SEED_MAX = 2**32 - 1
 _SILENT_VERBOSITY = -2  # that of ``pytest -qq``, which shows no progress
 #: A descriptor that pytest does not capture, if searches show their progress.
 _PROGRESS_DESCRIPTOR = pytest.StashKey[int]()
-#: Whether that is a terminal on which one line can be updated in place.
-_IS_PROGRESS_IN_PLACE = pytest.StashKey[bool]()
+#: Whether that is a terminal on which one line can be redrawn.
+_CAN_REDRAW_PROGRESS = pytest.StashKey[bool]()
 #: The ``ProgressLine`` of the latest simulated test.
 _PROGRESS = pytest.StashKey[Any]()
 #: The arguments that turn options off when a test runs in a second pytest process.
@@ -157,18 +157,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _keep_descriptor_for_progress(config: pytest.Config) -> None:
     """Duplicate the terminal or standard error, which pytest redirects during a test."""
-    is_in_place = _can_update_progress_in_place(config)
+    can_redraw = _can_redraw_progress(config)
     try:
         # A worker of pytest-xdist shares only its standard error with the user's process.
-        descriptor = os.dup(1 if is_in_place else 2)
+        descriptor = os.dup(1 if can_redraw else 2)
     except OSError:  # it is closed
         return
     config.stash[_PROGRESS_DESCRIPTOR] = descriptor
-    config.stash[_IS_PROGRESS_IN_PLACE] = is_in_place
+    config.stash[_CAN_REDRAW_PROGRESS] = can_redraw
     config.add_cleanup(partial(os.close, descriptor))
 
 
-def _can_update_progress_in_place(config: pytest.Config) -> bool:
+def _can_redraw_progress(config: pytest.Config) -> bool:
     # The output of the runs would overwrite the line if pytest did not capture it, or showed live logs.
     is_captured = config.getoption("capture", "no") in ("fd", "sys")
     has_live_logs = config.pluginmanager.has_plugin("logging") and (
@@ -187,7 +187,7 @@ def _create_progress_line(item: pytest.Item) -> ProgressLine:
     if _PROGRESS_DESCRIPTOR in stash:
         output = ProgressOutput(
             stash[_PROGRESS_DESCRIPTOR],
-            is_in_place=stash[_IS_PROGRESS_IN_PLACE],
+            can_redraw=stash[_CAN_REDRAW_PROGRESS],
             needs_line_break=True,
             is_quiet=item.config.getoption("verbose", 0) <= _SILENT_VERBOSITY,
         )

@@ -1,4 +1,4 @@
-"""What the report of a planted bug states is compared with what has happened in its run.
+"""Compare the report of a planted bug with the events of its run.
 
 The tests observe the run independently of its history: they wrap the checks, the recorder's calls and the
 proxy's injections, and let all of them run.
@@ -51,7 +51,7 @@ _LEASES = Plan(
 
 @dataclass
 class Truth:
-    """What has happened in the last run. Times are in ns."""
+    """The events of the last run. Times are in ns."""
 
     #: The time and the named calls of each check that has failed.
     failed_checks: list[tuple[int, tuple[int, ...]]] = field(default_factory=list)

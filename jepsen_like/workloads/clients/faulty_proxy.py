@@ -82,7 +82,7 @@ AFTER_REQUEST: Final = (
 
 #: What each fault does to a call of the method ``{}``, for reports.
 _CALL_FAULT_TEXTS: Final = {
-    CallFault.REFUSE: "refuses the stream of {}, and does not forward it",
+    CallFault.REFUSE: "rejects the stream of {}, and does not forward it",
     CallFault.GO_AWAY: "responds to {} with GOAWAY, and does not forward it",
     CallFault.REJECT: 'rejects {} with "too many requests", and does not forward it',
     CallFault.DRAIN: "sends GOAWAY before the response to {}",
@@ -92,7 +92,7 @@ _CALL_FAULT_TEXTS: Final = {
     CallFault.FAIL: "replaces the response to {} with a reset or an error",
     CallFault.GARBLE: "replaces the response to {} with invalid HTTP/2",
     CallFault.STALL: "drops the response to {}, and stalls the connection",
-    CallFault.OUTAGE: "drops the response to {}, and refuses all connections",
+    CallFault.OUTAGE: "drops the response to {}, and rejects all connections",
 }
 
 

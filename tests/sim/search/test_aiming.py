@@ -67,7 +67,7 @@ def probe(server: str, symptoms: list[str]) -> None:
             symptoms.append("the clock has jumped")
 
 
-async def probe_beside_other_hosts(world: tercet.SimulatedWorld, server: str) -> None:
+async def probe_among_other_hosts(world: tercet.SimulatedWorld, server: str) -> None:
     """Fail if the host "client" observes a fault. The host "other" does the same work, and may."""
     world.host("web", echo)
     world.host("db", echo)
@@ -84,19 +84,19 @@ def config(*exempt: str, longest_fault: float | None = None) -> WorldConfig:
 
 
 def run_probe(plan: TestPlan, world_config: WorldConfig) -> SimulationResult:
-    return run_test(lambda world: probe_beside_other_hosts(world, "web"), world_config, plan)
+    return run_test(lambda world: probe_among_other_hosts(world, "web"), world_config, plan)
 
 
 @pytest.mark.costly
 @tercet.simulate(exempt=["client", "db"], faults="all,terminate,disk-errors,disk-full", seeds=40)
 async def test_exempt_hosts_observe_no_fault_of_any_kind(world: tercet.SimulatedWorld) -> None:
-    await probe_beside_other_hosts(world, "db")
+    await probe_among_other_hosts(world, "db")
 
 
 @pytest.mark.costly
 @tercet.simulate(exempt=["client"], faults=NETWORK_FAULTS, seeds=40)
 async def test_exempt_host_observes_no_network_fault_of_its_peer(world: tercet.SimulatedWorld) -> None:
-    await probe_beside_other_hosts(world, "web")
+    await probe_among_other_hosts(world, "web")
 
 
 @pytest.mark.parametrize(

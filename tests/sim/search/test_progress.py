@@ -23,8 +23,8 @@ class Screen:
         self.descriptor = descriptor
         self.now = 0.0
 
-    def create_line(self, *, is_in_place: bool = False) -> ProgressLine:
-        line = ProgressLine(ProgressOutput(self.descriptor, is_in_place), "test_a", lambda: self.now)
+    def create_line(self, *, can_redraw: bool = False) -> ProgressLine:
+        line = ProgressLine(ProgressOutput(self.descriptor, can_redraw), "test_a", lambda: self.now)
         line.enter_phase("searching")
         return line
 
@@ -40,9 +40,9 @@ def screen(tmp_path: Path) -> Iterator[Screen]:
         yield Screen(tmp_path / "screen", file.fileno())
 
 
-@pytest.mark.parametrize("is_in_place", [False, True])
-def test_short_test_shows_nothing(screen: Screen, is_in_place: bool) -> None:
-    line = screen.create_line(is_in_place=is_in_place)
+@pytest.mark.parametrize("can_redraw", [False, True])
+def test_short_test_shows_nothing(screen: Screen, can_redraw: bool) -> None:
+    line = screen.create_line(can_redraw=can_redraw)
     screen.refresh_until(line, 1)
     line.enter_phase("shrinking")
     line.add_run()
@@ -51,7 +51,7 @@ def test_short_test_shows_nothing(screen: Screen, is_in_place: bool) -> None:
 
 
 def test_line_on_a_terminal_appears_within_two_seconds_and_is_erased(screen: Screen) -> None:
-    line = screen.create_line(is_in_place=True)
+    line = screen.create_line(can_redraw=True)
     line.add_run()
     screen.refresh_until(line, 2)
     line.close()

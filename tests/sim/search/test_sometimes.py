@@ -221,7 +221,7 @@ def test_one_shard_suffices_and_the_last_one_fails_if_none_has_reached_it(tmp_pa
         (("test_a.py::test_seed[4-shard1of2]", "--tercet-shards=2"), 'not checked: "one seed"'),
     ],
 )
-def test_part_of_a_search_passes_and_says_what_it_has_missed(
+def test_part_of_a_search_passes_and_reports_what_it_has_missed(
     tmp_path: Path, arguments: tuple[str, ...], expected: str
 ) -> None:
     output = run_pytest(tmp_path, *arguments)
