@@ -41,7 +41,8 @@ __all__ = [
     "load_members",
 ]
 
-META_BUCKET, META_KEY = "meta", b"state"
+META_BUCKET = "meta"
+META_KEY = b"state"
 
 
 class Meta(msgspec.Struct, frozen=True, array_like=True):
@@ -94,7 +95,8 @@ def load_members(rows: Rows) -> tuple[Meta | None, Members]:
         Corruption: A row is malformed.
         UnsupportedFormat: The backend has another format version.
     """
-    members, row = Members(), rows.get(META_BUCKET, META_KEY)
+    members = Members()
+    row = rows.get(META_BUCKET, META_KEY)
     meta = None if row is None else decode_meta(row)
     for bucket, load in members.loaders().items():
         for key, value in rows.scan(bucket):
@@ -112,7 +114,8 @@ def load_machine(rows: Rows) -> LoadedState:
         UnsupportedFormat: The backend has another format version.
         CannotApply: This build does not support the apply version of the rows.
     """
-    machine, chunks = Machine(), ChunkMap()
+    machine = Machine()
+    chunks = ChunkMap()
     row = rows.get(META_BUCKET, META_KEY)
     if row is None:
         return LoadedState(machine, chunks, None)
@@ -137,7 +140,8 @@ def load_machine(rows: Rows) -> LoadedState:
                 old.append(chunk)
 
     machine.load_records(meta.revision, meta.compacted, records())
-    machine.applied_index, machine.applied_term = meta.index, meta.term
+    machine.applied_index = meta.index
+    machine.applied_term = meta.term
     holds = machine.store.holds
     for chunk in old:
         chunks.drop(position_of(one) for one in chunk if not holds(one.key, one.mod_revision, one.sub))

@@ -57,8 +57,11 @@ class Group(MutableMapping[bytes, bytes]):
     def copy(self) -> Group:
         """Return an independent group with the same rows, in constant time."""
         other = Group.__new__(Group)
-        other._root, other._count, other.size = self._root, self._count, self.size
-        other._owned, self._owned = set(), set()
+        other._root = self._root
+        other._count = self._count
+        other.size = self.size
+        other._owned = set()
+        self._owned = set()
         return other
 
     __copy__ = copy
@@ -131,11 +134,13 @@ class Group(MutableMapping[bytes, bytes]):
 
     def _writable_leaf(self, key: bytes, path: list[tuple[_Branch, int]]) -> _Leaf:
         """Copy the shared nodes that lead to ``key``. ``path`` receives each branch and its child's index."""
-        node, owned = self._root, self._owned
+        node = self._root
+        owned = self._owned
         if id(node) not in owned:
             node = self._root = self._own(node.copy())
         while type(node) is _Branch:
-            children, index = node.children, bisect_right(node.bounds, key)
+            children = node.children
+            index = bisect_right(node.bounds, key)
             path.append((node, index))
             node = children[index]
             if id(node) not in owned:
@@ -165,15 +170,18 @@ class Group(MutableMapping[bytes, bytes]):
         # Rows that arrive in order, as from a backend, would otherwise leave each leaf half empty.
         is_appended = added == keys[-1] and all(index == len(one.bounds) for one, index in path)
         moved = keys[-1:] if is_appended else keys[len(keys) // 2 :]
-        bound, right = moved[0], self._own({key: leaf.pop(key) for key in moved})
+        bound = moved[0]
+        right = self._own({key: leaf.pop(key) for key in moved})
         for branch, index in reversed(path):
-            bounds, children = branch.bounds, branch.children
+            bounds = branch.bounds
+            children = branch.children
             bounds.insert(index, bound)
             children.insert(index + 1, right)
             if len(children) <= NODE_MAX:
                 return
             half = len(children) // 2
-            bound, right = bounds[half - 1], self._own(_Branch(bounds[half:], children[half:]))
+            bound = bounds[half - 1]
+            right = self._own(_Branch(bounds[half:], children[half:]))
             del bounds[half - 1 :], children[half:]
         self._root = self._own(_Branch([bound], [self._root, right]))
 

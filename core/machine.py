@@ -299,7 +299,8 @@ class Machine:
             error = rpc_errors.undecodable(f"command {entry.data[0]}")
         self.changes |= self._staged
         self._staged = None
-        self.applied_index, self.applied_term = entry.index, entry.term
+        self.applied_index = entry.index
+        self.applied_term = entry.term
         if isinstance(parts, References):
             return ApplyResult(member, sequence, self.store.revision, events=delta, references=parts)
         body = parts.pop() if len(parts) == 1 else b""
@@ -338,7 +339,8 @@ class Machine:
     def _update_lease_keys(self, events: Iterable[Event]) -> None:
         """Attach keys to leases and detach them according to ``events``."""
         for event in events:
-            record, previous = event.record, event.previous
+            record = event.record
+            previous = event.previous
             if previous is not None and previous.lease:
                 self.lessor.detach(previous.lease, record.key)
             if record.lease:
@@ -417,7 +419,8 @@ class Machine:
 
         ``keys`` is consumed with the result of ``take_rows``. The entry's other changes follow the deletions.
         """
-        changes, self.changes = self.changes, {}
+        changes = self.changes
+        self.changes = {}
         self._earlier += [_rows_of(changes), ((bucket, key, None) for key in keys)]
 
     def take_changes(self) -> dict[tuple[str, bytes], bytes | None]:
@@ -430,8 +433,10 @@ class Machine:
         The iterator may be long. It does most of its work lazily and may be consumed in another thread. If
         it has a key more than once, the last row counts.
         """
-        changes, self.changes = self.changes, {}
-        earlier, self._earlier = self._earlier, []
+        changes = self.changes
+        self.changes = {}
+        earlier = self._earlier
+        self._earlier = []
         return chain(*earlier, _rows_of(changes), self.v2.take_rows())
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:

@@ -147,9 +147,12 @@ class MachineRows:
         return b"", ()
 
     def _apply(self, writes: Writes) -> Steps[tuple[list[bytes], Delta]]:
-        pace, change, groups = Pace(), self._change, self.groups.copy()
+        pace = Pace()
+        change = self._change
+        groups = self.groups.copy()
         for name, group in writes.groups.items():
-            prefix, old = name.encode() + b"\0", groups.get(name)
+            prefix = name.encode() + b"\0"
+            old = groups.get(name)
             rows = groups[name] = Group() if old is None or group.clear else old.copy()
             for key in group.delete:
                 rows.discard(key)
@@ -166,7 +169,8 @@ class MachineRows:
         for name, group in writes.groups.items():
             if group.clear and name in self.groups:
                 self._delete(BUCKET, map((name.encode() + b"\0").__add__, self.groups[name].releasing_keys()))
-        self.groups, self.last = groups, writes.position
+        self.groups = groups
+        self.last = writes.position
         return [], ()
 
     # ---- persistence

@@ -105,7 +105,8 @@ def unpack_into(machine: Serializable, data: bytes) -> None:
         raise Corruption(f"the snapshot cannot be decoded: {error}") from error
     check_supported(state.apply_version, "the snapshot")
     machine.apply_version.active = state.apply_version
-    machine.applied_index, machine.applied_term = state.applied_index, state.applied_term
+    machine.applied_index = state.applied_index
+    machine.applied_term = state.applied_term
     machine.store.load(state.revision, state.compacted, state.records)
     for lease in state.leases:
         machine.lessor.grant(lease.id, lease.ttl)
@@ -113,7 +114,8 @@ def unpack_into(machine: Serializable, data: bytes) -> None:
         for key in lease.keys:
             machine.lessor.attach(lease.id, key)
     machine.alarms = tuple(state.alarms)
-    machine.versions.cluster, machine.versions.downgrade = state.cluster_version, state.downgrade
+    machine.versions.cluster = state.cluster_version
+    machine.versions.downgrade = state.downgrade
     machine.members.load(state.members, state.removed)
     load_auth = machine.auth.loaders()
     for bucket, key, value in state.auth:

@@ -75,7 +75,8 @@ class Captures:
         return (result[0][0], ()) if isinstance(result, tuple) else result
 
     def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
-        capture, copied = Capture(), 0
+        capture = Capture()
+        copied = 0
         for source in _sources(machine):
             capture.layouts |= source.layouts
             rows = iter(source.rows)
@@ -113,7 +114,10 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
 
 def _sources(machine: Serializable) -> Iterator[_Source]:
     """Yield all replicated state except the records of the key-value store."""
-    store, auth, v2, custom = machine.store, machine.auth, machine.v2, machine.custom
+    store = machine.store
+    auth = machine.auth
+    v2 = machine.v2
+    custom = machine.custom
     yield _component("revision", enumerate((store.revision, store.compacted)))
     # The record of a key names its lease, so the hash of the keys covers which keys are attached.
     yield _component("leases", ((one.id, (one.ttl, one.remaining, len(one.keys))) for one in machine.lessor))

@@ -20,7 +20,8 @@ from .wire.proto import internal_pb2 as internal
 __all__ = ["Versions", "minor_version", "read_version_rows", "storage_version", "version_rows"]
 
 _BUCKET: Final = "cluster"
-_VERSION, _DOWNGRADE = b"clusterVersion", b"downgrade"
+_VERSION = b"clusterVersion"
+_DOWNGRADE = b"downgrade"
 _NUMBERS: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.\d{1,9})?(?:[-+].*)?")
 
 

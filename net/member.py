@@ -148,7 +148,8 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         config = await discover(world, with_auto_certificates(world, config))
         config = await join_discovery(world, config)
         check_restored(world, config.data_dir)
-        wal_dir, force_new_cluster = config.wal_directory, config.force_new_cluster
+        wal_dir = config.wal_directory
+        force_new_cluster = config.force_new_cluster
         await adopt_etcd_directory(world, config.data_dir, wal_dir, force_new_cluster=force_new_cluster)
         start = await _plan_start(world, config)  # before listening, or new members would deadlock
         if force_new_cluster:
@@ -161,7 +162,8 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         tracing: AbstractAsyncContextManager[None] = nullcontext()
         if config.trace_file:
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
-            world, tracing = tracer.world, tracer.writing()
+            world = tracer.world
+            tracing = tracer.writing()
         async with tracing:
             member = _Member(world, config, start, recovered)
             try:
@@ -316,7 +318,8 @@ class _Member:
         self._peers.serve = self._peer_server.serve
 
     def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
-        services, gate = self._services, self._parts.gate
+        services = self._services
+        gate = self._parts.gate
         self._v2 = V2Router(
             world,
             node,
@@ -356,7 +359,8 @@ class _Member:
         world.probe.add_source(partial(node_samples, self._parts, self._config))
         world.probe.add_source(self._committer.space.samples)
         world.probe.add_source(partial(peer_samples, peers, self._peer_server))
-        client_tls, peer_tls = self._config.client_tls, self._config.peer_tls
+        client_tls = self._config.client_tls
+        peer_tls = self._config.peer_tls
         if client_tls.usable or peer_tls.usable:
             from .tls.expiry import expiry_samples  # lazy: slow to import
 
@@ -476,7 +480,8 @@ class _Member:
                     if self._config.clock_check_time:
                         nursery.start_soon(self._clock_check.run)
                     nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
-                    peers, evict = self._peer_server.serve, self._peer_server.drop_unadmitted
+                    peers = self._peer_server.serve
+                    evict = self._peer_server.drop_unadmitted
                     for listener in listeners.peer:
                         nursery.start_soon(listeners.peer_limiter.accept_loop, listener, peers, evict)
                     scrapes = only_http(self._world, self._metrics_http)
@@ -537,7 +542,8 @@ class _Member:
 
     async def _transfer_leadership(self) -> None:
         """If this member is the leader, transfer leadership to another voter before stopping."""
-        node, clock = self.node, self._world.clock
+        node = self.node
+        clock = self._world.clock
         others = [member for member in node.machine.members.voters() if member.id != node.member_id]
         if not node.is_leader or not others or node.removed.is_set():
             return

@@ -233,7 +233,8 @@ def _log_addresses(world: World, running: RunningMember) -> None:
 
 def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
     """Return the task that serves the failpoint port, or None if failpoints are disabled."""
-    address, probe = world.environment.get("GOFAIL_HTTP", ""), world.probe
+    address = world.environment.get("GOFAIL_HTTP", "")
+    probe = world.probe
     if not address or not isinstance(probe, RealProbe):
         return None
     from .failpoints import FailPoints
@@ -338,7 +339,8 @@ def detect_stalls(probe: Probe) -> Iterator[None]:
     schedules a callback once a second and warns when the loop does not run it.
     """
     done = threading.Event()
-    token, member = trio.lowlevel.current_trio_token(), threading.get_ident()
+    token = trio.lowlevel.current_trio_token()
+    member = threading.get_ident()
 
     def warn(seconds: float) -> None:
         frame = sys._current_frames().get(member)
@@ -353,7 +355,8 @@ def detect_stalls(probe: Probe) -> Iterator[None]:
             except trio.RunFinishedError:
                 return
             # Count waits, not time: a suspended process misses only one, however long it was stopped.
-            missed, due = 0, MISSED_PINGS
+            missed = 0
+            due = MISSED_PINGS
             while not alive.wait(PING_SECONDS):
                 missed += 1
                 if missed == due:

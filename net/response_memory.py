@@ -107,7 +107,8 @@ class ResponseMemory:
         return False
 
     def _wake_all_of(self, account: Account) -> None:
-        waiters, account.waiters = account.waiters, []
+        waiters = account.waiters
+        account.waiters = []
         for callback in waiters:
             if self._waiters.pop(callback, None):
                 callback()
@@ -152,7 +153,8 @@ class ResponseMemory:
             return True
         if self._exempt is not None or (self._waiters and account is not self._invited):
             return False
-        self._exempt, self._invited = account, None
+        self._exempt = account
+        self._invited = None
         self._wake_all_of(account)  # they may hold what keeps the account exempt
         return True
 
@@ -167,7 +169,8 @@ class ResponseMemory:
             self.holders[account] = None
         else:
             self.holders.pop(account, None)
-            account.is_reading, account.idle_checks = False, 0
+            account.is_reading = False
+            account.idle_checks = 0
         if size < 0:
             self._on_release(account)
         self.is_full = self.counted > MEMBER_BYTES
@@ -246,7 +249,8 @@ class Account:
                 self._memory.holders[self] = self._memory.holders.pop(self)
         if size and not self.unread:
             self._memory._has_unread.unpark()
-        change, self.unread = size - self.unread, size
+        change = size - self.unread
+        self.unread = size
         self.streamed -= unary - self._unary
         self._unary = unary
         self.add(change, is_stream=True)
@@ -340,7 +344,8 @@ class Reservation(AbstractContextManager["Reservation"]):
 
     def resize(self, size: int) -> None:
         """Replace the estimate with the actual size, without waiting."""
-        change, self.size = size - self.size, size
+        change = size - self.size
+        self.size = size
         self._account.add(change, is_stream=self._is_stream)
 
     def __exit__(self, *_: object) -> None:

@@ -56,7 +56,9 @@ class WorkBudget:
 
     def renew(self) -> None:
         """Make the whole budget available again."""
-        self.used, self.is_spent, self._turn_owner = 0.0, False, None
+        self.used = 0.0
+        self.is_spent = False
+        self._turn_owner = None
         self._renewals += 1
         self.step_started = self.now()
 

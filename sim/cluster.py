@@ -240,7 +240,8 @@ class Cluster:
 
     def needs_snapshot(self, name: str) -> bool:
         """Return whether a member needs a snapshot because the leader has compacted the entries it lacks."""
-        leader, state = self.leader(), self.states.get(name)
+        leader = self.leader()
+        state = self.states.get(name)
         if leader is None or state is None:
             return False
         return self.states[leader].log.base_index > state.log.last_index
@@ -291,7 +292,8 @@ class Cluster:
             return None
         self.states.pop(name, None)
         trace = self._recorder(name) if self._recorder is not None else None
-        states, listeners = self.states, self.listeners
+        states = self.states
+        listeners = self.listeners
 
         def step(event: object, effects: object, state: object) -> None:
             assert isinstance(state, RaftState)

@@ -27,13 +27,15 @@ def ddmin(items: Iterable[T], attempt: Callable[[list[T], list[T]], Iterable[T] 
     current = list(items)
     size = max(len(current) // 2, 1)
     while True:
-        start, changed = 0, False
+        start = 0
+        changed = False
         while start < len(current):
             smaller = attempt(current[:start] + current[start + size :], current[start : start + size])
             if smaller is None:
                 start += size
             else:
-                current, changed = list(smaller), True
+                current = list(smaller)
+                changed = True
         if size == 1 and not changed:
             return current
         size = max(size // 2, 1)

@@ -602,7 +602,8 @@ class _AvailabilityProbe:
 
     async def program(self, world: World) -> None:
         while not self.has_succeeded:
-            self.errors, self._failures = dict.fromkeys(self._cluster.names, "no response"), 0
+            self.errors = dict.fromkeys(self._cluster.names, "no response")
+            self._failures = 0
             async with trio.open_nursery() as nursery:
                 for name, url in zip(self._cluster.names, self._cluster.endpoints, strict=True):
                     nursery.start_soon(self._poll, name, url, world)

@@ -42,11 +42,14 @@ class Recording:
         self._sink(self._encoder.begin(header))
 
     def __call__(self, name: str) -> StepRecorder:
-        engine, encoder, sink = self._engine, self._encoder, self._sink
+        engine = self._engine
+        encoder = self._encoder
+        sink = self._sink
 
         def step(event: object, effects: object, state: object) -> None:
             assert isinstance(effects, Effects) and isinstance(state, RaftState)
-            node, process = state.config.node_id, self._sim.hosts[name].process
+            node = state.config.node_id
+            process = self._sim.hosts[name].process
             self._ids[name] = node
             if change := encoder.update(engine.now, self._conditions()):
                 sink(change)
@@ -72,7 +75,8 @@ class Recording:
     def _conditions(self) -> Conditions:
         if self._final is not None:
             return self._final
-        ids, processes = self._ids, sorted(self._processes.items())
+        ids = self._ids
+        processes = sorted(self._processes.items())
         blocked = self._sim.network.blocked_links()
         down = {node for node, process in processes if not process.alive}
         down.update(self._encoder.conditions.down)  # after a step has raised, the process takes time to exit

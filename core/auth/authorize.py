@@ -164,7 +164,8 @@ def narrow_empty_ranges(request: rpc.TxnRequest, pace: Pace) -> Steps[bool]:
             if (kind := part.WhichOneof("request")) not in (None, "request_put"):
                 parts.append(getattr(part, str(kind)))
         elif end_to_check(part.key, part.range_end) != part.range_end:
-            part.range_end, changed = b"", True
+            part.range_end = b""
+            changed = True
         if pace.add():
             yield
     return changed

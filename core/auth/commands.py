@@ -36,7 +36,10 @@ __all__ = [
 ]  # fmt: skip
 
 AS_USER = 19
-ENABLE, DISABLE, STATUS, AUTHENTICATE = 20, 21, 22, 23
+ENABLE = 20
+DISABLE = 21
+STATUS = 22
+AUTHENTICATE = 23
 USER_ADD, USER_GET, USER_LIST, USER_DELETE, USER_CHANGE_PASSWORD, USER_GRANT, USER_REVOKE = range(24, 31)
 ROLE_ADD, ROLE_GET, ROLE_LIST, ROLE_DELETE, ROLE_GRANT, ROLE_REVOKE = range(31, 37)
 
@@ -63,7 +66,10 @@ AUTH_COMMANDS: Mapping[str, int] = {
 }
 
 _OPEN_TO_ALL = (AUTHENTICATE, USER_GET, ROLE_GET)  # open to all users, or checked separately
-_PUT, _DELETE_RANGE, _TXN, _LEASE_REVOKE = 1, 2, 3, 6
+_PUT = 1
+_DELETE_RANGE = 2
+_TXN = 3
+_LEASE_REVOKE = 6
 _ENVELOPE = Layout(">BQH")  # command, auth revision, length of the user name
 _NAME_BYTES_MAX = 0xFFFF
 _AUTHENTICATE = Layout(">QB")  # auth revision, length of the token digest
@@ -117,9 +123,11 @@ def authorize_command(
     lease_id = 0
     if kind == _PUT:
         put = rpc.PutRequest.FromString(payload)
-        error, lease_id = authorize.check_put(auth, identity, put), put.lease
+        error = authorize.check_put(auth, identity, put)
+        lease_id = put.lease
     elif kind == _LEASE_REVOKE:
-        error, lease_id = authorize.check_user(auth, identity), rpc.LeaseRevokeRequest.FromString(payload).ID
+        error = authorize.check_user(auth, identity)
+        lease_id = rpc.LeaseRevokeRequest.FromString(payload).ID
     else:
         error = _check_command(auth, identity, kind, payload)
     if error is not None:

@@ -39,11 +39,14 @@ from .values import (
 __all__ = ["AUTH", "ROLES", "USERS", "AuthStore", "IntervalSet", "Row", "interval"]
 
 #: The backend buckets.
-AUTH, USERS, ROLES = "auth", "auth_users", "auth_roles"
+AUTH = "auth"
+USERS = "auth_users"
+ROLES = "auth_roles"
 #: Bucket, key, value.
 Row = tuple[str, bytes, bytes]
 
-_ENABLED, _REVISION = b"authEnabled", b"authRevision"
+_ENABLED = b"authEnabled"
+_REVISION = b"authRevision"
 _NUMBER = Layout(">Q")
 _MAX_TOKEN_EVENTS = 100_000
 
@@ -266,7 +269,8 @@ class AuthStore:
 
     def take_token_events(self) -> list[TokenEvent]:
         """Return the token events since the last call, in order."""
-        events, self._token_events = self._token_events, []
+        events = self._token_events
+        self._token_events = []
         return events
 
     @property

@@ -196,7 +196,8 @@ class StoredKeys(BatchedEntries):
                 if position_of(record) in gone:
                     kinds[number] = _SKIPPED
         # After a later compaction, the store may lack a record that this commit needs. Extras are harmless.
-        compacted, holds = self._compacted, self._holds
+        compacted = self._compacted
+        holds = self._holds
         if holds is not None and self._compacted_now() == compacted:
             for number, record in enumerate(chunk):
                 if record.mod_revision > compacted:
@@ -209,14 +210,16 @@ class StoredKeys(BatchedEntries):
         end = 0
         for _, row in self._rows.scan(DATA_BUCKET):
             values = values_in(row)
-            begin, end = end, end + len(values[0])
+            begin = end
+            end = end + len(values[0])
             yield _batch_of(values, all_kinds[begin:end])
 
 
 def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     """Return the entries of a chunk, given the kind of each of its records."""
     revisions, subs, stored = chunk
-    keys, values = encode_revisions(revisions, subs), list(stored)
+    keys = encode_revisions(revisions, subs)
+    values = list(stored)
     number = -1
     while (number := kinds.find(_TOMBSTONE, number + 1)) >= 0:
         try:

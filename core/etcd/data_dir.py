@@ -45,8 +45,14 @@ TERM: Final = 1
 #: The name of the first WAL segment: its sequence number and its first index.
 LOG_NAME: Final = f"{0:016x}-{0:016x}.wal"
 
-_METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
-_CONF_CHANGE, _ADD, _ADD_LEARNER = 1, 0, 3
+_METADATA = 1
+_ENTRY = 2
+_STATE = 3
+_CRC = 4
+_SNAPSHOT = 5
+_CONF_CHANGE = 1
+_ADD = 0
+_ADD_LEARNER = 3
 _LENGTH = Layout("<Q")
 _INDEX = Layout(">Q")
 _NO_TIME = "0001-01-01T00:00:00Z"

@@ -268,10 +268,12 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
     def entries(name: bytes) -> Iterator[tuple[bytes, bytes]]:
         return iter(buckets.get(name, ()))
 
-    meta, auth = dict(entries(b"meta")), dict(entries(b"auth"))
+    meta = dict(entries(b"meta"))
+    auth = dict(entries(b"auth"))
     version, downgrade = read_version_rows(entries(b"cluster"))
     alarms = [rpc.AlarmMember.FromString(key) for key, _ in entries(b"alarm")]
-    users, roles = dict(entries(b"authUsers")), dict(entries(b"authRoles"))
+    users = dict(entries(b"authUsers"))
+    roles = dict(entries(b"authRoles"))
     for value in users.values():
         auth_pb2.User.FromString(value)
     for value in roles.values():

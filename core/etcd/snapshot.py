@@ -125,7 +125,9 @@ def _batches(entries: Entries) -> Iterator[Batch]:
         size += len(key) + len(value)
         if len(keys) >= _ENTRIES_PER_STEP or size >= PAGE_BYTES:
             yield keys, values
-            keys, values, size = [], [], 0
+            keys = []
+            values = []
+            size = 0
     if keys:
         yield keys, values
 

@@ -50,9 +50,17 @@ __all__ = [
 
 _LENGTH = Layout("<Q")
 _SECTOR = 512
-_METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
-_NORMAL, _CONF_CHANGE = 0, 1
-_ADD, _REMOVE, _UPDATE, _ADD_LEARNER = 0, 1, 2, 3
+_METADATA = 1
+_ENTRY = 2
+_STATE = 3
+_CRC = 4
+_SNAPSHOT = 5
+_NORMAL = 0
+_CONF_CHANGE = 1
+_ADD = 0
+_REMOVE = 1
+_UPDATE = 2
+_ADD_LEARNER = 3
 
 _COMMANDS: dict[str, int] = {
     "put": Command.PUT,
@@ -129,7 +137,8 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
             (length,) = _LENGTH.unpack_from(data, offset)
             if not length:
                 break
-            size, padding = length & (1 << 56) - 1, (length >> 56 & 7 if length >> 63 else 0)
+            size = length & (1 << 56) - 1
+            padding = length >> 56 & 7 if length >> 63 else 0
             start = offset + _LENGTH.size
             if start + size > len(data):
                 raise Corruption(f"etcd's log {name} is truncated in the record at offset {offset}")
@@ -144,7 +153,8 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
                     raise Corruption(f"etcd's log {name} does not continue the previous segment")
             else:
                 yield name, record
-            total, offset = record.crc, start + size + padding
+            total = record.crc
+            offset = start + size + padding
 
 
 def _intact_record(data: bytes, total: int) -> stored.WalRecord | None:
@@ -166,7 +176,8 @@ def _apply_record(log: EtcdLog, record: stored.WalRecord) -> None:
 def _apply_record_data(log: EtcdLog, record: stored.WalRecord) -> None:
     if record.type == _METADATA:
         metadata = stored.WalMetadata.FromString(record.data)
-        log.member_id, log.cluster_id = metadata.member_id, metadata.cluster_id
+        log.member_id = metadata.member_id
+        log.cluster_id = metadata.cluster_id
     elif record.type == _STATE:
         state = stored.RaftHardState.FromString(record.data)
         log.hard_state = HardState(state.term, state.vote, state.commit)
@@ -223,7 +234,8 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
     Raises:
         Corruption: the history has a gap, and a newer file is unreadable.
     """
-    index, store = 0, V2Store()
+    index = 0
+    store = V2Store()
     damage: Corruption | None = None
     for data in files:
         try:
@@ -249,7 +261,8 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
 
 def newest_version(log: EtcdLog) -> tuple[int, int]:
     """Return the highest cluster version (major, minor) set after the last snapshot, or (0, 0)."""
-    newest, start = (0, 0), max(log.snapshots, default=0)
+    newest = (0, 0)
+    start = max(log.snapshots, default=0)
     for entry in log.entries.values():
         if entry.index > start and entry.type == _NORMAL:
             with suppress(DecodeError):  # a v2 request
@@ -262,7 +275,8 @@ def newest_version(log: EtcdLog) -> tuple[int, int]:
 
 def padded_to(log: EtcdLog, index: int) -> EtcdLog:
     """Return the log, padded with empty entries up to ``index`` if it is shorter."""
-    last, term = max((0, *log.entries, *log.snapshots)), log.hard_state.current_term
+    last = max((0, *log.entries, *log.snapshots))
+    term = log.hard_state.current_term
     if last >= index:
         return log
     empty = {at: stored.RaftEntry(term=term, index=at) for at in range(last + 1, index + 1)}
@@ -303,7 +317,8 @@ def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
     """Convert a configuration change."""
     change = stored.ConfChange.FromString(entry.data)
     if change.type == _REMOVE:
-        command, payload = MemberCommand.REMOVE, rpc.MemberRemoveRequest(ID=change.member_id)
+        command = MemberCommand.REMOVE
+        payload = rpc.MemberRemoveRequest(ID=change.member_id)
         return _conf_change(entry, command, payload.SerializeToString())
     context = msgspec.json.decode(change.context, type=_ChangedMember)
     view = _view(context)

@@ -66,6 +66,7 @@ class Deadlines(Generic[_Id]):
         return list(found)
 
     def _drop_stale(self) -> None:
-        heap, ends = self._heap, self._ends
+        heap = self._heap
+        ends = self._ends
         while heap and ends.get(heap[0][1]) != heap[0][0]:
             heappop(heap)

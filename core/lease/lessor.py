@@ -88,14 +88,16 @@ class Lessor:
 
         The task that tracks deadlines calls this frequently.
         """
-        granted, self._granted = self._granted, {}
+        granted = self._granted
+        self._granted = {}
         # Nobody takes a follower's grants, so a new leader has many of earlier terms. Terms ascend.
         newest_first = list(takewhile(lambda lease_id: granted[lease_id] >= term, reversed(granted)))
         return [self._leases[lease_id] for lease_id in reversed(newest_first)]
 
     def take_removed(self) -> list[int]:
         """Return the IDs that were removed since the last call, except those never taken as granted."""
-        removed, self._removed = self._removed, []
+        removed = self._removed
+        self._removed = []
         return removed
 
     def remove(self, lease_id: int) -> Lease | None:

@@ -99,7 +99,8 @@ class ChunkMap:
         if info.gone:
             self.obsolete_bytes += len(info.gone) * info.mean_size
         if not self._blocks:
-            self._blocks, self._starts = [[]], [first]
+            self._blocks = [[]]
+            self._starts = [first]
         number = max(0, bisect_right(self._starts, first) - 1)
         block = self._blocks[number]
         block.insert(bisect_right(block, first), first)

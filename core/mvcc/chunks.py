@@ -126,7 +126,8 @@ def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
         length = len(record.data or b"")
         if chunk and (size + length > CHUNK_BYTES or len(chunk) >= CHUNK_RECORDS):
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
         chunk.append(record)
         size += length
     if chunk:
@@ -148,7 +149,8 @@ def encode_data(chunk: Chunk) -> bytes:
         data = record.data
         assert data is not None, position_of(record)
         end += len(data)
-        revision, sub = record.mod_revision, record.sub
+        revision = record.mod_revision
+        sub = record.sub
         checksum = google_crc32c.extend((revision + sub * _SUB_FACTOR) & _SUB_MASK, data)
         table.append(_ROW.pack(revision, sub, checksum, end))
         parts.append(data)
@@ -280,7 +282,8 @@ def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordP
         if not chunk or count != len(chunk) or _COUNT.size + count * _ROW.size > len(row):
             raise missing_value(*_KEY.unpack(key))
         values = values_in(row)
-        revisions, subs = [record.mod_revision for record in chunk], [record.sub for record in chunk]
+        revisions = [record.mod_revision for record in chunk]
+        subs = [record.sub for record in chunk]
         if revisions != list(values[0]) or subs != list(values[1]):
             raise missing_value(*_KEY.unpack(key))
         yield chunk, values, decode_gone(rows.get(GONE_BUCKET, key) or b"")

@@ -93,7 +93,8 @@ def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
 
 
 def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
-    wanted, empty = _number(compare, compare.target), True
+    wanted = _number(compare, compare.target)
+    empty = True
     end = range_end_of(compare.key, compare.range_end)
     for position, page in enumerate(select_in_pages(view, compare.key, end, view.revision)):
         if position:

@@ -113,7 +113,8 @@ def encoded_values_in_pages(
 ) -> Iterator[tuple[list[Record], list[bytes]]]:
     """Yield records and their encoded values, about ``PAGE_BYTES`` at a time."""
     rest = iter(records)
-    batch, budget = FIRST_BATCH, PAGE_BYTES
+    batch = FIRST_BATCH
+    budget = PAGE_BYTES
     page_records: list[Record] = []
     values: list[bytes] = []
     while found := list(islice(rest, batch)):
@@ -124,7 +125,9 @@ def encoded_values_in_pages(
         budget -= size
         if budget <= 0 or len(page_records) >= PAGE_KEYS:
             yield page_records, values
-            page_records, values, budget = [], [], PAGE_BYTES
+            page_records = []
+            values = []
+            budget = PAGE_BYTES
         batch = min(next_batch(len(found), size, budget), PAGE_KEYS - len(page_records))
     if page_records:
         yield page_records, values
@@ -218,11 +221,13 @@ class _RangeRead:
 
     def take(self) -> list[bytes]:
         """Return the parts produced since the last call."""
-        parts, self.parts = self.parts, []
+        parts = self.parts
+        self.parts = []
         return parts
 
     def steps(self) -> Steps[None]:
-        request, more = self._request, False
+        request = self._request
+        more = False
         if request.count_only or self._stops_early:
             self._count = yield from self._view.count_in_pages(request.key, self._end, self._revision)
         if not request.count_only:

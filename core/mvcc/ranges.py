@@ -92,7 +92,8 @@ def serve_range(view: Readable, request: rpc.RangeRequest) -> bytes:
         RpcError: FUTURE_REVISION or COMPACTED. No request causes any other error.
     """
     revision = read_revision(view, request.revision)
-    key, range_end = request.key, request.range_end
+    key = request.key
+    range_end = request.range_end
     if not (range_end or request.count_only or request.keys_only or has_bounds(request)):
         record = view.at(key, revision)
         if record is None:

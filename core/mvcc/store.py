@@ -256,7 +256,8 @@ class Store:
         newest = self.revision
         if self.advancing or newest - revision > limit:
             return None
-        total, seen = self._keys.live_count(start, end), 0
+        total = self._keys.live_count(start, end)
+        seen = 0
         for changed in range(revision + 1, newest + 1):
             keys = self._changes.keys_at(changed)
             if seen + len(keys) > limit:
@@ -300,7 +301,8 @@ class Store:
         Args:
             first: Above ``compacted``, and above a pinned revision if the store changes during the iteration.
         """
-        histories, keys_at = self._histories, self._changes.keys_at
+        histories = self._histories
+        keys_at = self._changes.keys_at
         for revision in range(first, last + 1):
             for sub, key in enumerate(keys_at(revision)):
                 history = histories[key]
@@ -457,7 +459,8 @@ class Store:
         Its records must have ``mod_revision == self.revision + 1``.
         """
         if len(delta) == 1:
-            record, previous = delta[0].record, delta[0].previous
+            record = delta[0].record
+            previous = delta[0].previous
             if previous is not None and record.version:  # fast path: a put of an existing key
                 key = record.key
                 self._histories[key] = extended(self._histories[key], record)
@@ -540,7 +543,8 @@ class Store:
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
         if horizon != self._purge_progress[0]:
             self._purge_progress = (horizon, 0)
-        seen, index = 0, self._purge_progress[1]
+        seen = 0
+        index = self._purge_progress[1]
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
             while index < len(keys) and seen < limit:
@@ -565,7 +569,8 @@ class Store:
         Returns:
             The number of keys that are finished, and the number of records dropped.
         """
-        histories, dropped = self._histories, self.dropped
+        histories = self._histories
+        dropped = self.dropped
         before = len(dropped)
         # One pass of lookups lets the processor overlap their cache misses. Most keys need nothing more.
         found = [
@@ -602,8 +607,10 @@ class Store:
 
         The dropped ones leave the value cache. Pass only the others to ``mark_persisted``.
         """
-        fresh, dropped = self.fresh, self.dropped
-        self.fresh, self.dropped = [], []
+        fresh = self.fresh
+        dropped = self.dropped
+        self.fresh = []
+        self.dropped = []
         self.value_cache.discard(dropped)
         return fresh, dropped
 
@@ -622,7 +629,9 @@ class Store:
             records: Oldest first for each key, as from ``records()``. Compacted records may be included.
         """
         assert not self._histories
-        self.revision, self.compacted, self.purged = revision, compacted, compacted
+        self.revision = revision
+        self.compacted = compacted
+        self.purged = compacted
         histories = self._histories
         for record in records:
             key = record.key

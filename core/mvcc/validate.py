@@ -123,7 +123,8 @@ class _KeyRanges:
     def add(self, start: bytes, end: bytes) -> None:
         """Add [start, end), which may be empty."""
         if start < end:
-            low, high = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
+            low = bisect_left(self._bounds, start)
+            high = bisect_right(self._bounds, end)
             # An odd position is inside a range, whose bound then replaces the new one.
             self._bounds[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
 

@@ -97,7 +97,8 @@ class ValueCache:
 
     def mark_persisted(self, records: Iterable[Record]) -> None:
         """Add persisted records to the cache, and evict the oldest values beyond the limit."""
-        cached, size = self._records, self._bytes
+        cached = self._records
+        size = self._bytes
         for record in records:
             if record.data is not None and id(record) not in cached:
                 cached[id(record)] = record

@@ -87,7 +87,8 @@ def _height(node: _Node | None) -> int:
 
 
 def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
-    height, max_end = 0, interval[1]
+    height = 0
+    max_end = interval[1]
     for child in (left, right):
         if child is not None:
             if child.height > height:
@@ -102,13 +103,15 @@ def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _
     if left and left.height > _height(right) + 1:
         inner = left.right
         if inner and inner.height > _height(left.left):
-            lower, upper = _node(left.left, left.interval, inner.left), _node(inner.right, interval, right)
+            lower = _node(left.left, left.interval, inner.left)
+            upper = _node(inner.right, interval, right)
             return _node(lower, inner.interval, upper)
         return _node(left.left, left.interval, _node(inner, interval, right))
     if right and right.height > _height(left) + 1:
         inner = right.left
         if inner and inner.height > _height(right.right):
-            lower, upper = _node(left, interval, inner.left), _node(inner.right, right.interval, right.right)
+            lower = _node(left, interval, inner.left)
+            upper = _node(inner.right, right.interval, right.right)
             return _node(lower, inner.interval, upper)
         return _node(_node(left, interval, inner), right.interval, right.right)
     return _node(left, interval, right)

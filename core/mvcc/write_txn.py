@@ -166,7 +166,9 @@ class WriteTxn:
             return self.store.of_keys(keys, revision)
         if revision < self.revision:
             return self.store.of_keys(filter(self.store.has_history, keys), revision)
-        changed, at, base = self._changed, self.store.at, self._base
+        changed = self._changed
+        at = self.store.at
+        base = self._base
         found = (changed.get(key) or at(key, base) for key in keys)
         return [record for record in found if record is not None and record.version]
 

@@ -77,10 +77,12 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
             plain: The caller guarantees that none of them is a configuration change.
         """
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
-        buffer, digests = self.buffer, self.digests
+        buffer = self.buffer
+        digests = self.digests
         length = self.last_index - self.base_index
         if len(buffer) != length:
-            buffer, digests = buffer[:length], digests[:length]
+            buffer = buffer[:length]
+            digests = digests[:length]
         buffer.extend(entries)
         last_change = self.last_change
         if not plain:
@@ -168,12 +170,14 @@ def log_of(entries: tuple[Entry, ...], base_index: int = 0, base_term: int = 0) 
     Raises:
         ValueError: An index is out of order or a term decreases.
     """
-    index, term = base_index, base_term
+    index = base_index
+    term = base_term
     for entry in entries:
         if entry.index != index + 1 or entry.term < term:
             raise ValueError(
                 f"entry {entry.index} of term {entry.term} cannot follow entry {index} of term {term}"
             )
-        index, term = entry.index, entry.term
+        index = entry.index
+        term = entry.term
     log = empty_log(base_index, base_term)
     return log.append(entries) if entries else log

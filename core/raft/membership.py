@@ -118,7 +118,8 @@ def _apply_changes(
     auto_leave: bool,
 ) -> Configuration:
     """Apply ``changes`` in order to the incoming voters and the learners."""
-    voting, learning = dict.fromkeys(voters), dict.fromkeys(learners)
+    voting = dict.fromkeys(voters)
+    learning = dict.fromkeys(learners)
     learning_next: dict[int, None] = {}
     for change in changes:
         node_id = change.node_id

@@ -85,7 +85,8 @@ def sent(progress: Progress, last_index: int, commit_index: int, inflight_bytes:
 
 def acknowledged(progress: Progress, match_index: int) -> Progress:
     """Advance matchIndex to ``match_index``, free the window up to there, and switch to REPLICATE."""
-    inflight, inflight_bytes = progress.inflight, progress.inflight_bytes
+    inflight = progress.inflight
+    inflight_bytes = progress.inflight_bytes
     if inflight:
         acked_count = bisect_right(inflight, match_index)
         inflight = inflight[acked_count:]

@@ -156,18 +156,23 @@ def change_pending(state: RaftState, leadership: Leadership) -> bool:
 def _append_conf_change(
     state: RaftState, leadership: Leadership, change: ConfChange, out: EffectsBuilder
 ) -> RaftState:
-    rule, detail = "", ""
+    rule = ""
+    detail = ""
     if leadership.transfer_target:
-        rule, detail = "propose/transferring", f"to {leadership.transfer_target}"
+        rule = "propose/transferring"
+        detail = f"to {leadership.transfer_target}"
     elif not may_change(state):  # thesis 4.1, erratum of 2015
-        rule, detail = "conf/not-ready", f"in term {state.current_term}"
+        rule = "conf/not-ready"
+        detail = f"in term {state.current_term}"
     elif change_pending(state, leadership):  # 6: one at a time
-        rule, detail = "conf/pending", f"until {leadership.pending_conf_index} is applied"
+        rule = "conf/pending"
+        detail = f"until {leadership.pending_conf_index} is applied"
     else:
         try:
             membership.apply_change(state.configuration, change)
         except membership.ImpossibleChange as error:
-            rule, detail = error.rule, error.detail
+            rule = error.rule
+            detail = error.detail
     if rule:
         out.dropped_conf_changes += (change,)
         out.reject(rule, detail)

@@ -33,7 +33,8 @@ def snapshot_meta(state: RaftState) -> SnapshotMeta:
 
 def ready(state: RaftState, event: SnapshotReady, out: EffectsBuilder) -> RaftState:
     """Record a durable snapshot and compact the log up to ``event.release``."""
-    meta, log = event.meta, state.log
+    meta = event.meta
+    log = state.log
     newest = log.base_index if state.snapshot is None else state.snapshot.index
     # A local snapshot at 10 completes after the leader's snapshot at 20 has replaced the log. Recording it
     # would leave a gap between the newest snapshot and the log.

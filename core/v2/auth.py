@@ -148,7 +148,8 @@ def merged_user(old: User, request: User, password: str) -> User:
 
 def merged_role(old: Role, request: Role) -> Role:
     """Return the role with the requested permission changes. Raises ``PermissionDenied``."""
-    grant, revoke = (request.grant or Permissions()).kv, (request.revoke or Permissions()).kv
+    grant = (request.grant or Permissions()).kv
+    revoke = (request.revoke or Permissions()).kv
 
     def duplicate(kind: str) -> Callable[[str], PermissionDenied]:
         return lambda key: PermissionDenied(409, f"Granting duplicate {kind} permission {key}")

@@ -58,7 +58,8 @@ class EventRows:
     def finish_loading(self) -> list[Event]:
         """Finish loading and return the loaded events in order."""
         self._rows = deque(sorted(self._rows))
-        loaded, self._loaded = self._loaded, []
+        loaded = self._loaded
+        self._loaded = []
         return sorted(loaded, key=lambda event: event.node.modified)
 
 
@@ -70,7 +71,8 @@ def _split_into_rows(events: Iterable[Event]) -> Iterator[list[Event]]:
         size += _size(event.node) + _size(event.previous)
         if size >= ROW_SIZE:
             yield row
-            row, size = [], 0
+            row = []
+            size = 0
     if row:
         yield row
 

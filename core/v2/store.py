@@ -183,17 +183,20 @@ class V2Store:
 
     def take_rows(self) -> Iterator[Row]:
         """Return the rows changed since the last call, encoded lazily. A value of None is a deletion."""
-        found, self._earlier_rows = self._earlier_rows, []
+        found = self._earlier_rows
+        self._earlier_rows = []
         return _encoded(found if self.tree.defers_removal else found + self._changed_rows())
 
     def _changed_rows(self) -> list[_Rows]:
         found: list[_Rows] = []
         for bucket, tree in ((_BUCKET, self.tree), (_SECRETS_BUCKET, self.secrets)):
-            touched, tree.touched = tree.touched, {}
+            touched = tree.touched
+            tree.touched = {}
             found += ((bucket, paths, repeat(None, len(paths))) for paths in tree.deleted)
             tree.deleted = []  # recreated nodes are in ``touched`` and follow the deletions
             found.append((bucket, touched, list(map(tree.nodes.get, touched))))
-        saved, self._saved_index = self._saved_index, self.index
+        saved = self._saved_index
+        self._saved_index = self.index
         if self.index != saved:
             found.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
             events = list(takewhile(lambda event: event.node.modified > saved, reversed(self.events)))
@@ -247,7 +250,8 @@ class V2Store:
 
     def restore(self, dump: Dump) -> None:
         """Load a dump into this store, which must be empty."""
-        self.index, self.known_from = dump.index, dump.known_from
+        self.index = dump.index
+        self.known_from = dump.known_from
         self.events.extend(dump.events)
         for node in dump.nodes:
             self.tree.load(node)

@@ -118,7 +118,8 @@ class Tree:
 
     def purge(self) -> Steps[None]:
         """Remove the descendants of the detached directories, a page per step."""
-        directories, pace = [prefix[:-1] for prefix in self.detached], Pace()
+        directories = [prefix[:-1] for prefix in self.detached]
+        pace = Pace()
         while directories:
             inside = iter(self.children.pop(directories.pop()))
             while page := list(islice(inside, PAGE_KEYS)):

@@ -136,7 +136,8 @@ class Recovery:
         return oldest
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:
-        owner, expected_owner = header.identity, self._identity
+        owner = header.identity
+        expected_owner = self._identity
         if expected_owner is not None and owner != expected_owner:
             raise WrongDirectory(
                 f"the data directory belongs to member {owner.member_id:x} of cluster {owner.cluster_id:x}; "

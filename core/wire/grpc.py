@@ -38,7 +38,8 @@ def frame_message(message: bytes) -> bytes:
 
 def frame_messages(messages: Iterable[bytes]) -> bytes:
     """Like ``frame_message``, for consecutive messages."""
-    parts, pack = [], _PREFIX.pack
+    parts = []
+    pack = _PREFIX.pack
     for message in messages:
         parts.append(pack(0, len(message)))
         parts.append(message)

@@ -265,7 +265,8 @@ def encode_batches(messages: list[Message]) -> bytes:
         size = _estimate_size(message)
         if batch and weight + size > BATCH_BYTES:
             frames.append(encode(Batch(tuple(batch))))
-            batch, weight = [], 0
+            batch = []
+            weight = 0
         batch.append(message)
         weight += size
     if batch:

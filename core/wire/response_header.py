@@ -11,7 +11,10 @@ from .varint import encode_varint
 
 __all__ = ["HeaderPrefix", "response_header"]
 
-_CLUSTER, _MEMBER, _REVISION, _TERM = b"\x08", b"\x10", b"\x18", b"\x20"
+_CLUSTER = b"\x08"
+_MEMBER = b"\x10"
+_REVISION = b"\x18"
+_TERM = b"\x20"
 
 
 def _ids(cluster_id: int, member_id: int) -> bytes:
@@ -63,6 +66,7 @@ class HeaderPrefix:
                 self._term = raft_term
             self._revision = revision
             field = _REVISION + encode_varint(revision) if revision else b""
-            ids, tail = self._ids, self._tail
+            ids = self._ids
+            tail = self._tail
             self._last = b"\x0a%c%b%b%b" % (len(ids) + len(field) + len(tail), ids, field, tail)
         return self._last

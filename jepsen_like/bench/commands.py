@@ -171,7 +171,8 @@ def _ratio(ratio: float | None) -> str:
 
 
 def _request_rows(measured: Iterator[Row], latencies: Path | None) -> _Rows:
-    started, histograms = time.time(), {}
+    started = time.time()
+    histograms = {}
     for row in measured:
         histograms[row.name] = row.latencies
         yield row.as_json(), {

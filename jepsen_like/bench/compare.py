@@ -75,7 +75,8 @@ def _requests(seconds: float, load: Load, operation: Operation, speed: float) ->
 
 def _measure(target: Target, operation: Operation, load: Load, requests: int) -> _Sample:
     version = target.v2_index if operation in V2_OPERATIONS else target.revision
-    before, cpu = version(), target.cpu_seconds()
+    before = version()
+    cpu = target.cpu_seconds()
     measured = _run(target, operation, load, requests)
     cpu = target.cpu_seconds() - cpu
     written = version() - before

@@ -43,12 +43,14 @@ async def _measure(endpoint: str, connections: int, callers: int, calls: int) ->
             clients.start_soon(connect)
         await all_ready.wait()
         left = iter(range(calls))
-        began, used = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        used = time.process_time()
         async with trio.open_nursery() as tasks:
             for db in ready:
                 for _ in range(callers):
                     tasks.start_soon(_call, db, left)
-        took, used = time.perf_counter() - began, time.process_time() - used
+        took = time.perf_counter() - began
+        used = time.process_time() - used
         print(calls / took, used / calls * 1e6, flush=True)
         clients.cancel_scope.cancel()
 

@@ -36,7 +36,8 @@ async def _wait_until_leader(db: Client) -> None:
 
 async def _drive(db: Client, in_flight: int, seconds: float) -> None:
     """Keep ``in_flight`` calls running for ``seconds``."""
-    completed, before = 0, await db.call(Counter.read)
+    completed = 0
+    before = await db.call(Counter.read)
 
     async def call() -> None:
         nonlocal completed

@@ -73,7 +73,8 @@ def run_h2load(
     if program is None:
         raise LoadFailed("h2load is not installed; on Debian: apt-get install nghttp2-client")
     with tempfile.TemporaryDirectory(prefix="tercet-bench-") as directory:
-        data, log = Path(directory, "body"), Path(directory, "log")
+        data = Path(directory, "body")
+        log = Path(directory, "log")
         data.write_bytes(body)
         command = [
             program, "-n", str(requests), "-c", str(load.connections), "-m", str(load.streams), "-t", "1",

@@ -76,7 +76,9 @@ async def _read_pages(pods: bytes, client: RpcClient) -> None:
 
 
 async def _list_all(pods: bytes, expected: int, client: RpcClient) -> None:
-    revision, start, count = await _past_revision(client), pods, 0
+    revision = await _past_revision(client)
+    start = pods
+    count = 0
     while True:
         page = await _page(client, pods, start, 10_000, revision)
         count += len(page.kvs)

@@ -120,7 +120,8 @@ class _ProbingFraming(ClientFraming):
             self._is_probing = False
         elif kind == FrameType.DATA and payload and not self._is_probing:
             self._output.append(window_frame(0, self._received))
-            self._received, self._is_probing = 0, True
+            self._received = 0
+            self._is_probing = True
             self.ping()
 
 
@@ -198,7 +199,8 @@ class _ApiServer:
             await trio.sleep(1.0)
 
     async def _renew_leases(self, seconds: float) -> int:
-        count, start = round(3 * seconds * _RENEWALS_PER_SECOND), trio.current_time()
+        count = round(3 * seconds * _RENEWALS_PER_SECOND)
+        start = trio.current_time()
         for number in range(count):
             await trio.sleep_until(start + number / _RENEWALS_PER_SECOND)
             await self._write(0, b"node%d" % (number % 30), 460)

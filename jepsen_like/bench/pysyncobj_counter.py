@@ -69,7 +69,9 @@ def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
 
 def main() -> None:
     """Run a member until the process is killed."""
-    number, in_flight, seconds = int(sys.argv[1]), int(sys.argv[3]), float(sys.argv[4])
+    number = int(sys.argv[1])
+    in_flight = int(sys.argv[3])
+    seconds = float(sys.argv[4])
     addresses = [f"127.0.0.1:{port}" for port in sys.argv[2].split(",")]
     counter = Counter(addresses.pop(number), addresses)
     since = time.monotonic()

@@ -99,7 +99,8 @@ def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], No
         yield from list_figures(target, _PREFIX, keys)
         progress(f"{name}: reading everything")
         request = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0", serializable=True)
-        body, path = request.SerializeToString(), target.url("/etcdserverpb.KV/Range")
+        body = request.SerializeToString()
+        path = target.url("/etcdserverpb.KV/Range")
         yield from _timed(target, f"a range over {keys:,} keys", large_request(path, body))
         progress(f"{name}: writing during large reads")
         yield from reading_figures(target, _PREFIX)
@@ -111,7 +112,8 @@ def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], No
 
 def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Figure]:
     """Yield the wall-clock time of ``work`` and the server's CPU time during it."""
-    began, cpu = time.monotonic(), target.cpu_seconds()
+    began = time.monotonic()
+    cpu = target.cpu_seconds()
     work()
     yield what, "s", time.monotonic() - began
     yield f"{what}, CPU", "s", target.cpu_seconds() - cpu

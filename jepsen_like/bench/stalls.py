@@ -115,7 +115,8 @@ async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[N
     Raises:
         LoadFailed: A request failed, or ``work`` timed out.
     """
-    longest, is_done = 0.0, False
+    longest = 0.0
+    is_done = False
 
     async def write() -> None:
         nonlocal longest
@@ -130,7 +131,8 @@ async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[N
             before = target.cpu_seconds()
             with trio.fail_after(_TIMEOUT_SECONDS):
                 await work()
-            seconds, is_done = target.cpu_seconds() - before, True
+            seconds = target.cpu_seconds() - before
+            is_done = True
     except* (LoadFailed, TercetError, trio.TooSlowError) as errors:
         raise LoadFailed(f"{target.name}: {what}: {only_leaf(errors)!r}") from errors
     return [(f"{what}, CPU", "s", seconds), (f"{what}, slowest put", "ms", longest * 1e3)]

@@ -38,7 +38,8 @@ async def renewal_figures(target: Target) -> list[Figure]:
                     raise LoadFailed(f"{target.name}: a lease has expired before its renewal")
 
     async with scale_client(target.url("")) as client:
-        path, read = "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesResponse.FromString
+        path = "/etcdserverpb.Lease/LeaseLeases"
+        read = rpc.LeaseLeasesResponse.FromString
         leases = (await client.call(path, rpc.LeaseLeasesRequest(), read)).leases
         figures = await cost_figures(target, f"renewing {len(leases):,} leases on one stream", renew)
     return figures
@@ -60,7 +61,8 @@ async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
             response = rpc.WatchResponse.FromString(await _receive(call))
             if response.canceled:
                 raise LoadFailed(f"{target.name}: a watch was canceled: {response.cancel_reason}")
-            created, events = created + response.created, events + len(response.events)
+            created = created + response.created
+            events = events + len(response.events)
 
     async with scale_client(target.url("")) as client:
         start = (await client.get(b"/resume")).header.revision + 1

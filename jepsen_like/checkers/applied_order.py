@@ -43,7 +43,8 @@ def _watch(revisions: list[list[Record]], end: int) -> Watch:
         for changes in revisions
         if (events := tuple(_event(one) for one in changes if one.key.startswith(PREFIX.encode())))
     ]
-    first, last = revisions[0][0].mod_revision, revisions[-1][0].mod_revision
+    first = revisions[0][0].mod_revision
+    last = revisions[-1][0].mod_revision
     batches.append(WatchBatch(end, last))  # the other revisions changed only the keys of feature workloads
     return Watch(0, PREFIX, end, PREFIX_END, start_revision=first, batches=tuple(batches))
 

@@ -22,7 +22,9 @@ __all__ = ["UNBOUNDED", "auto_compactions", "check_retention", "compactions_of",
 UNBOUNDED: Final = 1 << 62
 _KINDS: Final = frozenset({"put", "get", "delete", "txn"})
 _PREFIX: Final = "auto-compaction."
-_PUT, _GET, _COMPACTED = ".put", ".get", ".compacted"
+_PUT = ".put"
+_GET = ".get"
+_COMPACTED = ".compacted"
 
 
 def auto_compactions(history: History) -> list[tuple[int, int]]:
@@ -34,7 +36,8 @@ def auto_compactions(history: History) -> list[tuple[int, int]]:
     if not header.retention:
         return []
     true_seconds = header.retention / (1 + header.fast_clocks) if header.fast_clocks < 1 else 0.0
-    retention_ns, newest = round(true_seconds * 1e9), UNBOUNDED
+    retention_ns = round(true_seconds * 1e9)
+    newest = UNBOUNDED
     found = []
     kinds = _KINDS if header.model == "etcd" else frozenset()
     observed = (_observed_revision(operation, kinds) for operation in history.operations)

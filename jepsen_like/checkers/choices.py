@@ -21,7 +21,8 @@ def choose(options: Iterable[T]) -> T:
         IndexError: There is no option.
         RuntimeError: ``explore`` is not running.
     """
-    pick, listed = _PICK.get(None), list(options)
+    pick = _PICK.get(None)
+    listed = list(options)
     if pick is None:
         raise RuntimeError("History.choose works only in a method of a model, during History.check")
     if not listed:
@@ -46,7 +47,8 @@ def explore(function: Callable[[], T]) -> Iterator[T]:
         return taken[-1]
 
     while pending:
-        prefix, taken = pending.pop(), []
+        prefix = pending.pop()
+        taken = []
         token = _PICK.set(pick)
         try:
             result = function()

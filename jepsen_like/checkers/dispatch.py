@@ -60,7 +60,8 @@ def check_history(
         ValueError: The model is unknown or does not support an operation.
     """
     if history.header.features:
-        inline, retention = check_features(history), check_retention(history)
+        inline = check_features(history)
+        retention = check_retention(history)
         if inline.verdict != "invalid" and retention.verdict == "invalid":
             inline = retention
         rest = tuple(operation for operation in history.operations if not is_feature_operation(operation))

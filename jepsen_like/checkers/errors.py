@@ -98,7 +98,8 @@ class _ErrorChecker:
         return ""
 
     def _check_success(self, operation: Operation) -> str:
-        at, response = operation.at, operation.result
+        at = operation.at
+        response = operation.result
         if not at or not isinstance(response, Response):
             return ""
         if at > response.revision:
@@ -127,7 +128,8 @@ class _ErrorChecker:
         return f"was rejected without cause: {error}"
 
     def _check_compaction(self, operation: Operation) -> str:
-        at, returned = operation.at, operation.returned
+        at = operation.at
+        returned = operation.returned
         assert returned is not None
         earlier = [
             (time, revision)

@@ -89,7 +89,8 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
         unguided = replay(facts, after, history.header, budget, failed)
         if unguided.limit is None:
-            done, doubted = unguided, tuple(facts.listeners)
+            done = unguided
+            doubted = tuple(facts.listeners)
     if done.contradiction is not None:
         return EtcdCheck(_invalid(done.contradiction, history, budget, facts), facts)
     if done.limit is not None:
@@ -138,7 +139,10 @@ def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradict
         (o for o in operations if o.outcome != "fail" and o.f not in NON_KV_OPERATIONS), key=_by_invoke
     )
     after: dict[int, int] = {}
-    high, highest, position, count = facts.start, None, 0, len(returns)
+    high = facts.start
+    highest = None
+    position = 0
+    count = len(returns)
     written = facts.written
     next_return = returns[0].returned if returns else None
     events = _watch_revisions(history)
@@ -148,13 +152,15 @@ def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradict
             done = returns[position]
             revision = revision_of(done)
             if revision > high:
-                high, highest = revision, done
+                high = revision
+                highest = done
             position += 1
             next_return = returns[position].returned if position < count else None
         while events and events[-1][0] < invoke:
             revision = events.pop()[1]
             if revision > high:
-                high, highest = revision, None
+                high = revision
+                highest = None
         number = unknown.get(id(operation)) if unknown else None
         if number is not None:
             after[number] = high

@@ -113,7 +113,9 @@ class Evidence:
 
     def forget_watch_constraints(self) -> None:
         """Clear ``shown``, ``events`` and ``covering``."""
-        self.shown, self.events, self.covering = {}, {}, []
+        self.shown = {}
+        self.events = {}
+        self.covering = []
 
     def next_fact(self, key: str, revision: int) -> Fact | None:
         """Return the first fact about the key at or after a revision."""
@@ -196,7 +198,8 @@ def is_write(operation: Operation) -> bool:
     if f == "delete":
         return isinstance(operation.result, Response) and operation.result.count > 0
     if f == "txn":
-        response, txn = operation.result, operation.value
+        response = operation.result
+        txn = operation.value
         if not isinstance(response, Response) or not isinstance(txn, Txn):
             raise ValueError(f"a txn needs a transaction and an etcd response, got {txn!r} and {response!r}")
         return any(
@@ -227,7 +230,8 @@ def executed_steps(txn: Txn, response: Response) -> Iterator[tuple[Request, Resp
 def collect(history: History) -> Evidence | Contradiction:
     """Index the operations by revision. Return a contradiction if two writes have the same revision."""
     facts = Evidence(history.header.start_revision)
-    written, reads = facts.written, facts.reads
+    written = facts.written
+    reads = facts.reads
     for operation in history.operations:
         if operation.f in NON_KV_OPERATIONS:
             continue
@@ -266,7 +270,8 @@ class _Observer:
     """Collects the observations about gaps. A history without gaps does not need them."""
 
     def __init__(self, history: History, facts: Evidence) -> None:
-        self.history, self.facts = history, facts
+        self.history = history
+        self.facts = facts
         self.found: dict[str, set[Fact]] = {}
 
     def observe(self) -> None:
@@ -366,7 +371,8 @@ class _Observer:
 
     def _record_full_watch(self, watch: Watch) -> None:
         """Record all changes in the gaps that a watch on all keys covered."""
-        watched, gaps = self.facts.watched, self.facts.gaps
+        watched = self.facts.watched
+        gaps = self.facts.gaps
         first = watch.start_revision or watch.created_revision + 1
         reached = 0
         for batch in watch.batches:

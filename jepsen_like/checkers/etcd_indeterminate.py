@@ -33,7 +33,10 @@ class WriteCandidates:
     def __init__(
         self, facts: Evidence, after: dict[int, int], header: Header, store: Store, used: dict[int, int]
     ) -> None:
-        self.facts, self.after, self.store, self.used = facts, after, store, used
+        self.facts = facts
+        self.after = after
+        self.store = store
+        self.used = used
         self.closed, self.features = header.closed, bool(header.features)
         self.puts: dict[
             tuple[str, str, int], list[int]

@@ -69,7 +69,9 @@ class _Replayer:
     def __init__(
         self, facts: Evidence, after: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
     ) -> None:
-        self.facts, self.budget, self.failed = facts, budget, failed
+        self.facts = facts
+        self.budget = budget
+        self.failed = failed
         self.store: Store = {}
         self.undo: list[tuple[int, str, Version | None]] = []  # revision, key, previous version
         self.choices: list[_Choice] = []
@@ -101,15 +103,19 @@ class _Replayer:
 
     def _forward(self, revision: int) -> Contradiction | None:
         """Replay from a revision to the end, choosing at gaps. Return the first contradiction, or None."""
-        facts, store, undo = self.facts, self.store, self.undo
-        written, reads = facts.written, facts.reads
+        facts = self.facts
+        store = self.store
+        undo = self.undo
+        written = facts.written
+        reads = facts.reads
         for current in range(revision, facts.last + 1):
             operation = written.get(current)
             if operation is None:
                 if not self._open(current):
                     return self._unexplained_gap(current)
             elif operation.f == "put" and not (operation.prev_kv or operation.keep):
-                key, value = operation.key, operation.value
+                key = operation.key
+                value = operation.value
                 before = store.get(key)
                 undo.append((current, key, before))
                 created, version = (current, 1) if before is None else (before[1], before[3] + 1)

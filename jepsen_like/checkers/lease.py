@@ -118,7 +118,8 @@ def _expiry_deadline(header: Header, last: int, wait: int) -> int:
     handover.
     """
     cost = int(header.handover_seconds * _SECOND)
-    begin, left = last, wait
+    begin = last
+    left = wait
     for elected_at in header.elections:
         if elected_at > begin:
             counted = max(0, elected_at - begin - cost)

@@ -54,7 +54,8 @@ def check_linearizable(
     everything = list(operations)
     for operation in everything:
         model.validate(operation)
-    budget, total = Budget(limits), len(everything)
+    budget = Budget(limits)
+    total = len(everything)
     undecided: dict[str, list[Operation]] = {}
     for key, part in sorted(partitions(everything).items()):
         decision = decide(part, model)
@@ -85,7 +86,8 @@ def check_linearizable(
 def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: Budget) -> tuple[str, Search]:
     """Return the key and the result of an invalid partition, or else of an unknown one, if there is any."""
     pending = {key: prune(part, model) for key, part in parts.items()}
-    result, share = ("", Search("valid")), _FIRST_ROUND_STEPS
+    result = ("", Search("valid"))
+    share = _FIRST_ROUND_STEPS
     while pending:
         for key in list(pending):
             budget.pause_at = budget.steps + share if len(pending) > 1 else inf
@@ -108,7 +110,8 @@ def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: B
 
 def _first_invalid_return(part: list[Operation], model: Model, limits: Limits) -> int:
     """Return the end of the shortest prefix of an invalid partition that is shown invalid within limits."""
-    returns, budget = sorted({one.returned for one in part if one.returned is not None}), Budget(limits)
+    returns = sorted({one.returned for one in part if one.returned is not None})
+    budget = Budget(limits)
 
     def is_invalid(time: int) -> bool:
         budget.states = 0

@@ -123,7 +123,8 @@ def _wrong_reads(
     for call in calls:
         if call.f != "get":
             continue
-        response, known = _response(call), changes.get(call.key, {})
+        response = _response(call)
+        known = changes.get(call.key, {})
         seen: Kv | None = response.kvs[0] if response.kvs else None
         if seen is not None and seen.mod_revision in known:
             change = known[seen.mod_revision]

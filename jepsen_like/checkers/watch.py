@@ -81,7 +81,8 @@ def changes(found: EtcdCheck) -> list[Change]:
 
 def check_watches(history: History, found: EtcdCheck) -> Verdict:
     """Check every watch of a history whose operations were found valid."""
-    log, compactions = changes(found), compactions_of(history)
+    log = changes(found)
+    compactions = compactions_of(history)
     # No choice explains the missing events of the doubted watches, so guessed changes count against them too.
     chosen = [msgspec.structs.replace(change, guessed=False) for change in log if found.doubted]
     compared = [(watch, log) for watch in history.watches] + [(watch, chosen) for watch in found.doubted]
@@ -205,7 +206,8 @@ def _first_wrong_batch(
 
 
 def _order(watch: Watch) -> Iterator[_Violation]:
-    last, finished = 0, 0
+    last = 0
+    finished = 0
     delivered: set[tuple[int, str]] = set()
     for batch in watch.batches:
         for event in batch.events:
@@ -238,7 +240,8 @@ def _bookmarks(watch: Watch) -> Iterator[_Violation]:
 
 def _progress_regressions(watch: Watch) -> Iterator[_Violation]:
     """Yield the progress notifications after which a client would resume at an earlier revision."""
-    first, reached = covered_revisions(watch).start, 0
+    first = covered_revisions(watch).start
+    reached = 0
     for batch in watch.batches:
         if not batch.events:
             text = f"progress regressed to revision {batch.revision}, below"
@@ -262,7 +265,8 @@ def _against_the_log(
     watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
 ) -> Iterator[_Violation]:
     revisions = covered_revisions(watch)
-    first, covered = revisions.start, revisions.stop - 1
+    first = revisions.start
+    covered = revisions.stop - 1
     expected = [
         change
         for change in log
@@ -293,7 +297,8 @@ def _against_the_log(
             yield from _event(event, change, watch.prev_kv and not compacted)
     last = max((revision for revision, _ in delivered), default=0)
     for change in expected:
-        key, revision = change.key, change.revision
+        key = change.key
+        revision = change.revision
         if (revision, key) in delivered or change.guessed:
             continue
         if change.after is None and revision == first:

@@ -140,7 +140,10 @@ class _Searcher:
         table: Transitions,
         budget: Budget,
     ) -> None:
-        self.known, self.unknown, self.table, self.budget = known, unknown, table, budget
+        self.known = known
+        self.unknown = unknown
+        self.table = table
+        self.budget = budget
         self.kinds = [table.kinds[i] for i in known]
         self.looks = [table.looks[i] for i in known]
         self.unknown_kinds = [table.kinds[i] for i in unknown]
@@ -168,20 +171,29 @@ class _Searcher:
         self.previous: list[int] = [0, *range(size + 1)]
 
     def run(self) -> Search:
-        budget, rows, compute = self.budget, self.table.rows, self.table.compute
-        following, op, other, kinds, looks = self.next, self.op, self.other, self.kinds, self.looks
+        budget = self.budget
+        rows = self.table.rows
+        compute = self.table.compute
+        following = self.next
+        op = self.op
+        other = self.other
+        kinds = self.kinds
+        looks = self.looks
         seen: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
         stack: list[
             tuple[int, int, int, int, int]
         ] = []  # entry (~unknown), then state, mask, base, used before
         state = mask = base = used = 0
-        entry, resume, furthest = following[0], 0, 0
+        entry = following[0]
+        resume = 0
+        furthest = 0
         steps = budget.steps
         check_at = steps + 512
         while following[0] != self.end:
             steps += 1
             if steps >= check_at:
-                budget.steps, check_at = steps, steps + 512
+                budget.steps = steps
+                check_at = steps + 512
                 if (limit := budget.exceeded()) is not None:
                     return Search("unknown", limit, self.time[furthest] if furthest else None)
             if other[entry]:  # a call: try to linearize its operation next
@@ -196,7 +208,9 @@ class _Searcher:
                 if self._is_new(seen, (wider << _BASE_BITS | start, after), used):
                     stack.append((entry, state, mask, base, used))
                     self._lift(entry)
-                    state, mask, base = after, wider, start
+                    state = after
+                    mask = wider
+                    base = start
                     entry = following[0]
                     continue
                 if not looks[number]:
@@ -209,7 +223,8 @@ class _Searcher:
                 if found is not None:
                     candidate, after = found
                     stack.append((~candidate, state, mask, base, used))
-                    state, used = after, used | (1 << candidate)
+                    state = after
+                    used = used | (1 << candidate)
                     entry = following[0]
                     continue
             while True:  # backtrack to the last choice; a matching read is not a choice
@@ -218,7 +233,8 @@ class _Searcher:
                     return Search("invalid", frontier=self.time[furthest])
                 entry, state, mask, base, used = stack.pop()
                 if entry < 0:
-                    resume, entry = ~entry + 1, self._first_return()
+                    resume = ~entry + 1
+                    entry = self._first_return()
                     break
                 self._unlift(entry)
                 if not looks[op[entry]]:
@@ -230,7 +246,9 @@ class _Searcher:
 
     def _lift(self, entry: int) -> None:
         """Remove a call and its return from the list."""
-        following, previous, back = self.next, self.previous, self.other[entry]
+        following = self.next
+        previous = self.previous
+        back = self.other[entry]
         following[previous[entry]] = following[entry]
         previous[following[entry]] = previous[entry]
         following[previous[back]] = following[back]
@@ -238,7 +256,9 @@ class _Searcher:
 
     def _unlift(self, entry: int) -> None:
         """Restore a lifted call and its return. Pairs must be restored in reverse order."""
-        following, previous, back = self.next, self.previous, self.other[entry]
+        following = self.next
+        previous = self.previous
+        back = self.other[entry]
         previous[following[back]] = back
         following[previous[back]] = back
         previous[following[entry]] = entry

@@ -191,7 +191,8 @@ class _Clusters:
 
     def _zone(self, head: int) -> _Zone:
         """Check the order within the cluster that starts with a blind write, and return its zone."""
-        invoke, returned = self._invoke, self._return
+        invoke = self._invoke
+        returned = self._return
         members, latest = list[int](), head  # the member that was invoked last
         write: int | None = head
         while write is not None:
@@ -219,7 +220,8 @@ class _Clusters:
     def _overlaps(self, zone: _Zone, zones: list[_Zone]) -> Iterator[tuple[int, ...]]:
         """For each cluster that overlaps the zone, yield the operations that order the two both ways."""
         for other in zones:
-            precedes, follows = other.first_return < zone.last_invoke, zone.first_return < other.last_invoke
+            precedes = other.first_return < zone.last_invoke
+            follows = zone.first_return < other.last_invoke
             if precedes and follows and other is not zone:
                 yield *self._precedence(zone, other), *self._precedence(other, zone)
 

@@ -201,7 +201,9 @@ def _run(
     canaries: Canaries | None,
 ) -> dict[str, Any]:
     """Run the fuzzer and return the report as plain values."""
-    before, entries_before, begun = members.rss_bytes(), members.entries(), time.monotonic()
+    before = members.rss_bytes()
+    entries_before = members.entries()
+    begun = time.monotonic()
 
     async def main() -> None:
         await fuzz(

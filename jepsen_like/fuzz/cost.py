@@ -42,7 +42,8 @@ CPU_SECONDS_MAX: Final = 1.5
 _KEYS: Final = 2_000
 _POLL_SECONDS: Final = 0.01
 #: The member is idle after this many polls that each took less than this CPU time.
-_IDLE_POLLS, _IDLE_SECONDS = 5, 0.002
+_IDLE_POLLS = 5
+_IDLE_SECONDS = 0.002
 _FLAGS: Final = ("--enable-v2", "--bcrypt-cost=4")
 
 
@@ -75,7 +76,8 @@ class _Member:
         """Send ``data`` on a new connection, and wait until the member is idle again."""
         if self._target.revision() != self._revision:
             self._fill()
-        cost, aftermath = self._send(data), self._send(b"")
+        cost = self._send(data)
+        aftermath = self._send(b"")
         if aftermath.total > CPU_SECONDS_MAX:
             self.close()
             self._start()
@@ -95,8 +97,11 @@ class _Member:
 
     def _send(self, data: bytes) -> _Cost:
         """Send while discarding responses and checking health, until the member is idle or out of time."""
-        unsent, idle, stall = memoryview(data), 0, 0.0
-        total, threads = 0.0, thread_cpu_seconds(self._pid)
+        unsent = memoryview(data)
+        idle = 0
+        stall = 0.0
+        total = 0.0
+        threads = thread_cpu_seconds(self._pid)
         with socket.create_connection(("127.0.0.1", self._target.leader_port)) as sock:
             sock.setblocking(False)
             while idle < _IDLE_POLLS and total < CPU_SECONDS_MAX:
@@ -107,9 +112,11 @@ class _Member:
                 with suppress(OSError):  # nothing more has arrived
                     while sock.recv(1 << 20):
                         pass
-                before, threads = threads, thread_cpu_seconds(self._pid)
+                before = threads
+                threads = thread_cpu_seconds(self._pid)
                 used = sum(seconds - before.get(thread, 0.0) for thread, seconds in threads.items())
-                idle, total = idle + 1 if used < _IDLE_SECONDS else 0, total + used
+                idle = idle + 1 if used < _IDLE_SECONDS else 0
+                total = total + used
         return _Cost(total, stall)
 
     def _check_health(self) -> float:

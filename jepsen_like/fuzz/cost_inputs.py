@@ -117,7 +117,8 @@ def _tree(leaf: Message, size: int) -> rpc.TxnRequest:
 
 def _grpc(path: str, message: Message) -> st.SearchStrategy[Pattern]:
     """Repeat a call, a message within a stream, or the fields within a message (which protobuf merges)."""
-    data, framed = message.SerializeToString(), frame_message(message.SerializeToString())
+    data = message.SerializeToString()
+    framed = frame_message(message.SerializeToString())
     shapes: dict[str, Callable[[int], list[bytes]]] = {
         "gRPC calls": lambda size: [framed] * min(_STREAMS_MAX, 1 + size // (len(framed) + 22)),
         "gRPC fields": lambda size: [frame_message(_repeated(data, min(size, _MESSAGE_BYTES_MAX)))],
@@ -155,7 +156,8 @@ def _json(draw: st.DrawFn) -> Pattern:
     head, tail = draw(
         st.sampled_from((("[", "{}]}"), ("{", '"a":1}}'), ('"', '"}'), ("null}", ""), ("[", "")))
     )
-    head, unit = f'{{"{name}":{head}', draw(st.sampled_from(_JSON_UNITS))
+    head = f'{{"{name}":{head}'
+    unit = draw(st.sampled_from(_JSON_UNITS))
     return Pattern(
         "JSON tokens",
         f"{route} {head} {unit!r}... {tail}",

@@ -16,7 +16,8 @@ from tercet.core.wire.services import METHODS
 __all__ = ["PREFIX", "destructive_request", "garbage", "safe_request"]
 
 PREFIX: Final = b"fuzz/"
-_KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
+_KV = "/etcdserverpb.KV/"
+_LEASE = "/etcdserverpb.Lease/"
 
 #: Methods that could affect other clients' keys or the cluster. They never receive malformed messages.
 _DANGEROUS: Final = frozenset({
@@ -100,7 +101,8 @@ def _varint(value: int) -> bytes:
 
 
 def _field(rng: random.Random) -> bytes:
-    number, kind = rng.randrange(1, 20), rng.choice((0, 0, 1, 2, 2, 3, 4, 5, 6, 7))
+    number = rng.randrange(1, 20)
+    kind = rng.choice((0, 0, 1, 2, 2, 3, 4, 5, 6, 7))
     tag = _varint(number << 3 | kind)
     if kind == 0:
         return tag + _varint(rng.choice((0, 1, rng.getrandbits(31), rng.getrandbits(64), 2**69)))

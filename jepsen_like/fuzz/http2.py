@@ -17,8 +17,14 @@ from .seed_corpus import FuzzIdentity, corpus_request
 
 __all__ = ["frame", "http2_stream"]
 
-_DATA, _HEADERS, _RESET, _PING, _WINDOW, _CONTINUATION = 0, 1, 3, 6, 8, 9
-_END_STREAM, _END_HEADERS = 1, 4
+_DATA = 0
+_HEADERS = 1
+_RESET = 3
+_PING = 6
+_WINDOW = 8
+_CONTINUATION = 9
+_END_STREAM = 1
+_END_HEADERS = 4
 _ODD_HEADERS: Final = (
     ("grpc-timeout", "1m"), ("grpc-timeout", "99999999H"), ("grpc-timeout", "-1S"), ("grpc-timeout", ""),
     ("grpc-encoding", "gzip"), ("content-length", "3"), ("content-length", "99999999999999999999"),

@@ -143,9 +143,12 @@ def _permission(target: FuzzTarget) -> auth_pb2.Permission:
 
 
 _UNKNOWN_MEMBER: Final = 0xBAD  # no member has this ID
-_KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
-_CLUSTER, _MAINTENANCE = "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"
-_AUTH, _ELECTION = "/etcdserverpb.Auth/", "/v3electionpb.Election/"
+_KV = "/etcdserverpb.KV/"
+_LEASE = "/etcdserverpb.Lease/"
+_CLUSTER = "/etcdserverpb.Cluster/"
+_MAINTENANCE = "/etcdserverpb.Maintenance/"
+_AUTH = "/etcdserverpb.Auth/"
+_ELECTION = "/v3electionpb.Election/"
 
 _MAKE: Final[Mapping[str, _Make]] = {
     _KV + "Range": _range,

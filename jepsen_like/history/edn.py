@@ -84,12 +84,14 @@ def _lexer() -> Any:
 
 
 def _tokens(text: str, line: int) -> Iterator[_Token]:
-    lexer, counted = _lexer().clone(), 0
+    lexer = _lexer().clone()
+    counted = 0
     lexer.input(text)
     try:
         for token in lexer:
             line += text.count("\n", counted, token.lexpos)
-            counted, following = token.lexpos, text[lexer.lexpos : lexer.lexpos + 1]
+            counted = token.lexpos
+            following = text[lexer.lexpos : lexer.lexpos + 1]
             if token.type == "MAP_START" and (flat := _FLAT_MAP.match(text, counted)):
                 entries = _ENTRY.findall(flat[0])
                 fields = {key: _simple_value(value) for key, value in entries}

@@ -80,7 +80,9 @@ class _Run:
     __slots__ = ("before", "effects", "past", "store")
 
     def __init__(self, store: Store, before: int, past: StoreAt | None) -> None:
-        self.store, self.before, self.past = store, before, past
+        self.store = store
+        self.before = before
+        self.past = past
         self.effects: Effects = []
 
     def step(self, request: Request, response: Response | None, *, inner: bool) -> str:
@@ -112,7 +114,8 @@ class _Run:
         return check_get(store, request, response)
 
     def _put(self, request: Request, response: Response | None, *, inner: bool) -> str:
-        key, old = request.key, self.store.get(request.key)
+        key = request.key
+        old = self.store.get(request.key)
         mismatch = ""
         if response is not None:
             wanted = [key] if request.prev_kv and old is not None else []
@@ -174,7 +177,8 @@ def _holds(comparison: Comparison, store: Store) -> bool:
     relation = _RELATIONS.get(comparison.relation)
     if relation is None:
         raise ValueError(f"unknown relation {comparison.relation!r}: need one of {' '.join(_RELATIONS)}")
-    field, wanted = _TARGETS[comparison.target], comparison.operand
+    field = _TARGETS[comparison.target]
+    wanted = comparison.operand
     found = [store[key] for key in matching(store, comparison.key, comparison.range_end)]
     if not found:
         return comparison.target != "value" and relation(_NOTHING[field], wanted)

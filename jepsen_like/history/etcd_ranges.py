@@ -89,7 +89,8 @@ def _compare_sorted(store: Store, keys: list[str], kvs: tuple[Kv, ...], view: Vi
     """Compare sorted results, allowing any order among ties, including ties cut off by the limit."""
     if len(kvs) != len(keys):
         return f"it returned {len(kvs)} keys, expected {len(keys)}"
-    field, seen = _TARGETS[view.target], set[str]()
+    field = _TARGETS[view.target]
+    seen = set[str]()
     for wanted, kv in zip(keys, kvs, strict=True):
         version = store.get(kv.key)
         if version is None or kv.key in seen or version[field] != store[wanted][field]:

@@ -139,7 +139,8 @@ def _read_log(text: str, validate: Validator | None) -> History:
     crashes: dict[int, int] = {}  # the line, by process
     in_error = False  # the last column of history.txt may continue in this line
     values: dict[str, Form] = {}
-    lines, has_logger = text.split("\n"), _has_logger(text)
+    lines = text.split("\n")
+    has_logger = _has_logger(text)
     for number, line in enumerate(lines, 1):
         found = _LOG_EVENT.fullmatch(line)
         if found is not None and bool(found[1]) == has_logger and not _hides_event(found):
@@ -189,7 +190,9 @@ def _hides_event(found: re.Match[str]) -> bool:
 def _log_event(line: int, found: re.Match[str], values: dict[str, Form]) -> list[_Event]:
     """Return the event of a log line, or nothing for the nemesis. ``values`` caches parsed values by text."""
     process = _NEMESIS if found[2] == ":nemesis" else int(found[2])
-    type_, f, rest = Term(found[3]), Term(found[4]), found[5].strip()
+    type_ = Term(found[3])
+    f = Term(found[4])
+    rest = found[5].strip()
     if process == _NEMESIS or type_.text in (":fail", ":info"):  # the rest may be any error message
         return _client_event(line, process, type_, f, {})
     if rest not in values:
@@ -213,11 +216,13 @@ def _read_edn(text: str, validate: Validator | None) -> History:
     forms = parse(text)
     if len(forms) == 1 and isinstance(forms[0], list):
         forms = forms[0]
-    line, last_index = 1, None
+    line = 1
+    last_index = None
     for form in forms:
         if not isinstance(form, Map):
             raise ValueError(f"line {line} or later: need an operation map, got {to_text(form)[:200]}")
-        line, fields = form.line, form.fields
+        line = form.line
+        fields = form.fields
         if not fields.keys() >= {":process", ":type", ":f"}:
             raise ValueError(f"line {line}: need :process, :type and :f, got {to_text(form)[:200]}")
         if isinstance(index := fields.get(":index"), int) and index >= 0:
@@ -233,7 +238,8 @@ def _read_edn(text: str, validate: Validator | None) -> History:
 
 def _client_event(line: int, process: Form, type_: Form, f: Form, fields: dict[str, Form]) -> list[_Event]:
     """Validate one event and return it, or nothing for the nemesis."""
-    kind, name = _keyword(type_), _keyword(f)
+    kind = _keyword(type_)
+    name = _keyword(f)
     if kind not in _TYPES:
         raise ValueError(f"line {line}: unknown :type {to_text(type_)}")
     if process == _NEMESIS and (kind == "info" or name not in _MODELS):

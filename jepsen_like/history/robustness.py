@@ -54,7 +54,8 @@ class _Value(_Json, frozen=True):
 
     def text(self) -> str:
         """Return the value or its hash. The requests of a transaction have long values unhashed."""
-        data, hashed = self.value.encode(), self.hash
+        data = self.value.encode()
+        hashed = self.hash
         if len(data) >= _HASHED_BYTES:
             hashed = 0x811C9DC5
             for byte in data:
@@ -199,7 +200,8 @@ def read_report(directory: Path) -> tuple[History, int | None]:
             the report is older than etcd 3.6.
         OSError: A file cannot be read.
     """
-    calls, watches = list[_Call](), list[tuple[int, _Watch]]()
+    calls = list[_Call]()
+    watches = list[tuple[int, _Watch]]()
     for path in sorted(path for client in directory.glob("client-*") for path in client.iterdir()):
         if path.name == "operations.json":
             calls += _read(path, _Call)
@@ -216,7 +218,9 @@ def read_report(directory: Path) -> tuple[History, int | None]:
 
 def _read(path: Path, kind: type[T]) -> Iterator[T]:
     """Yield the values of a file of concatenated JSON values."""
-    text, decoder, end = path.read_text(encoding="utf-8"), json.JSONDecoder(), 0
+    text = path.read_text(encoding="utf-8")
+    decoder = json.JSONDecoder()
+    end = 0
     while (space := _SPACE.match(text, end)) and (start := space.end()) < len(text):
         try:
             value, end = decoder.raw_decode(text, start)
@@ -248,7 +252,8 @@ def _present(value: T | None, call: _Call) -> T:
 
 def _executed(call: _Call) -> list[tuple[_Step, _Result]]:
     """Return the steps that a completed transaction executed, with their results."""
-    txn, result = _present(call.input.txn, call), _present(call.output.txn, call)
+    txn = _present(call.input.txn, call)
+    result = _present(call.output.txn, call)
     steps = (txn.operations_on_failure if result.failure else txn.operations_on_success) or []
     results = result.results or []
     return _present(list(zip(steps, results, strict=False)) if len(steps) == len(results) else None, call)
@@ -272,7 +277,8 @@ def _txn(txn: _Txn) -> Txn:
         else Comparison(one.key, "mod", "=", one.expected_revision)
         for one in txn.conditions or ()
     )
-    then, otherwise = txn.operations_on_success or (), txn.operations_on_failure or ()
+    then = txn.operations_on_success or ()
+    otherwise = txn.operations_on_failure or ()
     return Txn(tuple(compare), tuple(map(_request, then)), tuple(map(_request, otherwise)))
 
 
@@ -314,7 +320,8 @@ class _Converter:
 
     def operations(self, call: _Call) -> Iterator[Operation]:
         """Yield the operations of a call. Grants and defragmentations do not affect keys."""
-        request, output = call.input, call.output
+        request = call.input
+        output = call.output
         if output.persisted or (output.client_error and request.type != "compact"):
             raise ValueError(f"the {request.type} of client {call.client_id} has an unsupported outcome")
         blank = Operation(call.client_id, "", call.call, member=output.member, error=output.error)
@@ -335,7 +342,8 @@ class _Converter:
 
     def _key_value(self, call: _Call, blank: Operation) -> Operation:
         """Convert a range or a transaction. A report stores a put or a delete as a transaction."""
-        output, response = call.output, None
+        output = call.output
+        response = None
         if call.input.type == "range":
             request = _get(_present(call.input.range, call))
             if not output.error:
@@ -347,7 +355,8 @@ class _Converter:
                 parts = tuple(self._response(_request(step), result) for step, result in _executed(call))
                 response = Response(succeeded=not _present(output.txn, call).failure, responses=parts)
             if len(txn.then) == 1 and not txn.compare and (response is None or response.succeeded):
-                request, response = txn.then[0], response and response.responses[0]
+                request = txn.then[0]
+                response = response and response.responses[0]
         return replace(
             blank, f=request.f, key=request.key, value=request.value if request.f == "put" else request.txn,
             range_end=request.range_end, view=request.view, at=request.at, lease=request.lease,
@@ -362,7 +371,8 @@ class _Converter:
         return Response(kvs=kvs, count=result.deleted if request.f == "delete" else -1)
 
     def _kv(self, key: str, kv: _KeyValue) -> Kv:
-        value, (created, _) = kv.value.text(), self._states.get((key, kv.mod_revision), (0, 0))
+        value = kv.value.text()
+        (created, _) = self._states.get((key, kv.mod_revision), (0, 0))
         return Kv(key, value, created, kv.mod_revision, kv.version, self._leases.get((key, value), 0))
 
     def watch(self, client: int, watch: _Watch) -> Watch:
@@ -382,7 +392,8 @@ class _Converter:
         )  # fmt: skip
 
     def _event(self, event: _Event) -> WatchEvent:
-        key, revision = event.key, event.revision
+        key = event.key
+        revision = event.revision
         previous = None if event.prev_value is None else self._kv(key, event.prev_value)
         if event.type == "delete-operation":
             return WatchEvent("delete", Kv(key, event.value.text(), 0, revision, 0), previous)

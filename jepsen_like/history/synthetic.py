@@ -42,7 +42,11 @@ class _Generator:
     def __init__(
         self, rng: random.Random, processes: int, keys: int, lost: float, deletes: float, txns: float
     ) -> None:
-        self.rng, self.processes, self.lost, self.deletes, self.txns = rng, processes, lost, deletes, txns
+        self.rng = rng
+        self.processes = processes
+        self.lost = lost
+        self.deletes = deletes
+        self.txns = txns
         self.keys = [f"k{number}" for number in range(keys)]
         self.store: dict[str, Kv] = {}
         self.revision = 1
@@ -65,13 +69,15 @@ class _Generator:
         taken: list[Operation] = []
         for number, (_, invoke, returned, process) in enumerate(instants):
             # Make all times distinct by putting the operation's number in the low digits.
-            start, end = (invoke * count + number) * 2, (returned * count + number) * 2 + 1
+            start = (invoke * count + number) * 2
+            end = (returned * count + number) * 2 + 1
             taken.append(self._call(process, start, end))
         taken.sort(key=lambda o: o.returned or o.invoke)
         return History(tuple(taken), header=Header(seed=seed, closed=closed))
 
     def _call(self, process: int, invoke: int, returned: int) -> Operation:
-        rng, key = self.rng, self.rng.choice(self.keys)
+        rng = self.rng
+        key = self.rng.choice(self.keys)
         lost = rng.random() < self.lost
         applied = not lost or rng.random() < 0.5
         kind = rng.random()

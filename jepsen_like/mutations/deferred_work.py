@@ -23,7 +23,8 @@ from .mutation import Mutation, replaced
 
 __all__ = ["MUTATIONS"]
 
-_count, _size_of = Watcher._count, Watcher._size_of
+_count = Watcher._count
+_size_of = Watcher._size_of
 _until_sweep = LeaseExpirer._until_sweep
 
 

@@ -150,7 +150,8 @@ def _overlapping_snapshots() -> Iterator[None]:
         yield
 
 
-_REMOVE_2, _REMOVE_3 = ((int(ChangeKind.REMOVE), 2),), ((int(ChangeKind.REMOVE), 3),)
+_REMOVE_2 = ((int(ChangeKind.REMOVE), 2),)
+_REMOVE_3 = ((int(ChangeKind.REMOVE), 3),)
 
 MUTATIONS = (
     Mutation(

@@ -75,7 +75,8 @@ def _sessions_from_applied_rows() -> Iterator[None]:
 
 
 def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:
-    known, session = _known(self, name, calls), self._user(name).sessions.get(calls.session)
+    known = _known(self, name, calls)
+    session = self._user(name).sessions.get(calls.session)
     applied = vars(self._rows)["applied"].groups.get(SESSIONS, ())
     for position, sequence in enumerate(calls.sequences):
         if session is not None and (key := session.row_by_sequence.get(sequence)) and key not in applied:

@@ -73,7 +73,8 @@ def _applied_index_not_atomic() -> AbstractContextManager[None]:
 
 async def _resume_without_fsync(self: Storage, tail: Tail) -> None:
     self._file = self._world.disk.open(posixpath.join(self._directory, tail.name))
-    self._header, self._position = tail.header, tail.position
+    self._header = tail.header
+    self._position = tail.position
     self._zeroed_to = tail.position.offset
     if tail.torn is not None:
         self._file.write_at(tail.torn.offset, bytes(tail.torn.end - tail.torn.offset))

@@ -25,7 +25,9 @@ class ProcessDisk:
     def __init__(
         self, cluster: ProcessCluster, name: str, on_full: Callable[[], None] = lambda: None
     ) -> None:
-        self._cluster, self._name, self._on_full = cluster, name, on_full
+        self._cluster = cluster
+        self._name = name
+        self._on_full = on_full
         self._capacity: int | None = None
         self.hides_capacity = True  # setting it has no effect: a limit on file size is never reported
         self.failed = False  # a disk fault since the last start may have stopped the member

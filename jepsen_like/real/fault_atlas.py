@@ -26,7 +26,8 @@ class ProcessFaultAtlas(FaultAtlas):
 
     def __init__(self, world: Processes, members: Members) -> None:
         super().__init__(world)
-        self._world, self._members = world, members
+        self._world = world
+        self._members = members
 
     async def detects_corruption(self, name: str, kind: str) -> bool:
         """Corrupt an admitted member's disk and run it briefly. Return True if it must be replaced."""

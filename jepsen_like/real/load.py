@@ -34,10 +34,13 @@ class RealClientContext:
         began_ns: int = 0,
         nemesis: Nemesis | None = None,
     ) -> None:
-        self.number, self.count, self.stop = number, count, stop
+        self.number = number
+        self.count = count
+        self.stop = stop
         self.host = f"c{number + 1}"
         self.world: World = real_world(self.host, seed=number + 1, write_log=lambda line: None)
-        self._urls, self._began_ns = urls, began_ns
+        self._urls = urls
+        self._began_ns = began_ns
         self._nemesis = nemesis  # None if the run has no faults
 
     @property

@@ -166,7 +166,8 @@ class _LinkFilter:
     def __init__(self, network: ProxyNetwork, target: RealHost, sender: Callable[[bytes], str]) -> None:
         self.source = ""  # unknown until the first chunk identifies it
         self.target = target
-        self._network, self._sender = network, sender
+        self._network = network
+        self._sender = sender
         self._links: tuple[Link, ...] = ()  # backward, forward
         self._snapshot = 0  # snapshot chunks forwarded; 0: not a snapshot connection
 
@@ -176,7 +177,8 @@ class _LinkFilter:
                 return False
             if not forward or not self._identify_sender(data):
                 return True
-        link, ends = self._links[forward], (self._network.host(self.source), self.target)
+        link = self._links[forward]
+        ends = (self._network.host(self.source), self.target)
         while link.cut or link.clogged or ends[0].isolated or ends[1].isolated:  # noqa: ASYNC110 - no event
             await trio.sleep(_POLL_SECONDS)
         delay = link.arrival(len(data)) - self._network.clock.now
@@ -215,7 +217,8 @@ def _opens_snapshot(data: bytes) -> bool:
 
 def _port_of_sender(data: bytes) -> int:
     """Return the peer port that the sender advertises in a connection's first chunk, or 0."""
-    hello, header = _hello(data), _ETCD_SENDER.search(data)
+    hello = _hello(data)
+    header = _ETCD_SENDER.search(data)
     if hello is not None:
         return _port(hello.peer_urls[0]) if hello.peer_urls else 0
     return _port(header[1].decode()) if header else 0

@@ -229,7 +229,8 @@ class ProcessCluster:
         if len(names or self.running()) == 1:
             return  # nothing to compare
         hashes: dict[str, tuple[int, int]] = {}
-        same, since = hashes, trio.current_time()
+        same = hashes
+        since = trio.current_time()
         with trio.move_on_after(seconds):
             while True:
                 hashes = {}
@@ -241,7 +242,8 @@ class ProcessCluster:
                         return
                     behind = len({at for at, _ in hashes.values()}) > 1
                     if behind or hashes != same:
-                        same, since = hashes, trio.current_time()
+                        same = hashes
+                        since = trio.current_time()
                     elif trio.current_time() - since > _DIFFER_SECONDS:
                         break
                 await trio.sleep(0.1)
@@ -253,7 +255,8 @@ class ProcessCluster:
 
     async def _hash(self, name: str) -> tuple[int, int]:
         async with self.client(name) as client:
-            path, parse = "/etcdserverpb.Maintenance/HashKV", rpc.HashKVResponse.FromString
+            path = "/etcdserverpb.Maintenance/HashKV"
+            parse = rpc.HashKVResponse.FromString
             request = rpc.HashKVRequest()
             found = await with_login(client, lambda: client.call(path, request, parse, timeout=10))
         return found.header.revision, found.hash

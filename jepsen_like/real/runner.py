@@ -109,7 +109,8 @@ def require_supported(plan: Plan) -> None:
     for name in plan.features:
         if WORKLOADS[name].needs_threads:
             raise ValueError(f"--workload {name} runs only in the simulator: omit --against")
-    options, names = workload_for(_supported_plan(plan)).options, ",".join(plan.workloads)
+    options = workload_for(_supported_plan(plan)).options
+    names = ",".join(plan.workloads)
     if not options.keys() <= _FLAGS | {"machines"}:
         raise ValueError(f"--workload {names} needs member options that --against does not support")
     if not _supports_options(parse_program(plan.against), options):
@@ -167,11 +168,13 @@ def _supported_plan(plan: Plan) -> Plan:
 
 def _generate_schedule(plan: Plan) -> Schedule:
     """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
-    kinds, nodes = _kinds(plan), member_names(plan.nodes)
+    kinds = _kinds(plan)
+    nodes = member_names(plan.nodes)
     drawn = generate_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
     if plan.faults != "all":
         return drawn
-    rng, total = stream(plan.seed, "against/kills"), round(plan.seconds * 1000)
+    rng = stream(plan.seed, "against/kills")
+    total = round(plan.seconds * 1000)
     kills = (
         Fault(rng.randrange(total), "kill", rng.randint(*_DOWN_MS), (rng.choice((LEADER, *nodes)),))
         for _ in range(rng.randint(*_KILLS))
@@ -206,7 +209,8 @@ def _flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
 def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
     """Run and check a fully specified plan. Raise ``NeverStarted`` if the members do not start."""
     workload = workload_for(plan)
-    started, used = time.monotonic(), time.process_time()
+    started = time.monotonic()
+    used = time.process_time()
     run = _Run(plan, workload, progress)
     with (
         tempfile.TemporaryDirectory(prefix="tercet-") as directory,
@@ -251,7 +255,9 @@ class _Run:
     members: Members
 
     def __init__(self, plan: Plan, workload: Clients, progress: Callable[[str], None]) -> None:
-        self.plan, self.workload, self.progress = plan, workload, progress
+        self.plan = plan
+        self.workload = workload
+        self.progress = progress
         self.violations: list[Violation] = []
         self.never_started: NeverStarted | None = None
         self.began = 0  # the start of the run, in ns since 1970
@@ -287,7 +293,8 @@ class _Run:
 
     async def _run_faults(self) -> None:
         """Run the clients during the faults and until all faults are healed."""
-        stop, began = trio.Event(), self.world.engine.begin()
+        stop = trio.Event()
+        began = self.world.engine.begin()
         self.began = time.time_ns()
         async with trio.open_nursery() as clients:
             for number in range(self.plan.clients):

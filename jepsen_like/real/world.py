@@ -192,12 +192,10 @@ class Members:
     """
 
     def __init__(self, world: Processes, nursery: trio.Nursery, retained: int) -> None:
-        self._world, self._processes, self._nursery, self._retained = (
-            world,
-            world.processes,
-            nursery,
-            retained,
-        )
+        self._world = world
+        self._processes = world.processes
+        self._nursery = nursery
+        self._retained = retained
         self.names = self._processes.names
         self.states: dict[str, MemberStatus] = {}
         self.nodes: dict[str, int] = {}  # the process ID of each member that has responded
@@ -230,8 +228,10 @@ class Members:
                 ) from error
 
     def _connect(self, name: str) -> None:
-        network, port = self._world.network, self._processes.peer_ports[name]
-        current, alternate = network.peer_relay(name, port), network.peer_relay(name, port)
+        network = self._world.network
+        port = self._processes.peer_ports[name]
+        current = network.peer_relay(name, port)
+        alternate = network.peer_relay(name, port)
         clients = network.client_relay(name, self._processes.client_ports[name])
         self._peer_ports[name] = current.port, alternate.port
         self._processes.advertised[name], self._client_ports[name] = current.port, clients.port
@@ -308,7 +308,8 @@ class Members:
 
     def left_behind(self, name: str) -> bool:
         """Return whether the leader may have compacted log entries that the member lacks."""
-        leader, status = self.leader(), self.states.get(name)
+        leader = self.leader()
+        status = self.states.get(name)
         if leader is None or status is None:
             return False
         return self.states[leader].persisted_index - status.persisted_index > self._retained

@@ -36,7 +36,10 @@ async def run_maintenance(recorder: Recorder, context: ClientContext) -> None:
 
 class _Maintenance:
     def __init__(self, recorder: Recorder, context: ClientContext, client: RpcClient, rng: Any) -> None:
-        self.recorder, self.context, self.client, self.rng = recorder, context, client, rng
+        self.recorder = recorder
+        self.context = context
+        self.client = client
+        self.rng = rng
 
     async def _revision(self) -> int:
         """Return the latest revision, or 0 if the request fails."""
@@ -48,7 +51,8 @@ class _Maintenance:
 
     async def compact(self) -> None:
         """Compact at a random revision: usually a recent one, occasionally an invalid one."""
-        rng, revision = self.rng, await self._revision()
+        rng = self.rng
+        revision = await self._revision()
         if not revision:
             return
         at = max(revision - rng.choice((0, 1, 5, 50, 200, -1000)), 1)

@@ -54,7 +54,9 @@ class ClientView:
         plain: bool = False,
         open_end: str = "\0",
     ) -> None:
-        self.rng, self.name, self.plain = rng, name, plain
+        self.rng = rng
+        self.name = name
+        self.plain = plain
         self.hot = [f"{PREFIX}{key}" for key in (range(hot) if isinstance(hot, int) else hot)]
         self.open_end = open_end
         self.serial = 0
@@ -73,7 +75,8 @@ class ClientView:
     def value(self) -> str:
         """Return a unique value, or occasionally the empty one."""
         self.serial += 1
-        name, roll = f"{self.name}.{self.serial}", self.rng.random()
+        name = f"{self.name}.{self.serial}"
+        roll = self.rng.random()
         if roll < 0.92 or self.plain:
             return name
         if roll < 0.93:
@@ -223,7 +226,8 @@ def _append(client_view: ClientView, operation: Operation) -> Operation:
 
 def _swap(client_view: ClientView, operation: Operation) -> Operation:
     """Change several keys in one revision, guarded by a value, so that ranges and watches test atomicity."""
-    known, rng = client_view.seen.get(operation.key), client_view.rng
+    known = client_view.seen.get(operation.key)
+    rng = client_view.rng
     other = client_view.key()
     then = [Request("get", other), Request("put", operation.key, client_view.value())]
     if other != operation.key:
@@ -270,7 +274,8 @@ def _steps(client_view: ClientView, taken: set[str], depth: int) -> Iterator[Req
     """Yield a few steps that write no key twice, which etcd rejects. ``taken`` holds the written keys."""
     rng = client_view.rng
     for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 5))):
-        key, roll = client_view.key(), rng.random()
+        key = client_view.key()
+        roll = rng.random()
         if roll < 0.25:
             view = _view(client_view) if rng.random() < 0.5 else None
             start, end = client_view.span() if rng.random() < 0.5 else (key, "")
@@ -289,7 +294,8 @@ def _steps(client_view: ClientView, taken: set[str], depth: int) -> Iterator[Req
 
 def _guard(client_view: ClientView) -> Comparison:
     """Return a comparison that usually holds if the client's view is current."""
-    rng, key = client_view.rng, client_view.key()
+    rng = client_view.rng
+    key = client_view.key()
     known = client_view.seen.get(key)
     target = rng.choice(("value", "version", "create", "mod", "lease"))
     if known is None:

@@ -123,7 +123,8 @@ class Requests(msgspec.Struct, frozen=True):
         rng = context.world.rng.stream("calls")
         open_end = open_range_end(recorder.header.features)
         view = ClientView(rng, str(context.number), self.keys, plain=self.plain, open_end=open_end)
-        kinds, weights = list(self.weights), list(self.weights.values())
+        kinds = list(self.weights)
+        weights = list(self.weights.values())
 
         async def call() -> None:
             pacer.count_call()

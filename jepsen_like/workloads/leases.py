@@ -59,7 +59,10 @@ class _Holder:
         prefix: str,
         ttls: tuple[int, int],
     ) -> None:
-        self.recorder, self.context, self.client, self.prefix = recorder, context, client, prefix
+        self.recorder = recorder
+        self.context = context
+        self.client = client
+        self.prefix = prefix
         self.ttls = ttls
         self.rng = context.world.rng.stream("leases")
         self.serial = 0
@@ -69,7 +72,8 @@ class _Holder:
 
     async def one_lease(self) -> None:
         """Grant a lease, attach a key, renew it a few times, and revoke or abandon it."""
-        number, now = self.context.number, self.context.now
+        number = self.context.number
+        now = self.context.now
         self.serial += 1
         operation = Operation(number, "grant", 0, value=self.rng.randrange(*self.ttls))
         granted = await self.recorder.call(operation, self._as_user(partial(self._grant, operation)), now)

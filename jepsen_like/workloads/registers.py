@@ -60,7 +60,8 @@ async def run_registers(recorder: Recorder, context: ClientContext, client: RpcC
     seen: dict[str, Any] = {}
     serial = context.number
     while not context.stop.is_set():
-        name, kind = rng.choice(_NAMES), rng.choice(("read", "read", "write", "cas", "cas"))
+        name = rng.choice(_NAMES)
+        kind = rng.choice(("read", "read", "write", "cas", "cas"))
         serial += context.count  # keeps values unique
         value = {"read": None, "write": serial, "cas": (seen.get(name), serial)}[kind]
         operation = Operation(context.number, kind, 0, key=name, value=value)

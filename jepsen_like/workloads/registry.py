@@ -252,7 +252,8 @@ class WorkloadRun:
     """
 
     def __init__(self, seed: int, main: Workload, *features: Workload, fast_clocks: float = 0.0) -> None:
-        self._main, self._features = main, features
+        self._main = main
+        self._features = features
         self.options: dict[str, Any] = {}
         self.upgrade: dict[str, Any] = {}
         for field, value in (item for one in (main, *features) for item in one.options.items()):

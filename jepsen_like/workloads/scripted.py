@@ -67,7 +67,8 @@ class ScriptedWorkload:
         self._begun = 0  # virtual ns
         self.options = {"read_only_lease": script.lease_reads}
         self.upgrade: dict[str, Any] = {}
-        self._seed, self._workload = seed, script.steps
+        self._seed = seed
+        self._workload = script.steps
 
     @property
     def operations(self) -> int:

@@ -92,7 +92,8 @@ class UserWorkload:
     def __init__(self, seed: int, file: str, pause_ms: int) -> None:
         self.module = load_workload(file)
         self.recorder = Recorder(Header(model="user", seed=seed))
-        self._file, self._pause_ms = file, pause_ms
+        self._file = file
+        self._pause_ms = pause_ms
         self._ready = trio.Event()
         self._ended = 0
 

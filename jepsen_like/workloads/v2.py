@@ -63,7 +63,8 @@ class _Caller:
     """One process. It runs one operation at a time, each on a new connection."""
 
     def __init__(self, recorder: Recorder, context: ClientContext) -> None:
-        self.recorder, self.context = recorder, context
+        self.recorder = recorder
+        self.context = context
         self.rng = context.world.rng.stream("calls")
         self.keys = [f"{PERMANENT}/{number}" for number in range(_KEYS)]
         self.timed: list[str] = []  # this client's keys with TTLs
@@ -80,7 +81,8 @@ class _Caller:
             await self.call(_with(request, f="put", key=self.timed[-1], lease=self.rng.choice(_TTLS)))
         elif kind in ("refresh", "look"):
             if self.timed:
-                key, ttl = self.timed[-1], self.rng.choice(_TTLS)
+                key = self.timed[-1]
+                ttl = self.rng.choice(_TTLS)
                 await self.call(
                     _with(request, f="get", key=key) if kind == "look" else _with(request, key=key, lease=ttl)
                 )
@@ -139,7 +141,8 @@ class _Watcher:
     """A v2 watcher. It long-polls or streams, and resumes after the last event."""
 
     def __init__(self, recorder: Recorder, context: ClientContext) -> None:
-        self.recorder, self.context = recorder, context
+        self.recorder = recorder
+        self.context = context
         self.rng = context.world.rng.stream("watch")
         self.next = 0  # the index to resume at; 0: the current index
 
@@ -158,7 +161,8 @@ class _Watcher:
             fields["waitIndex"] = self.next
         if stream:
             fields["stream"] = "true"
-        request, start = self.recorder.time(self.context.now()), self.next
+        request = self.recorder.time(self.context.now())
+        start = self.next
         await client.begin("GET", PERMANENT, **fields)
         record = None
         while (reply := await client.next()) is not None:

@@ -66,7 +66,9 @@ class WatchClient:
         *,
         scribe: bool = False,
     ) -> None:
-        self.client, self.recorder, self.context = client, recorder, context
+        self.client = client
+        self.recorder = recorder
+        self.context = context
         self.rng: random.Random = context.world.rng.stream("watch")
         self.key, self.range_end = span
         self.scribe = scribe
@@ -173,7 +175,8 @@ class WatchClient:
 
         The final stream has no future watch, which would suppress requested progress for the whole stream.
         """
-        rng, newest = self.rng, self.recorder.newest
+        rng = self.rng
+        newest = self.recorder.newest
         compacted = self.recorder.oldest
         past = max(newest - rng.randrange(100), 1)
         future = newest + rng.choice((5, 100))  # other workloads soon pass a near one
@@ -251,7 +254,8 @@ class WatchClient:
         invoked: int,
         records: dict[int, WatchRecord],
     ) -> None:
-        number, newest = message.watch_id, message.header.revision
+        number = message.watch_id
+        newest = message.header.revision
         record = self.recorder.watch(_to_watch(self.context.number, request, invoked, newest))
         records[number] = record
         if number == 1:

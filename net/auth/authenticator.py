@@ -115,7 +115,8 @@ class Authenticator:
         Raises:
             RpcError: INVALID_AUTH_TOKEN.
         """
-        auth, token = self._node.machine.auth, _token_of(call.metadata)
+        auth = self._node.machine.auth
+        token = _token_of(call.metadata)
         if token is None:
             name = call.client_common_name if auth.enabled and self._client_cert_auth else ""
             return Identity(name, auth.revision) if name else ANONYMOUS

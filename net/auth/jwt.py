@@ -120,7 +120,9 @@ class JwtTokens:
             claims = jwt.decode(token, self._verify, algorithms=[self._method], options=_CHECKS)
         except (jwt.PyJWTError, ValueError):
             return None
-        name, revision, end = claims.get("username"), claims.get("revision"), claims.get("exp")
+        name = claims.get("username")
+        revision = claims.get("revision")
+        end = claims.get("exp")
         if not isinstance(name, str) or not _is_number(revision) or not _is_number(end):
             return None
         return (Identity(name, int(revision)), float(end)) if 0 < revision < 1 << 64 else None

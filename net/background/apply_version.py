@@ -50,7 +50,8 @@ class ApplyVersionMonitor:
 
     async def run(self) -> None:
         """Run until the newest version that this build supports is active."""
-        member, supported = self._member, apply_version.SUPPORTED
+        member = self._member
+        supported = apply_version.SUPPORTED
         logged = 0
         while True:
             active = member.machine.apply_version.active

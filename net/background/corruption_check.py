@@ -79,7 +79,8 @@ _StateHashes: TypeAlias = dict[str, ComponentHash]
 
 def _hash_history(machine: Machine, revision: int) -> Steps[_Hash]:
     store = machine.store
-    newest, compacted = store.revision, store.compacted
+    newest = store.revision
+    compacted = store.compacted
     if revision > newest:
         raise rpc_errors.FUTURE_REVISION.with_traceback(None)
     if 0 < revision < max(compacted, 1):
@@ -128,7 +129,8 @@ class CorruptionCheck:
         Raises:
             InconsistentData: This member differs from the majority. Its data is unchanged.
         """
-        clock, member = self._world.clock, self._member
+        clock = self._world.clock
+        member = self._member
         voters = self._voters()
         others = [one for one in voters if one != member.member_id]
         until = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
@@ -177,7 +179,8 @@ class CorruptionCheck:
                 await self._attempt(self.check_state)
 
     def _interval(self) -> float:
-        spent, self._hashing_seconds = self._hashing_seconds, 0.0
+        spent = self._hashing_seconds
+        self._hashing_seconds = 0.0
         return max(DEFAULT_SECONDS, spent * PAUSE_FACTOR) if self._seconds is None else self._seconds
 
     async def _repeat(self, interval: Callable[[], float], *checks: Callable[[], Awaitable[None]]) -> None:
@@ -324,7 +327,8 @@ class CorruptionCheck:
         return msgspec.msgpack.encode(await self._hash(_decode_request(payload)))
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
-        index, clock = _decode_request(payload), self._world.clock
+        index = _decode_request(payload)
+        clock = self._world.clock
         with clock.timeout(self._catch_up_seconds):
             while self._member.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)

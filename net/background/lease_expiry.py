@@ -174,7 +174,8 @@ class LeaseExpirer:
     @contextmanager
     def _hold(self, lease_ids: Sequence[int]) -> Iterator[float]:
         """Keep the leases from expiring while their renewal is served, and yield its arrival time."""
-        key, arrived = object(), self._clock.monotonic()
+        key = object()
+        arrived = self._clock.monotonic()
         self._renewing[key] = (lease_ids, arrived)
         try:
             yield arrived
@@ -186,9 +187,11 @@ class LeaseExpirer:
 
     def _restart_held(self, lease_ids: Sequence[int], arrived: float) -> None:
         """Restart the TTL of the leases that were not overdue at the time ``arrived``."""
-        now, lessor = self._clock.monotonic(), self._member.machine.lessor
+        now = self._clock.monotonic()
+        lessor = self._member.machine.lessor
         for lease_id in lease_ids:
-            lease, end = lessor.get(lease_id), self._deadline(lease_id)
+            lease = lessor.get(lease_id)
+            end = self._deadline(lease_id)
             if lease is not None and end is not None and arrived < end < now + lease.ttl:
                 self._deadlines.set(lease_id, now + lease.ttl)
 
@@ -201,7 +204,8 @@ class LeaseExpirer:
 
     def _unapplied_endings(self) -> dict[int, int]:
         """Return the leases that a committed entry will end when it is applied. Each entry is read once."""
-        applied, committed = self._member.applied_index, self._member.commit_index
+        applied = self._member.applied_index
+        committed = self._member.commit_index
         self._ending = {lease_id: index for lease_id, index in self._ending.items() if index > applied}
         for entry in self._member.state.log.entries(max(applied, self._scanned_index) + 1, committed):
             if lease_id := _ended_lease(entry):
@@ -210,7 +214,8 @@ class LeaseExpirer:
         return self._ending
 
     def _restart(self, lease_id: int, arrived: float, now: float) -> int | None:
-        lease, end = self._member.machine.lessor.get(lease_id), self._deadline(lease_id)
+        lease = self._member.machine.lessor.get(lease_id)
+        end = self._deadline(lease_id)
         if lease is None or end is None:
             return 0
         if end <= arrived:
@@ -273,7 +278,8 @@ class LeaseExpirer:
         """Give the clients time to renew after a pause of at most ``paused`` seconds."""
         lessor = self._member.machine.lessor
         for lease_id in self._deadlines.due(now + self._grace, len(self._deadlines)):
-            lease, end = lessor.get(lease_id), self._deadline(lease_id)
+            lease = lessor.get(lease_id)
+            end = self._deadline(lease_id)
             extended_to, count = self._extended.get(lease_id, (end, 0))
             count = count if extended_to == end else 0  # a renewal has changed the deadline
             if lease is not None and end is not None and end > now - paused and count < _EXTENSIONS_MAX:
@@ -294,7 +300,8 @@ class LeaseExpirer:
         self._expiring.clear()
         self._extended.clear()
         self._checkpointing.clear()
-        self._untracked, self._checkpoint_queue = [], []
+        self._untracked = []
+        self._checkpoint_queue = []
         if not term:
             return
         now = self._clock.monotonic()
@@ -376,7 +383,8 @@ class LeaseExpirer:
 
     def _checkpoint(self, interval: float) -> None:
         """Propose the checkpoints of one page of leases, if an interval has passed."""
-        now, queue = self._clock.monotonic(), self._checkpoint_queue
+        now = self._clock.monotonic()
+        queue = self._checkpoint_queue
         if not queue:
             if now < self._next_checkpoint:
                 return
@@ -472,7 +480,8 @@ def _ended_lease(entry: Entry) -> int:
     data = entry.data
     if entry.kind != EntryKind.NORMAL or len(data) < HEADER.size:
         return 0
-    kind, payload = data[0], data[HEADER.size :]
+    kind = data[0]
+    payload = data[HEADER.size :]
     try:
         if kind == Command.AS_USER:
             _, kind, payload = unwrap(payload)

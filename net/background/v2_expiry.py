@@ -81,7 +81,8 @@ class V2Expiry:
     def _track_all(self) -> None:
         """Track all keys by wall-clock expiration time. Unchanged keys keep their deadline."""
         self._tracking = True
-        now, date = self._clock.monotonic(), int(self._clock.wall() * SECOND)
+        now = self._clock.monotonic()
+        date = int(self._clock.wall() * SECOND)
         for path, end in self._node.machine.v2.tree.expirations.items():
             if self._tracked.get(path) != end:
                 self._track(path, end, now + max(0.0, (end - date) / SECOND))

@@ -77,7 +77,8 @@ class VersionMonitor:
     async def check(self) -> None:
         """Poll the members and update the cluster version if needed. Raises ``RpcError``."""
         machine = self._member.machine
-        ours, now = minor_version(self._reported), minor_version(machine.cluster_version)
+        ours = minor_version(self._reported)
+        now = minor_version(machine.cluster_version)
         target = minor_version(machine.downgrade)
         if target is None and ours == now:
             return
@@ -93,7 +94,8 @@ class VersionMonitor:
             self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version)
 
     async def _set_version(self, numbers: tuple[int, int]) -> None:
-        before, after = self._member.machine.cluster_version, f"{numbers[0]}.{numbers[1]}.0"
+        before = self._member.machine.cluster_version
+        after = f"{numbers[0]}.{numbers[1]}.0"
         payload = internal.ClusterVersion(version=after).SerializeToString()
         await self._member.propose_and_wait(Command.CLUSTER_VERSION, payload)
         fields = {"from": before, "to": after}

@@ -58,6 +58,7 @@ class Pages(Generic[AnyStr]):
         page = await read_range(
             self._client, None, self._prefix, self._size, self._revision, self._after, self._serializable
         )
-        self._revision, self._more = page.revision, page.more
+        self._revision = page.revision
+        self._more = page.more
         self._after = page[-1].key if page else None
         return page

@@ -316,7 +316,9 @@ class NamedSubscription(Subscription[E]):
         super().__init__(client, machine, types, since)
         check_name(name)
         check_ttl(ttl)
-        self._name, self._since, self._ttl = name, since, ttl
+        self._name = name
+        self._since = since
+        self._ttl = ttl
         self._after = None
         self._held: LockHandle | None = None
         self._was_cancelled = False  # the last turn ended with a cancellation, as it does after a loss
@@ -344,7 +346,8 @@ class NamedSubscription(Subscription[E]):
     async def __aexit__(  # type: ignore[override]
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        turn, self._turn = self._turn, None
+        turn = self._turn
+        self._turn = None
         assert turn is not None
         await turn.__aexit__(kind, error, trace)
 
@@ -410,7 +413,8 @@ class NamedSubscription(Subscription[E]):
 
     async def _send(self, action: rpc.SubscriptionRequest.Action.ValueType, position: int | None) -> int:
         """Change the subscription, and return its stored position."""
-        held, read = self._require_turn(), rpc.SubscriptionResponse.FromString
+        held = self._require_turn()
+        read = rpc.SubscriptionResponse.FromString
         request = rpc.SubscriptionRequest(
             machine=self._machine, name=self._name, action=action, held=_held(held), position=position or 0,
             from_oldest=position is None,

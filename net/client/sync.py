@@ -91,7 +91,8 @@ class SyncClient:
         self._connector.session().run(partial(RealClock().sleep, seconds))
 
     if not TYPE_CHECKING:
-        __aenter__, __aexit__ = BlockingProxy.__aenter__, BlockingProxy.__aexit__
+        __aenter__ = BlockingProxy.__aenter__
+        __aexit__ = BlockingProxy.__aexit__
 
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_") or not hasattr(Client, name):

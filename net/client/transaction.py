@@ -159,7 +159,8 @@ async def run_transaction(
     client: RpcClient, function: Callable[[Transaction], Awaitable[Result]], held: LockHandle | None
 ) -> Result:
     """Run ``function`` until it commits without a conflict; see ``Client.transaction``."""
-    clock, rng = client.world.clock, client.world.rng.stream("transactions")
+    clock = client.world.clock
+    rng = client.world.rng.stream("transactions")
     for attempt in range(ATTEMPTS_MAX):
         transaction = Transaction(client, held)
         try:

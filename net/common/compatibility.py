@@ -25,7 +25,8 @@ class Behavior:
     """The behaviors of the etcd release (major, minor). Each flag is false for etcd 3.4."""
 
     def __init__(self, release: tuple[int, int]) -> None:
-        since_3_5, since_3_6 = release >= (3, 5), release >= (3, 6)
+        since_3_5 = release >= (3, 5)
+        since_3_6 = release >= (3, 6)
 
         #: Alarm responses have a header.
         self.alarm_header = since_3_5

@@ -97,7 +97,9 @@ def _optional(name: str) -> Any:
 
 
 # Untyped, because their attributes depend on the platform.
-_fcntl, _resource, _termios = _optional("fcntl"), _optional("resource"), _optional("termios")
+_fcntl = _optional("fcntl")
+_resource = _optional("resource")
+_termios = _optional("termios")
 _os, _select, _signal, _socket = (_optional(name) for name in ("os", "select", "signal", "socket"))
 _UNIX: Final = sys.platform != "win32" and _fcntl is not None
 

@@ -50,7 +50,8 @@ class Waker:
     @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
         """Wake the waiting task, if there is one."""
-        task, self.task = self.task, None
+        task = self.task
+        self.task = None
         if task is not None:
             trio.lowlevel.reschedule(task, NOTHING)
 
@@ -78,7 +79,8 @@ class WaitList:
     @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
         """Wake all waiting tasks."""
-        tasks, self._tasks = self._tasks, {}
+        tasks = self._tasks
+        self._tasks = {}
         for task in tasks:
             trio.lowlevel.reschedule(task, NOTHING)
 

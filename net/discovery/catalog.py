@@ -68,7 +68,8 @@ class Catalog:
         """Replace all entries with a listing that was current at the monotonic time ``listed_at``."""
         for key in [*values, *(key for key in self._values if key not in values)]:
             self._apply(key, values.get(key))
-        self._listed_at, self.loaded = listed_at, True
+        self._listed_at = listed_at
+        self.loaded = True
 
     async def follow(self, connect: Callable[[], Client]) -> None:
         """Follow the cluster until cancelled. Errors are logged once per outage and retried."""

@@ -69,10 +69,12 @@ def parse_instance(name: str, value: bytes = b"") -> Instance:
             "need a host and a port, such as 10.0.0.1:8080, [fd00::1]:8080 or db.example.com:5432, got "
             f"{address[:80]!r}"
         )
-    packed, port = b"", int(parts[4])
+    packed = b""
+    port = int(parts[4])
     if not host:
         ip = ip_address(parts[1] or parts[2])
-        host, packed = f"[{ip}]" if ip.version == 6 else str(ip), ip.packed
+        host = f"[{ip}]" if ip.version == 6 else str(ip)
+        packed = ip.packed
     metadata = _parse_value(value)
     check_weight(metadata.weight)
     tags = tuple(tag.lower() for tag in metadata.tags)

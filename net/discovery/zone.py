@@ -51,7 +51,8 @@ KEYWORDS: Final = ("service", "addr")
 _HEADER: Final = struct.Struct(">2s5H")  # ID, flags, and the record count of each section
 _RECORD: Final = struct.Struct(">HHIH")  # after the owner name: type, class, TTL, data length
 _SRV: Final = struct.Struct(">3H")  # before the target: priority, weight, port
-_POINTER, _POINTER_MAX = 0xC000, 0x3FFF
+_POINTER = 0xC000
+_POINTER_MAX = 0x3FFF
 _QUESTION_NAME: Final = (_POINTER | _HEADER.size).to_bytes(2)
 _QR, _AA, _TC, _RD = map(int, (dns.flags.QR, dns.flags.AA, dns.flags.TC, dns.flags.RD))
 _OPCODE: Final = 0x7800
@@ -118,7 +119,8 @@ def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> tuple[bytes
         target = bytes([len(label)]) + label + suffix
         address = _record(b"", _ADDRESS_TYPES[len(ip)], ttl, ip)
     else:
-        target, address = dns.name.from_text(instance.host).to_digestable(), b""
+        target = dns.name.from_text(instance.host).to_digestable()
+        address = b""
     data = _SRV.pack(1, instance.weight * WEIGHT_SCALE, instance.port) + target
     return _record(_QUESTION_NAME, RdataType.SRV, ttl, data), target, address
 
@@ -169,7 +171,8 @@ class Zone:
         self._origin = _labels(origin)
         self._target_suffix = dns.name.from_text("addr", origin).to_digestable()
         self._name_server = name_server
-        server, mailbox = dns.name.from_text("ns.addr", origin), dns.name.from_text("hostmaster", origin)
+        server = dns.name.from_text("ns.addr", origin)
+        mailbox = dns.name.from_text("hostmaster", origin)
         self._ns = _record(_QUESTION_NAME, RdataType.NS, ttl, server.to_digestable())
         self._glue = [_record(server.to_digestable(), _ADDRESS_TYPES[len(ip)], ttl, ip) for ip in name_server]
         soa = SOA(RdataClass.IN, RdataType.SOA, server, mailbox, 1, 3600, 600, 86400, NEGATIVE_TTL)  # type: ignore[no-untyped-call]
@@ -188,7 +191,8 @@ class Zone:
         try:
             code, records = (query.error, _Records()) if query.error else self._resolve(query, room)
         except Unavailable:
-            code, records = Rcode.SERVFAIL, _Records()
+            code = Rcode.SERVFAIL
+            records = _Records()
         self.responses[code] += 1
         answers, authority, additional, truncated = records
         flags = _QR | flags & (_OPCODE | _RD) | _TC * truncated | code & 0xF
@@ -223,7 +227,8 @@ class Zone:
             case [label, "addr"] if address := _target_address(label):
                 return Rcode.NOERROR, self._addresses([address], query.kind, room)
             case [service, tag, "service"] | [service, tag] if service[0] == tag[0] == "_":
-                service, tag = service[1:], "" if tag == "_tcp" else tag[1:]
+                service = service[1:]
+                tag = "" if tag == "_tcp" else tag[1:]
             case [tag, "service"] | [tag] if tag[0] == "_":  # the parent of _SERVICE._TAG
                 return Rcode.NOERROR, _Records()
             case [*tag_labels, service, "service"]:

@@ -208,7 +208,8 @@ class StreamingCall(Call):
         self.half_closed = self.half_closed or end
         self.arrived.unpark()
         if self._handler is not None and not self.ended:
-            handler, self._handler = self._handler, None
+            handler = self._handler
+            self._handler = None
             self._tasks.start_soon(self._serve, handler)
 
     def close_sending(self) -> None:

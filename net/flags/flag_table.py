@@ -58,17 +58,17 @@ class Flag:
     choices: tuple[str, ...] = ()
 
 
-_T, _B, _U, _I, _D, _R, _C, _L = (
-    Kind.TEXT,
-    Kind.BOOL,
-    Kind.UINT,
-    Kind.INT,
-    Kind.DURATION,
-    Kind.URLS,
-    Kind.CHOICE,
-    Kind.LIST,
-)
-_USED, _IDLE, _WARN = Effect.USED, Effect.IDLE, Effect.WARNED
+_T = Kind.TEXT
+_B = Kind.BOOL
+_U = Kind.UINT
+_I = Kind.INT
+_D = Kind.DURATION
+_R = Kind.URLS
+_C = Kind.CHOICE
+_L = Kind.LIST
+_USED = Effect.USED
+_IDLE = Effect.IDLE
+_WARN = Effect.WARNED
 _CLIENT: Final = "http://localhost:2379"
 _PEER: Final = "http://localhost:2380"
 

@@ -124,7 +124,8 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
         raise FlagError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
     if values.text("auto-compaction-mode") not in ("periodic", "revision"):
         raise FlagError(f'unknown auto-compaction-mode "{values.text("auto-compaction-mode")}"')
-    client_tls, peer_tls = _client_tls(values), _peer_tls(values)
+    client_tls = _client_tls(values)
+    peer_tls = _peer_tls(values)
     _check_tls(values, client_tls, peer_tls, warnings)
     return _configure(values, client_tls, peer_tls, warnings)
 
@@ -438,7 +439,8 @@ def _configure(
     values: _Values, client_tls: TlsSettings, peer_tls: TlsSettings, warnings: list[str]
 ) -> MemberConfig:
     """Build the configuration. Fields not listed here come from the flag of the same name."""
-    name, domain = values.text("name"), values.text("discovery-srv")
+    name = values.text("name")
+    domain = values.text("discovery-srv")
     own_urls = values.texts("initial-advertise-peer-urls")
     discovery_token = values.text("discovery") or values.text("discovery-token")
     text = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in own_urls)

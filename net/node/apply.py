@@ -102,13 +102,16 @@ class Applier:
 
     def apply_chunk(self) -> int:
         """Apply entries within the budget, run their callbacks, notify subscribers; return the count."""
-        queue, budget = self._queue, self._budget
+        queue = self._queue
+        budget = self._budget
         count = len(queue)
         if self._replayed:
             count = min(count, self._replayed - self.applied_index)
         if self._remaining_steps is not None:
             count = 1  # end between two entries, so that requests that wait for that moment can run
-        begin, pending, member_id = self.machine.begin, self._pending, self._member_id
+        begin = self.machine.begin
+        pending = self._pending
+        member_id = self._member_id
         events: list[Any] = []
         unpublished = self.machine.v2.unpublished
         counters = self.machine.counters

@@ -488,7 +488,8 @@ class Node:
                 nursery.start_soon(self._installer.run, self._install)
                 await self._waker.run(self._loop)
         finally:
-            self._stopped, self._proposal_limit = True, -1
+            self._stopped = True
+            self._proposal_limit = -1
             self._pending.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
             for listener in self.on_stopped:
@@ -570,12 +571,14 @@ class Node:
         if self._durable:
             self._process_durable()
         if self._inbox:
-            inbox, self._inbox = self._inbox, []
+            inbox = self._inbox
+            self._inbox = []
             for message in inbox:
                 if self.backlog.has_room or not self._hold_back(message):
                     self._step(Receive(message))
         if self._events:
-            events, self._events = self._events, []
+            events = self._events
+            self._events = []
             for event in events:
                 self._step(event)
                 if type(event) is Receive and not self._installer.pending:
@@ -639,7 +642,8 @@ class Node:
 
     def _notify_applied(self) -> None:
         applier = self._applier
-        refused, applier.rejected = tuple(applier.rejected), []
+        refused = tuple(applier.rejected)
+        applier.rejected = []
         self._step(Applied(applier.applied_index, refused))
         for listener in self.on_applied:
             listener()
@@ -707,7 +711,8 @@ class Node:
 
     def _send_now(self) -> None:
         """Send the collected messages; requeue proposals and reads that could not be forwarded."""
-        send, self._send = self._commit_notifier.hold(self._send), []
+        send = self._commit_notifier.hold(self._send)
+        self._send = []
         if any(type(message) is SnapshotRequest for message in send):
             send = self._divert_snapshots(send)
         if self.backlog.is_paused:
@@ -731,7 +736,8 @@ class Node:
 
     async def _install(self, meta: SnapshotMeta) -> None:
         """Replace the log and state machine with the received snapshot."""
-        state, old = self._state, self.machine
+        state = self._state
+        old = self.machine
         before = old.revision
         hard_state = HardState(state.current_term, state.voted_for, meta.index)
         self.machine = await self._snapshots.install(meta, hard_state)
@@ -756,7 +762,8 @@ class Node:
             self._waker.wake()
 
     def _process_durable(self) -> None:
-        finished, self._durable = self._durable, []
+        finished = self._durable
+        self._durable = []
         for batch in finished:
             self._send += batch.messages
             if batch.entries:
@@ -862,7 +869,8 @@ class Node:
         self._soft_state = soft_state
 
     def _notify_soft_state(self) -> None:
-        soft_state, self._soft_state = self._soft_state, None
+        soft_state = self._soft_state
+        self._soft_state = None
         assert soft_state is not None
         for listener in self.on_soft_state:
             listener(soft_state)

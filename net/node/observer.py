@@ -52,7 +52,8 @@ class ApplyObserver:
         data = command_of(entry) if entry.kind == _CONF_CHANGE else entry.data
         if not data:
             return
-        kind, success = data[0], result.error is None
+        kind = data[0]
+        success = result.error is None
         if kind == _AS_USER and len(data) > HEADER.size:
             kind = data[HEADER.size]
         durations = self._durations.get((kind, success)) or self._add_histogram(kind, success)

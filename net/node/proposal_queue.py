@@ -58,10 +58,12 @@ class ProposalQueue:
         """Remove all proposals and return them as core events."""
         events: list[Event] = []
         if self.entries:
-            entries, self.entries = self.entries, []
+            entries = self.entries
+            self.entries = []
             events += self._batches(entries)
         if self.changes:
-            changes, self.changes = self.changes, []
+            changes = self.changes
+            self.changes = []
             events += map(ProposeConfChange, changes)
         if self._forwarded:
             events += self._forwarded.take()
@@ -76,7 +78,8 @@ class ProposalQueue:
         for data in entries:
             if batch and size + len(data) > self._batch_bytes:
                 yield Propose(tuple(batch))
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(data)
             size += len(data)
         yield Propose(tuple(batch))
@@ -191,8 +194,10 @@ class ForwardedProposals:
 
     def take(self) -> list[Event]:
         """Remove all proposals and return them as core events. Call this once a leader is known."""
-        proposals, self.proposals = self.proposals, []
-        changes, self.changes = self.changes, []
+        proposals = self.proposals
+        self.proposals = []
+        changes = self.changes
+        self.changes = []
         self._size_bytes = 0
         events: list[Event] = [ProposeConfChange(change) for change in changes]
         return [Propose(tuple(proposals)), *events] if proposals else events

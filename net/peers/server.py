@@ -197,7 +197,8 @@ class PeerServer:
         if not isinstance(hello, Hello) or len(frames) != 1:
             raise PeerProtocolError("the first frame must be a single Hello")
         mine = self._identity
-        reason, rejection = "", None
+        reason = ""
+        rejection = None
         if hello.format_version != FORMAT_VERSION:
             reason = (
                 f"peer protocol version mismatch: got {hello.format_version}, this is {FORMAT_VERSION}; "
@@ -225,7 +226,8 @@ class PeerServer:
         sender = hello.sender
         decoder.bytes_max = FRAME_BYTES_MAX
         channel = Channel(connection, PENDING_BYTES_MAX)
-        activity, pongs = _Activity(), Pongs(self._world.clock, channel)
+        activity = _Activity()
+        pongs = Pongs(self._world.clock, channel)
         failure: Exception | None = None
         try:
             async with trio.open_nursery() as nursery:
@@ -376,7 +378,8 @@ def _is_valid(message: Message) -> bool:
     if type(message) not in _VALIDATED_TYPES:
         return True
     if isinstance(message, AppendRequest):
-        entries, first = message.entries, message.prev_log_index + 1
+        entries = message.entries
+        first = message.prev_log_index + 1
         terms = [message.prev_log_term, *(entry.term for entry in entries), message.term]
         return not entries or (
             [entry.index for entry in entries] == [*range(first, first + len(entries))]

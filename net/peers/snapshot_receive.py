@@ -289,7 +289,9 @@ class SnapshotReceiver:
                     )
 
     async def _finish(self, partial: _Partial, connection: Connection, end: SnapshotEnd) -> None:
-        probe, sender, offer = self._world.probe, f"{partial.sender:x}", partial.offer
+        probe = self._world.probe
+        sender = f"{partial.sender:x}"
+        offer = partial.offer
         await self._write(partial)
         if partial is not self._partial:
             raise PeerProtocolError("superseded by another snapshot")

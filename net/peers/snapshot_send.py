@@ -119,7 +119,9 @@ class SnapshotSender:
             nursery.start_soon(self._send, request)
 
     async def _send(self, request: SnapshotRequest) -> None:
-        probe, clock, to = self._world.probe, self._world.clock, f"{request.to:x}"
+        probe = self._world.probe
+        clock = self._world.clock
+        to = f"{request.to:x}"
         started = clock.monotonic()
         transfer: _Transfer | None = None
         ok: bool | None = None
@@ -127,7 +129,8 @@ class SnapshotSender:
             while ok is None:
                 async with self._limit:  # released between attempts, so that other transfers can run
                     if transfer is None:
-                        started, transfer = clock.monotonic(), self._begin(request)
+                        started = clock.monotonic()
+                        transfer = self._begin(request)
                     ok = await transfer.attempt()
                 if ok is None:
                     await clock.sleep(RETRY_SECONDS * transfer.attempts)
@@ -153,7 +156,8 @@ class SnapshotSender:
             self._report(SnapshotSent(request.to, bool(ok), index))
 
     def _begin(self, request: SnapshotRequest) -> _Transfer:
-        probe, number = self._world.probe, self._ids.getrandbits(63)
+        probe = self._world.probe
+        number = self._ids.getrandbits(63)
         source = self._open_view(request.to)
         transfer = _Transfer(self._world, self._peers, request, source, number, self._peer_timeout)
         index = transfer.offer.request.meta.index
@@ -230,7 +234,8 @@ class _Transfer:
                     failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
 
-            self._resumed, self._ended = False, False
+            self._resumed = False
+            self._ended = False
             nursery.start_soon(listen)
             try:
                 await self._send_chunks(connection)
@@ -253,7 +258,8 @@ class _Transfer:
         await self._until(lambda: self._resumed)
         for waiting in list(self._window):
             await connection.send_all(encode(waiting))
-        started, sent = self._clock.monotonic(), 0
+        started = self._clock.monotonic()
+        sent = 0
         while not self._at_end:
             await self._until(lambda: len(self._window) < WINDOW_CHUNKS)
             chunk = self._read()
@@ -285,13 +291,15 @@ class _Transfer:
 
     async def _receive_acks(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
         """Process acknowledgments and return the result. Raises if the receiver is idle or stalled."""
-        acked, since = -1, self._clock.monotonic()
+        acked = -1
+        since = self._clock.monotonic()
         while self._clock.monotonic() - since < PROGRESS_SECONDS:
             frame = await self._receive_frame(connection, decoder)
             if isinstance(frame, SnapshotResult):
                 return frame
             if frame.chunks > acked:
-                acked, since = frame.chunks, self._clock.monotonic()
+                acked = frame.chunks
+                since = self._clock.monotonic()
             if self._resumed:
                 self._acknowledge(acked)
             else:
@@ -339,7 +347,9 @@ class _Transfer:
                 size += len(key) + len(value)
                 if size >= CHUNK_BYTES:
                     yield self._chunk(number, rows, size)
-                    number, rows, size = number + 1, [], 0
+                    number = number + 1
+                    rows = []
+                    size = 0
         if rows:
             yield self._chunk(number, rows, size)
 

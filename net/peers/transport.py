@@ -265,7 +265,8 @@ class Peers:
             if known is None:
                 self._add(member_id, urls)
             else:
-                known.urls, known.unknown = urls, False
+                known.urls = urls
+                known.unknown = False
 
     def add_unknown(self, member_id: int, urls: tuple[str, ...]) -> bool:
         """Dial back an unknown peer. Return False if there are too many unknown peers."""

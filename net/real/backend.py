@@ -176,7 +176,8 @@ class _Environment:
     def measure(self) -> tuple[int, int]:
         """Return the file size and the size in use, in bytes."""
         with _translated(self.path), self.handle.begin():
-            last, tree = int(self.handle.info()["last_pgno"]), self.handle.stat()
+            last = int(self.handle.info()["last_pgno"])
+            tree = self.handle.stat()
         page = int(tree["psize"])
         pages = 2 + int(tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"])
         return (last + 1) * page, min(last + 1, pages) * page
@@ -227,7 +228,8 @@ class _View:
     ) -> Iterator[tuple[bytes, bytes]]:
         self._check()
         assert self._environment is not None
-        name, value = bucket.encode(), self._environment.value
+        name = bucket.encode()
+        value = self._environment.value
         last = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
         with _translated(self._path), self._transaction.cursor() as cursor:
             found = cursor.set_range(_full_key(bucket, start))
@@ -252,7 +254,8 @@ class _View:
         return tuple(sorted(names))
 
     def close(self) -> None:
-        environment, self._environment = self._environment, None
+        environment = self._environment
+        self._environment = None
         if environment is not None:
             self._transaction.abort()
             # An aborted transaction keeps one of the 126 reader slots until the object is freed. A leader

@@ -58,7 +58,8 @@ async def _check(arguments: str | list[str], on_output: Callable[[bytes], object
 
 
 async def _wait(process: trio.Process, on_output: Callable[[bytes], object]) -> int:
-    stdout, ended = process.stdout, trio.Event()
+    stdout = process.stdout
+    ended = trio.Event()
     assert stdout is not None
 
     async def read() -> None:

@@ -54,7 +54,8 @@ class _Reader:
 
     def wake(self) -> None:
         """Wake the caller, if it waits."""
-        task, self.task = self.task, None
+        task = self.task
+        self.task = None
         if task is not None:
             trio.lowlevel.reschedule(task)
 
@@ -122,7 +123,8 @@ class Poller:
 
     @trio.lowlevel.enable_ki_protection
     async def receive_each(self, sock: socket.socket, on_data: ReceiveCallback) -> None:
-        descriptor, reader = sock.fileno(), _Reader(sock, on_data)
+        descriptor = sock.fileno()
+        reader = _Reader(sock, on_data)
         if descriptor in self._readers:
             raise trio.BusyResourceError("another task is receiving on this connection")
         if self._host is None:

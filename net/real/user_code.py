@@ -117,7 +117,8 @@ class _Worker(threading.Thread):
             except ValueError:
                 return True  # a job is on its way
             return False
-        running, owner = self.running, self._owner
+        running = self.running
+        owner = self._owner
         try:
             while True:
                 call = run.job.send(outcome)
@@ -204,18 +205,24 @@ class ThreadedUserCode:
     async def _watch(self, run: _Run, worker: _Worker) -> Interrupted | None:
         """Return None when the job has ended, or abandon the worker if a call exceeds its limit."""
         watched: list[UserCall] = []
-        cpu_before, wall, polled = 0.0, 0.0, time.monotonic()
+        cpu_before = 0.0
+        wall = 0.0
+        polled = time.monotonic()
         while True:
             await trio.sleep(_POLL_SECONDS)
             if run.finished.acquire(blocking=False):
                 return None
-            current, before, polled = worker.running[:1], polled, time.monotonic()
+            current = worker.running[:1]
+            before = polled
+            polled = time.monotonic()
             try:
                 cpu = worker.cpu_seconds() if current else 0.0
             except OSError:  # the process was paused, and the worker has ended its job and exited since
                 continue
             if not (current and watched and current[0] is watched[0]):
-                watched, cpu_before, wall = current, cpu, 0.0
+                watched = current
+                cpu_before = cpu
+                wall = 0.0
                 continue
             wall += min(polled - before, _CHARGE_SECONDS_MAX)
             is_busy = cpu - cpu_before >= run.seconds

@@ -32,7 +32,8 @@ __all__ = ["Watchdog"]
 CONFIRM_SECONDS: Final = 2  # Fixed: time on this host's CPU.
 _BEAT_SECONDS: Final = 0.1  # Fixed: time on this host's CPU.
 _STDERR: Final = 2
-_SIGEV_SIGNAL, _SIGEV_THREAD = 0, 2
+_SIGEV_SIGNAL = 0
+_SIGEV_THREAD = 2
 
 
 class _SignalEvent(ctypes.Structure):
@@ -84,10 +85,12 @@ class Watchdog:
                 self._is_armed = False
 
     def _beat(self, timer: _Timer) -> None:
-        beat, extra_beats = time.monotonic(), 0
+        beat = time.monotonic()
+        extra_beats = 0
         while True:
             time.sleep(_BEAT_SECONDS)
-            before, beat = beat, time.monotonic()
+            before = beat
+            beat = time.monotonic()
             timer.set(self._seconds)
             if time.monotonic() - before >= self._seconds / 2:
                 # After a pause, the thread that starts the alarm may run later than this one.
@@ -101,7 +104,8 @@ class Watchdog:
                 if not (self._jobs or self._was_used):
                     timer.delete()
                     return
-                self._is_armed, self._was_used = True, False
+                self._is_armed = True
+                self._was_used = False
 
 
 class _Timer:

@@ -401,7 +401,8 @@ def _format_address(address: object) -> str:
     """Format a socket address as ``host:port``, with IPv6 in brackets. A Unix path is returned unchanged."""
     if not isinstance(address, tuple):
         return str(address) or "local:0"
-    host, port = str(address[0]), int(address[1])
+    host = str(address[0])
+    port = int(address[1])
     if "." in host:
         host = host.removeprefix("::ffff:")  # an IPv4 client of a dual-stack listener
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

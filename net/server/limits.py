@@ -46,9 +46,11 @@ def server_limits(config: MemberConfig) -> ServerLimits:
     """
     defaults = ServerLimits()
     streams = config.max_concurrent_streams
-    keepalive, timeout = config.grpc_keepalive_interval, config.grpc_keepalive_timeout
+    keepalive = config.grpc_keepalive_interval
+    timeout = config.grpc_keepalive_timeout
     if keepalive <= 0 or timeout <= 0:
-        keepalive, timeout = defaults.keepalive_seconds, defaults.keepalive_timeout
+        keepalive = defaults.keepalive_seconds
+        timeout = defaults.keepalive_timeout
     return ServerLimits(
         http2=structs.replace(
             defaults.http2,

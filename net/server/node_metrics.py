@@ -19,7 +19,8 @@ __all__ = ["node_samples"]
 
 def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
     """Yield the current metrics of a member."""
-    node, machine = parts.node, parts.node.machine
+    node = parts.node
+    machine = parts.node.machine
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
     yield Sample("etcd_server_is_leader", float(node.is_leader))
     yield Sample("etcd_server_is_learner", float(node.is_learner))

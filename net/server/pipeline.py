@@ -83,7 +83,9 @@ class RequestBatch(msgspec.Struct, eq=False):
         """Respond to every request; or to the first ones, after which ``error`` ends the stream."""
         if not self.responded:
             assert error is not None or len(responses) == len(self.messages)
-            self.responses, self.error, self.responded = responses, error, True
+            self.responses = responses
+            self.error = error
+            self.responded = True
             self.done()
 
     def reply(self, message: bytes) -> None:
@@ -118,7 +120,8 @@ class PipelinedStream:
             with started:
                 while (message := await stream.receive()) is not None:
                     finished: Future[None] = Future()
-                    done, name = partial(finished.set, None), stream.client_common_name
+                    done = partial(finished.set, None)
+                    name = stream.client_common_name
                     batch = RequestBatch((message,), stream.metadata, name, client, None, done)
                     open_batches.add(batch)
                     self.handler(batch)

@@ -137,8 +137,11 @@ class ReadScheduler:
         reply: Callable[[UnaryCall, int | None, Sequence[bytes]], None],
         bytes_max: float = inf,
     ) -> Steps[None]:
-        account, reserved, built = account_of(call.client), 0, 0
-        steps, result = restarting(current, begin), None
+        account = account_of(call.client)
+        reserved = 0
+        built = 0
+        steps = restarting(current, begin)
+        result = None
         try:
             while not account.is_closed:
                 counters = current().counters
@@ -156,8 +159,11 @@ class ReadScheduler:
                     if not account.try_add(built - reserved):
                         steps.close()
                         account.add(-reserved)
-                        needed, reserved, built = int(min(2 * built, bytes_max)), 0, 0
-                        steps, result = restarting(current, begin), None
+                        needed = int(min(2 * built, bytes_max))
+                        reserved = 0
+                        built = 0
+                        steps = restarting(current, begin)
+                        result = None
                         while not (account.is_closed or account.try_add(needed)):
                             self._needed[call.client] = needed
                             yield

@@ -128,7 +128,8 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
 
     Raises ``ValueError`` or ``UnknownHost``.
     """
-    advertised, listed = config.initial_advertise_peer_urls, config.own_peer_urls
+    advertised = config.initial_advertise_peer_urls
+    listed = config.own_peer_urls
     if not await same_urls(world, advertised, listed):
         raise ValueError(
             f"--initial-cluster has {','.join(f'{config.name}={url}' for url in listed)} but missing from"
@@ -162,7 +163,8 @@ def _token_path(config: MemberConfig) -> str:
 
 def _check_token(world: World, config: MemberConfig) -> None:
     """Reject an explicit token that differs from the stored one. The default token is not checked."""
-    path, token = _token_path(config), config.initial_cluster_token
+    path = _token_path(config)
+    token = config.initial_cluster_token
     if config.initial_cluster_state != "new" or token == CLUSTER_TOKEN or not world.disk.exists(path):
         return
     stored = world.disk.read(path).decode(errors="replace")

@@ -43,7 +43,8 @@ async def join_discovery(world: World, config: MemberConfig) -> MemberConfig:
         return await _register_and_wait(
             world, config, V2Discovery(world, config.discovery, config.discovery_proxy)
         )
-    login, tls = config.discovery_login, config.discovery_tls
+    login = config.discovery_login
+    tls = config.discovery_tls
     keepalive = KeepaliveParams(wait_for_settings=True)  # so that an error names a rejected certificate
     async with open_client(
         world,

@@ -176,7 +176,8 @@ def _store_files(world: World, directory: str) -> Iterator[bytes]:
 
 def _clear_log(world: World, wal_dir: str) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
-    disk, old = world.disk, _etcd_wal_dir(wal_dir)
+    disk = world.disk
+    old = _etcd_wal_dir(wal_dir)
     disk.make_dirs(old)
     for name in disk.list(wal_dir):
         path = posixpath.join(wal_dir, name)

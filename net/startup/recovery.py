@@ -203,7 +203,8 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
     Raises:
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
     """
-    entries, base = log.entries, log.base
+    entries = log.entries
+    base = log.base
     if base is not None and base[0] > meta.index:
         raise Corruption(
             f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
@@ -244,11 +245,13 @@ async def match_log(
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
         StorageFailed: The disk failed.
     """
-    hard_state, entries = recovered.hard_state, recovered.entries
+    hard_state = recovered.hard_state
+    entries = recovered.entries
     if is_obsolete(recovered, meta):
         term = max(hard_state.current_term, meta.term)
         voted_for = hard_state.voted_for if term == hard_state.current_term else 0
-        hard_state, entries = HardState(term, voted_for, meta.index), ()
+        hard_state = HardState(term, voted_for, meta.index)
+        entries = ()
         await storage.restart_at(meta.index, meta.term, hard_state)
     if entries:
         entries = entries[max(0, meta.base_index + 1 - entries[0].index) :]

@@ -178,7 +178,8 @@ def _restore_steps(
     """Return the steps to restore a single-member cluster from its database or a snapshot."""
     member = posixpath.join(config.data_dir, "member")
     fresh = _unused(disk, posixpath.join(config.data_dir, "restored"))
-    name, urls = config.name, config.own_peer_urls
+    name = config.name
+    urls = config.own_peer_urls
     source = "SNAPSHOT" if state is None else posixpath.join(member, "backend")
     restore_args = [
         "snapshot", "restore", source, "--data-dir", fresh, "--name", name,

@@ -183,7 +183,8 @@ async def _write(
     """Write the data directory. The marker is created first and removed last."""
     cluster = cluster_id(tuple(member.id for member in members))
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
-    disk, mark = world.disk, _marker_path(config.data_dir)
+    disk = world.disk
+    mark = _marker_path(config.data_dir)
     snap = posixpath.join(config.data_dir, "member", "snap")
     disk.make_dirs(posixpath.dirname(mark))
     disk.write_atomic(mark, b"")
@@ -207,7 +208,8 @@ async def _write_database(world: World, path: str, export: Export) -> None:
         await trio.lowlevel.checkpoint()
     file = world.disk.open(path, create=True)
     try:
-        offset, done = 0, export.size
+        offset = 0
+        done = export.size
         for chunk in export.chunks(_READ_BYTES):
             if offset < done:  # omit the snapshot's trailing hash
                 file.write_at(offset, chunk)

@@ -55,7 +55,8 @@ def import_file(source: str) -> ModuleType:
     tree = ast.parse(Path(source).read_bytes(), source)
     if levels := max((one.level for one in ast.walk(tree) if isinstance(one, ast.ImportFrom)), default=0):
         return _import_from_package(Path(posixpath.abspath(source)), levels)
-    directory, stem = posixpath.dirname(posixpath.abspath(source)), posixpath.basename(source)[:-3]
+    directory = posixpath.dirname(posixpath.abspath(source))
+    stem = posixpath.basename(source)[:-3]
     _add_to_path(directory)
     name = stem if stem not in sys.modules else f"machine_{stem}"  # do not shadow e.g. queue
     spec = spec_from_file_location(name, source)

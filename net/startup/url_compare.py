@@ -27,7 +27,8 @@ class UnknownHost(Rejected):
 
 async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) -> bool:
     """Return whether both lists denote the same addresses. Resolve names only if the strings differ."""
-    some, others = tuple(sorted(some)), tuple(sorted(others))
+    some = tuple(sorted(some))
+    others = tuple(sorted(others))
     if some == others or len(some) != len(others):
         return some == others
     return await resolve_urls(world, some, others) == await resolve_urls(world, others, some)

@@ -201,7 +201,8 @@ class Committer:
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Commit periodically until cancelled. A disk error is raised and must stop the node."""
-        clock, node = self._world.clock, self._node
+        clock = self._world.clock
+        node = self._node
         assert node is not None
         due = clock.monotonic() + COMMIT_SECONDS
         while True:
@@ -218,7 +219,8 @@ class Committer:
                 await self._compaction.step(node.machine)
                 pause = min(pause, self._limits.purge_seconds)
             elif self._compaction_waiters and self._has_compacted(node.machine):
-                waiting, self._compaction_waiters = self._compaction_waiters, []
+                waiting = self._compaction_waiters
+                self._compaction_waiters = []
                 for done in waiting:
                     done(None)
             await clock.sleep(pause)
@@ -323,7 +325,8 @@ class Committer:
                 await self._world.clock.sleep(self._limits.purge_seconds)
             else:
                 await trio.lowlevel.checkpoint()
-        purged, chunks = node.machine.store.purged, self._chunks
+        purged = node.machine.store.purged
+        chunks = self._chunks
 
         def is_cleaning() -> bool:
             """Ignore later compactions and installed snapshots, which could prolong the wait forever."""
@@ -517,8 +520,10 @@ class Committer:
         )
 
     async def _commit(self, node: Node) -> None:
-        machine, state = node.machine, node.state
-        changes, wal_bytes = machine.take_rows(), self._storage.written_bytes
+        machine = node.machine
+        state = node.state
+        changes = machine.take_rows()
+        wal_bytes = self._storage.written_bytes
         kept_bytes = machine.counters.unsaved_kept_bytes
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
@@ -534,7 +539,8 @@ class Committer:
         await self._write(records, changes, meta)
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
-        self.meta, self._saved_wal_bytes = meta, wal_bytes
+        self.meta = meta
+        self._saved_wal_bytes = wal_bytes
         machine.counters.unsaved_kept_bytes -= kept_bytes
         for first in range(0, len(records.records), _SETTLE_BATCH):
             if first:
@@ -566,7 +572,9 @@ class Committer:
 
     def _next_base(self, state: RaftState) -> tuple[int, int]:
         """Return the next log base (index, term): the backend's index minus the retained tail."""
-        meta, limits, progress = self.meta, self._limits, self._progress
+        meta = self.meta
+        limits = self._limits
+        progress = self._progress
         written = self._storage.written_bytes
         progress.append((meta.index, written))
         self._retention.note_paused(state)
@@ -629,7 +637,8 @@ class Committer:
         return self._world.disk.open_backend(path, quota_bytes=quota_bytes)
 
     def _adopt(self, loaded: LoadedState) -> None:
-        self.machine, self._chunks = loaded.machine, loaded.chunks
+        self.machine = loaded.machine
+        self._chunks = loaded.chunks
         self.meta = loaded.meta or Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         self._announced = self.meta.base_index
         self._loaded_index = self.meta.index
@@ -637,7 +646,9 @@ class Committer:
         cache = self.machine.store.value_cache
         cache.limit = self._limits.value_cache_bytes
         reader = ValueReader(self.backend, self._chunks)
-        cache.fetch, cache.fetch_all, cache.scan = reader.fetch, reader.fetch_all, reader.scan
+        cache.fetch = reader.fetch
+        cache.fetch_all = reader.fetch_all
+        cache.scan = reader.scan
 
     def _remove_leftovers(self) -> None:
         """Remove the staging backend of an interrupted transfer and its LMDB lock file."""
@@ -701,10 +712,14 @@ class CompactionRunner:
 
     async def step(self, machine: Machine) -> None:
         """Run one step of ``machine.purge``. Call it only while ``machine.purging``."""
-        clock, probe, store = self._world.clock, self._world.probe, machine.store
+        clock = self._world.clock
+        probe = self._world.probe
+        store = machine.store
         started = clock.monotonic()
         if self._began is None:
-            self._began, self._revision, self._dropped = started, store.compacted, 0
+            self._began = started
+            self._revision = store.compacted
+            self._dropped = 0
         before = len(store.dropped)
         machine.purge(self._records)
         now = clock.monotonic()
@@ -716,7 +731,8 @@ class CompactionRunner:
         await stall(self._world, seconds)
         if machine.purging:
             return
-        took, self._began = now - self._began, None
+        took = now - self._began
+        self._began = None
         probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", took * 1000)
         probe.gauge(f"{_COMPACTION_METRICS}_last", float(int(clock.wall())))
         probe.log(

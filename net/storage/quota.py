@@ -65,7 +65,8 @@ class Quota:
 
     def refresh(self) -> None:
         """Update the accounting after a commit or a defragmentation."""
-        self._earlier_bytes, self._admitted_bytes = self._admitted_bytes, 0
+        self._earlier_bytes = self._admitted_bytes
+        self._admitted_bytes = 0
         self._size = self._counted_bytes()
         is_near_quota = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
         self.near_limit = is_near_quota or self.has_alarm()

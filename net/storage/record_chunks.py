@@ -116,7 +116,8 @@ class ValueReader:
                     for revision, sub in zip(revisions, subs, strict=True)
                 ]
                 if not all(wanted):
-                    revisions, subs = list(compress(revisions, wanted)), list(compress(subs, wanted))
+                    revisions = list(compress(revisions, wanted))
+                    subs = list(compress(subs, wanted))
                     values = list(compress(values, wanted))
                 yield revisions, subs, values
             start = following
@@ -164,7 +165,8 @@ class ChunkCommit:
             Corruption: A chunk is missing or malformed.
         """
         yield from self._enter_dropped()
-        budget, pace = _REWRITES * _DELETES_PER_REWRITE, Pace()
+        budget = _REWRITES * _DELETES_PER_REWRITE
+        pace = Pace()
         while clean and budget > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
             first = self._chunks.take_dirty()
             info = self._chunks[first]
@@ -222,7 +224,8 @@ class ChunkCommit:
     def _clean(self, first: RecordPosition) -> None:
         """Rewrite a chunk that is less than half live or awaits repacking; else list its obsolete records."""
         info = self._chunks[first]
-        gone, half = info.gone or [], _stored_bytes(info.count, info.size) / 2
+        gone = info.gone or []
+        half = _stored_bytes(info.count, info.size) / 2
         # The index row is read only if the obsolete records could be large enough.
         if not info.repack and _stored_bytes(len(gone), len(gone) * info.largest) <= half:
             self._gone_rows[first] = encode_gone(gone)

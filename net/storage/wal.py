@@ -281,7 +281,8 @@ class Storage:
         Raises:
             StorageFailed: A disk operation failed; the log rejects all further appends.
         """
-        disk, segments = self._world.disk, self._segments
+        disk = self._world.disk
+        segments = self._segments
         try:
             while len(segments) > 1 and segments[0][1] <= index and self._position.offset > HEADER_BYTES:
                 path, _ = segments.pop(0)
@@ -351,7 +352,8 @@ class Storage:
 
         A position beyond ``_zeroed_to`` means that the record does not fit: rotate and encode again.
         """
-        file, header = self._file, self._header
+        file = self._file
+        header = self._header
         assert file is not None and header is not None
         offset = self._position.offset
         if offset == HEADER_BYTES:  # every segment starts with the hard state
@@ -385,7 +387,8 @@ class Storage:
             previous_crc=self._position.crc,
             nonce=self._nonces.getrandbits(64),
         )
-        disk, path = self._world.disk, self._path(header)
+        disk = self._world.disk
+        path = self._path(header)
         file = await disk.offload(partial(disk.open, path + ".tmp", create=True))
         try:
             await disk.offload(partial(file.allocate, header.capacity))
@@ -399,7 +402,8 @@ class Storage:
             raise
         if self._file is not None:
             self._file.close()
-        self._file, self._header = file, header
+        self._file = file
+        self._header = header
         self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         self._zeroed_to = HEADER_BYTES
         self._segments.append((path, 0))
@@ -460,7 +464,8 @@ class Storage:
         """
         path = posixpath.join(self._directory, tail.name)
         self._file = self._world.disk.open(path)
-        self._header, self._position = tail.header, tail.position
+        self._header = tail.header
+        self._position = tail.position
         self._zeroed_to = tail.position.offset
         if tail.record:  # use the verified bytes; a second read could return bad data
             self._file.write_at(tail.position.offset - len(tail.record), tail.record)

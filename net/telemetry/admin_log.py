@@ -95,7 +95,8 @@ class AdminLog:
 
     def record(self, index: int, data: bytes, alarms: tuple[Alarm, ...]) -> None:
         """Log a command that was applied without an error. ``alarms`` are the active alarms after it."""
-        kind, payload = data[0], data[HEADER.size :]
+        kind = data[0]
+        payload = data[HEADER.size :]
         context: dict[str, object] = {"index": index}
         if kind == Command.AS_USER:
             identity, kind, payload = auth.unwrap(payload)
@@ -110,7 +111,8 @@ class AdminLog:
 
     def _record_alarms(self, alarms: tuple[Alarm, ...], context: Mapping[str, object]) -> None:
         """Log only differences: listing alarms, or raising an active one again, changes nothing."""
-        before, self._alarms = self._alarms, alarms
+        before = self._alarms
+        self._alarms = alarms
         for alarm in sorted(set(before) ^ set(alarms)):
             level, message = ("warn", "alarm raised") if alarm in alarms else ("info", "alarm disarmed")
             self._probe.log(level, message, alarm=alarm.name, **{"from": f"{alarm.member:x}"}, **context)

@@ -127,7 +127,8 @@ class FlightRecorder:
             return
         cost = 1 + len(effects.entries)
         if cost > self._budget_left and (effects.soft_state is None or cost > BUDGET):
-            self._gap, self._budget_left = True, 0
+            self._gap = True
+            self._budget_left = 0
             return
         self._budget_left -= cost
         self._end_gap(self._before or state)

@@ -25,7 +25,8 @@ def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by perc
     """Return an SVG of the distributions, omitting empty ones."""
     shown = {name: one for name, one in by_name.items() if len(one)}
     values = [one.at(percent) * 1000 for one in shown.values() for percent in (0.0, 99.99)] or [1.0]
-    low, high = math.floor(math.log10(min(values))), math.ceil(math.log10(max(values)))
+    low = math.floor(math.log10(min(values)))
+    high = math.ceil(math.log10(max(values)))
     high = max(high, low + 1)
 
     def x_of(nines: float) -> float:
@@ -43,7 +44,8 @@ def latency_plot(by_name: Mapping[str, Latencies], title: str = "Latency by perc
         f'<text x="{_LEFT}" y="22" style="font-weight:600">{escape(title)}</text>',
     ]
     for exponent in range(low, high + 1):
-        y, label = y_of(10.0**exponent), f"{10.0**exponent:g} ms"
+        y = y_of(10.0**exponent)
+        label = f"{10.0**exponent:g} ms"
         parts.append(f'<line class="grid" x1="{_LEFT}" y1="{y:.1f}" x2="{x_of(_NINES):.1f}" y2="{y:.1f}"/>')
         parts.append(f'<text x="{_LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{label}</text>')
     for nines, label in enumerate(("fastest", "90 %", "99 %", "99.9 %", "99.99 %")):

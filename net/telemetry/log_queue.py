@@ -83,7 +83,8 @@ class LogQueue:
                     _active.discard(self)
                     return
                 self._is_writing = True
-                missing, self._reported = self.dropped - self._reported, self.dropped
+                missing = self.dropped - self._reported
+                self._reported = self.dropped
                 text = self._lines.popleft()
                 while self._lines and len(text) + len(self._lines[0]) <= _WRITE_CHARACTERS:
                     text += self._lines.popleft()

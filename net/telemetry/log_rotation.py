@@ -99,7 +99,8 @@ class RotatingFile:
 
     def close(self) -> None:
         """Close the file; idempotent."""
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 

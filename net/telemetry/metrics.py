@@ -71,12 +71,14 @@ class Histogram:
     @classmethod
     def of(cls, given: HistogramSample) -> Histogram:
         found = cls(DEFINITIONS[given.metric].buckets)
-        found.counts, found.total = list(given.counts), given.total
+        found.counts = list(given.counts)
+        found.total = given.total
         return found
 
     def copy(self) -> Histogram:
         found = Histogram(self.bounds)
-        found.counts, found.total = list(self.counts), self.total
+        found.counts = list(self.counts)
+        found.total = self.total
         return found
 
     def observe(self, value: float, count: int = 1) -> None:
@@ -212,7 +214,8 @@ class MetricsSnapshot(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric as a prometheus_client family, sorted by name."""
-        simple, histograms = self._simple, self._histograms
+        simple = self._simple
+        histograms = self._histograms
         for name in sorted(ALWAYS):
             known = DEFINITIONS[name]
             if known.kind == "histogram":

@@ -130,10 +130,12 @@ class TraceWriter:
             await self._clock.sleep(_PAUSE_SECONDS)
 
     async def _write(self) -> None:
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         if not parts:
             return
-        size, offset = sum(map(len, parts)), self._offset
+        size = sum(map(len, parts))
+        offset = self._offset
         try:
             with trio.CancelScope(shield=True):  # the records would be lost
                 await self._disk.offload(lambda: self._file.write_at(offset, b"".join(parts)))

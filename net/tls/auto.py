@@ -31,7 +31,8 @@ def with_certificate(
         return settings._replace(auto=False)
     if settings.self_signed_years < 1:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
-    certificate_path, key_path = posixpath.join(directory, "cert.pem"), posixpath.join(directory, "key.pem")
+    certificate_path = posixpath.join(directory, "cert.pem")
+    key_path = posixpath.join(directory, "key.pem")
     if not (world.disk.exists(certificate_path) and world.disk.exists(key_path)):
         world.disk.make_dirs(directory)
         from .authority import self_signed  # lazy: slow to import

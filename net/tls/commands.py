@@ -51,7 +51,8 @@ def _export(directory: Path, user: str) -> None:
 
 def _authority(directory: Path) -> Authority:
     """Load the directory's CA, or create one if there is none."""
-    certificate, key = directory / "ca.crt", directory / "ca.key"
+    certificate = directory / "ca.crt"
+    key = directory / "ca.key"
     if certificate.exists() and key.exists():
         return Authority(Pair(certificate.read_bytes(), key.read_bytes()))
     if certificate.exists():

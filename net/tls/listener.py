@@ -110,7 +110,8 @@ class _Accepted:
     async def receive(self, max_bytes: int) -> bytes:
         inner = self._inner or await self._negotiate()
         if self._early:
-            data, self._early = self._early[:max_bytes], self._early[max_bytes:]
+            data = self._early[:max_bytes]
+            self._early = self._early[max_bytes:]
             await trio.lowlevel.checkpoint()
             return data
         return await inner.receive(max_bytes)
@@ -120,7 +121,8 @@ class _Accepted:
             inner = self._inner or await self._negotiate()
         except OSError as problem:
             raise trio.BrokenResourceError(str(problem)) from problem
-        early, self._early = self._early, b""
+        early = self._early
+        self._early = b""
         if not early or on_data(early):
             await inner.receive_each(on_data, urgent=urgent)
 

@@ -136,7 +136,8 @@ def check_settings(settings: TlsSettings, *, in_use: bool = True) -> None:
     As in etcd, certificates and allowed names are checked only if ``in_use``: some connection needs them.
     """
     openssl_ciphers(settings.cipher_suites)
-    lowest, highest = tls_version(settings.min_version), tls_version(settings.max_version)
+    lowest = tls_version(settings.min_version)
+    highest = tls_version(settings.max_version)
     if lowest is not None and highest is not None and lowest > highest:
         raise TlsError(
             f"min version ({settings.min_version}) is greater than max version ({settings.max_version})"

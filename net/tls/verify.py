@@ -117,7 +117,8 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 def _covers(pattern: str, host: str) -> bool:
     """Match a DNS name; a leading ``*`` matches one label."""
-    pattern, host = pattern.lower().rstrip("."), host.lower().rstrip(".")
+    pattern = pattern.lower().rstrip(".")
+    host = host.lower().rstrip(".")
     if pattern.startswith("*."):
         return bool(host.partition(".")[0]) and host.partition(".")[2] == pattern[2:]
     return pattern == host

@@ -54,7 +54,8 @@ def _select(text: str) -> list[Part]:
     parts: list[Part] = []
     for item in text.split(","):
         first, dash, last = item.strip().partition("-")
-        start, end = _position(first), _position(last if dash else first)
+        start = _position(first)
+        end = _position(last if dash else first)
         if end < start:
             raise click.BadParameter(f"the range {item} is empty; write {last}-{first}")
         parts += PARTS[start : end + 1]

@@ -93,7 +93,8 @@ def failure_play(trace: Trace, rule: str, detail: str, warning: str = "") -> Pla
 
 def failure_text(play: Play) -> str:
     """Return the violation, the steps and client calls that led to it, and the hint."""
-    failure, view = play.failure, play.view
+    failure = play.failure
+    view = play.view
     assert failure is not None
     steps = [step for step in view.steps if step.weight >= STATE_CHANGE]
     first = max(0, len(steps) - _LAST_STEPS)

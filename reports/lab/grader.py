@@ -86,7 +86,8 @@ def grade_all(
     none. Closing the iterator kills the processes that still run.
     """
     root = os.path.commonpath([os.path.dirname(os.path.abspath(file)) for file in files])
-    pending, running = deque(files), list[_Submission]()
+    pending = deque(files)
+    running = list[_Submission]()
     try:
         while pending or running:
             while pending and len(running) < jobs:
@@ -129,7 +130,9 @@ class _Submission:
     """Runs the parts of one file, in a new process after each part that did not pass."""
 
     def __init__(self, file: Path, rules: Rules, output: Path | None, page: Path) -> None:
-        self._file, self._rules, self._page = file, rules, page
+        self._file = file
+        self._rules = rules
+        self._page = page
         self._page_file = "" if output is None else str((output / page).absolute())
         with suppress(OSError):
             os.unlink(self._page_file)  # from an earlier grading
@@ -228,7 +231,8 @@ class _Process:
         self._used += self._elapsed()
         reports = self._read_reports()
         if len(reports) != self._stage:
-            self._stage, self._used = len(reports), 0.0
+            self._stage = len(reports)
+            self._used = 0.0
         if self._stage < 2:
             limit = (_START_SECONDS, min(_IMPORT_SECONDS, self._seconds))[self._stage]
         else:
@@ -249,11 +253,13 @@ class _Process:
         """Return the seconds since the last call in which the process ran or was blocked."""
         now = time.monotonic()
         # The cap ignores the time in which the grader itself was suspended or waited for a core.
-        wall, self._polled = min(now - self._polled, 2 * _POLL_SECONDS), now
+        wall = min(now - self._polled, 2 * _POLL_SECONDS)
+        self._polled = now
         activity = portable.process_activity(self._popen.pid)
         if activity is None:
             return wall
-        cpu, self._cpu = activity[0] - self._cpu, activity[0]
+        cpu = activity[0] - self._cpu
+        self._cpu = activity[0]
         return max(cpu, wall if activity[1] else wall * _MIN_RATE)
 
     def _read_reports(self) -> list[Report]:

@@ -42,7 +42,8 @@ def _conflicts(earlier: Call, latest: Call, calls: Sequence[Call]) -> bool:
     """Return whether ``latest`` lacks a value that ``earlier`` had returned, and no put explains that."""
     if earlier.returned is None or earlier.returned > latest.invoked or latest.request.operation == "put":
         return False
-    old, new = earlier.result or "", latest.result or ""
+    old = earlier.result or ""
+    new = latest.result or ""
     return not new.startswith(old) and not any(
         new.startswith(put.request.value) and not old.startswith(put.request.value)
         for put in calls

@@ -33,7 +33,8 @@ __all__ = ["LENIENT_SEEDS", "PARTS", "RUNS", "Part", "find_failure", "shrink_fai
 
 RUNS = 300  # the default number of runs per part
 #: The first 40 of every 250 seeds let a broken rule cause visible damage. The others report it immediately.
-LENIENT_SEEDS, _SEED_CYCLE = 40, 250
+LENIENT_SEEDS = 40
+_SEED_CYCLE = 250
 _SHRINK_SECONDS = 20.0  # CPU time limit in seconds for shrinking, which is interactive
 
 
@@ -165,7 +166,8 @@ class _Runner:
     """Runs one server class, so that no run depends on an earlier one."""
 
     def __init__(self, part: Part, server_class: ServerClass) -> None:
-        self._part, self._server_class = part, server_class
+        self._part = part
+        self._server_class = server_class
         self._shared = SharedState(server_class)
         self._world: LabWorld | None = None
 

@@ -57,7 +57,8 @@ def list_command(language: str | None) -> None:
     display_language = language or terminal_language()
     width = max(len(each.name) for each in lessons)
     for number, each in enumerate(lessons, 1):
-        title, about = in_language(each.title, display_language), in_language(each.about, display_language)
+        title = in_language(each.title, display_language)
+        about = in_language(each.about, display_language)
         click.echo(f"{number:3d}  {each.name:{width}}  {title}\n{'':{width + 7}}{about}")
     click.echo("\nOpen one lesson with tercet lesson play NAME, or all with tercet lesson play.")
 

@@ -119,7 +119,8 @@ class _Runner:
 
 def play_view(lesson_run: LessonRun) -> Play:
     """Convert a lesson run to the player's input."""
-    lesson, view = lesson_run.lesson, view_of(lesson_run.trace, title=in_language(lesson_run.lesson.title))
+    lesson = lesson_run.lesson
+    view = view_of(lesson_run.trace, title=in_language(lesson_run.lesson.title))
     pairs = zip(lesson.stages, lesson_run.spans, strict=True)
     stages = [_stage(stage, span, view.steps) for stage, span in pairs]
     return Play(
@@ -130,7 +131,8 @@ def play_view(lesson_run: LessonRun) -> Play:
 
 def _stage(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageView:
     stops = [step for step in range(span.first, span.end) if _is_stop(steps, step, span)]
-    last, picture = span.end - 1, -1
+    last = span.end - 1
+    picture = -1
     if not stops or any(first <= last < end for first, end in span.quiet):
         stops.append(picture := last)  # show the resulting state, which is unchanged without commands
     return StageView(

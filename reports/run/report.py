@@ -168,8 +168,10 @@ def fill_template(name: str, parts: dict[str, str]) -> str:
 
 
 def _run_summary(run: StoredRun) -> str:
-    plan, outcome = run.outcome.plan, run.outcome
-    members, clients = counted(plan.nodes, "member"), counted(plan.clients, "client")
+    plan = run.outcome.plan
+    outcome = run.outcome
+    members = counted(plan.nodes, "member")
+    clients = counted(plan.clients, "client")
     faults = counted(sum(outcome.faults_fired.values()), "injected fault")
     length = f"{outcome.virtual_seconds:.0f} {'' if plan.is_real else 'simulated '}seconds"
     operations = counted(outcome.operations, "operation")

@@ -116,7 +116,8 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
     for group in groups:
         bars = map(event_bar, group)
         ends = (bar.end for bar in bars if bar.end is not None and bar.end < bar.begin + _CLOSE_SECONDS)
-        begin, end = group[0].at, max([group[-1].at, *ends])
+        begin = group[0].at
+        end = max([group[-1].at, *ends])
         margin = max((end - begin) * _MARGIN, _MARGIN_SECONDS)
         is_telling = len(group) > 1 or group[0].kind == "fault"
         if is_telling and end - begin + 2 * margin < _ZOOM_THRESHOLD * whole.end:

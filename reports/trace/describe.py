@@ -121,7 +121,8 @@ def message_text(message: Message) -> Phrase:
         case VoteRequest() | VoteReply():
             return _vote(message)
         case AppendRequest():
-            before, term = message.prev_log_index, message.prev_log_term
+            before = message.prev_log_index
+            term = message.prev_log_term
             if not message.entries:
                 probe = "empty AppendEntries (prevLogIndex={0}, prevLogTerm={1}, leaderCommit={2})"
                 return probe, before, term, message.leader_commit

@@ -49,7 +49,8 @@ class LabSteps:
             old_role, role: Its role before and after the step.
             title, details: The description that the step would have in any other trace.
         """
-        event, is_notable = step.event, False
+        event = step.event
+        is_notable = False
         follows_start = self._start == (step.node, step.time_ns)
         self._start = None
         if isinstance(event, Tick):
@@ -74,7 +75,8 @@ class LabSteps:
         elif isinstance(event, Receive):
             message = event.message
             title = "receives from {0}: {1}", self._name(message.sender), lab_message_text(message)
-            link, number = (message.sender, message.to), _round(message)
+            link = (message.sender, message.to)
+            number = _round(message)
             is_notable = is_own_message(message) or number not in (0, self._rounds.get(link))
             is_notable |= isinstance(message, VoteReply) and message.vote_granted and role == Role.CANDIDATE
             self._rounds[link] = number
@@ -100,7 +102,8 @@ def is_own_message(message: Message) -> bool:
 
 def lab_message_text(message: Message) -> Phrase:
     """Describe a message of the lab, with its ``round`` unless that is 0."""
-    text, number = message_text(message), _round(message)
+    text = message_text(message)
+    number = _round(message)
     return ("{0}, round={1}", text, number) if number else text
 
 

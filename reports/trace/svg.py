@@ -20,7 +20,11 @@ from .view import MESSAGES_ONLY, STATE_CHANGE, InFlightMessage, StepView, View, 
 __all__ = ["render_still"]
 
 _COLUMNS = 42
-_LEFT, _RIGHT, _TOP, _LANE, _STEP = 78, 30, 64, 104, 27
+_LEFT = 78
+_RIGHT = 30
+_TOP = 64
+_LANE = 104
+_STEP = 27
 _HUES = (212, 28, 145, 282, 350, 182, 58, 320)
 _ROLES = ("follower", "pre", "candidate", "leader")
 
@@ -139,7 +143,8 @@ class _Diagram:
         for node, (name, _) in enumerate(self.view.nodes):
             y = self._y(node)
             self.parts.append(f'<text class="name ink" x="20" y="{y + 6}">{escape(name)}</text>')
-            start, (role, term) = _LEFT, ("down", 0)
+            start = _LEFT
+            (role, term) = ("down", 0)
             named = ""
             rows = _history(self.view, node, self.columns)
             for column, fact in enumerate([*rows, ("", -1)]):
@@ -162,15 +167,19 @@ class _Diagram:
             )
 
     def _flight(self, flight: InFlightMessage, last: int) -> None:
-        x1, y1, y2 = self._x(flight.left), self._y(flight.sender), self._y(flight.to)
+        x1 = self._x(flight.left)
+        y1 = self._y(flight.sender)
+        y2 = self._y(flight.to)
         lost = flight.arrived < 0
         x2 = x1 + 1.6 * _STEP if lost else self._x(flight.arrived)
         if not lost and flight.arrived > last:
             return
         part = 0.5 if lost else 1.0
-        x2, y2 = x1 + (x2 - x1) * part, y1 + (y2 - y1) * part
+        x2 = x1 + (x2 - x1) * part
+        y2 = y1 + (y2 - y1) * part
         down = 1 if y2 > y1 else -1
-        y1, y2 = y1 + 8 * down, y2 if lost else y2 - 9 * down
+        y1 = y1 + 8 * down
+        y2 = y2 if lost else y2 - 9 * down
         kind = "lost" if lost else flight.kind.rstrip("+")
         reply = " reply" if flight.kind.endswith("+") else ""
         self.parts.append(
@@ -193,7 +202,8 @@ class _Diagram:
         y = self._y(step.node)
         title = f"<title>{escape(render_phrase(step.title))}</title>"
         self.parts.append(f'<circle class="ink" cx="{x}" cy="{y}" r="2.6">{title}</circle>')
-        added, cut = step.change.get("add"), step.change.get("cut")
+        added = step.change.get("add")
+        cut = step.change.get("cut")
         if isinstance(added, list) and added and isinstance(cut, int) and step.kind != "start":
             self._entries(x, y, cut, added, with_label=step.kind in ("proposeconfchange", "applied"))
         elif step.change.get("base") and isinstance(cut, int) and step.kind != "start":
@@ -214,7 +224,8 @@ class _Diagram:
         """Draw a box with the appended indexes. If ``with_label`` is set, include the label of a single
         entry."""
         hue = _HUES[(added[-1][0] - 1) % len(_HUES)]
-        first, last = cut + 1, cut + len(added)
+        first = cut + 1
+        last = cut + len(added)
         text = str(first) if first == last else f"{first}-{last}"
         text += f": {added[0][1]}" if with_label and first == last else ""
         self._box(x, y, text, f"hsl({hue} 60% 45%)")
@@ -246,7 +257,9 @@ def _columns(view: View, at: int) -> list[int]:
 
 def _history(view: View, node: int, columns: list[int]) -> list[tuple[str, int]]:
     """Return a node's role (or "down") and term at each column. The term is -1 before its first start."""
-    up, role, term = False, 0, -1
+    up = False
+    role = 0
+    term = -1
     rows: list[tuple[str, int]] = []
     at = 0
     for index in columns:
@@ -289,8 +302,10 @@ def _role_label(role: str) -> str:
 def _tip(x1: float, y1: float, x2: float, y2: float) -> str:
     """Return an arrowhead at (x2, y2)."""
     length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5 or 1.0
-    dx, dy = (x2 - x1) / length, (y2 - y1) / length
-    back_x, back_y = x2 - 8 * dx, y2 - 8 * dy
+    dx = (x2 - x1) / length
+    dy = (y2 - y1) / length
+    back_x = x2 - 8 * dx
+    back_y = y2 - 8 * dy
     points = ((x2, y2), (back_x - 3.4 * dy, back_y + 3.4 * dx), (back_x + 3.4 * dy, back_y - 3.4 * dx))
     return f'<polygon class="tip" points="{" ".join(f"{x:.1f},{y:.1f}" for x, y in points)}"/>'
 

@@ -62,8 +62,13 @@ from .notes import change_text, note_text, with_member_names
 
 __all__ = ["CutLink", "InFlightMessage", "StepView", "View", "view_of"]
 
-QUIET, MESSAGES_ONLY, STATE_CHANGE, MILESTONE = 0, 1, 2, 3
-VOTER, LEARNER, NON_MEMBER = 0, 1, 2
+QUIET = 0
+MESSAGES_ONLY = 1
+STATE_CHANGE = 2
+MILESTONE = 3
+VOTER = 0
+LEARNER = 1
+NON_MEMBER = 2
 
 #: The state tracked per node. ``base`` is the index of the last entry covered by its snapshot.
 _FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
@@ -127,7 +132,8 @@ class _Node:
     """The state of one node while the view is built."""
 
     def __init__(self, index: int, node_id: int) -> None:
-        self.index, self.node_id = index, node_id
+        self.index = index
+        self.node_id = node_id
         self.state: RaftState | None = None  # None if the replay diverged
         self.up = False
         self.known = dict.fromkeys(_FACTS, 0)
@@ -249,7 +255,8 @@ class _ViewBuilder:
         )  # fmt: skip
 
     def _record(self, position: int, record: Record) -> StepView:
-        before, self.conditions = self.conditions, self.conditions.after(record)
+        before = self.conditions
+        self.conditions = self.conditions.after(record)
         first = len(self.messages.sent)
         flight = self.drawn.get(self.messages.add(record, self.conditions), -1)
         leaving = self.messages.sent[first:]
@@ -392,7 +399,8 @@ class _ViewBuilder:
         mismatch = self._replay_record(position, record)
         earlier = node.state
         node.state = self.replay.states.get(record.node)
-        event, effects = record.event, record.effects
+        event = record.event
+        effects = record.effects
         now = node.facts(effects, event)
         is_apply_held = (record.node, "apply") in self.conditions.held
         if self.is_transcript:
@@ -409,7 +417,8 @@ class _ViewBuilder:
         different = () if self.is_lab else tuple(differences(record, node.known, now))
         before = node.known
         node.known = now
-        weight, title = self._weight(record, change, sent, lines), self._headline(record, change)
+        weight = self._weight(record, change, sent, lines)
+        title = self._headline(record, change)
         if self.is_transcript and earlier is not None:
             notable, further = self._commentary(position, record, earlier, change)
             lines += notable + further

@@ -123,7 +123,8 @@ class ConvergenceChecker:
 
 
 def _unwritten(parts: MemberParts) -> bool:
-    committer, machine = parts.committer, parts.node.machine
+    committer = parts.committer
+    machine = parts.node.machine
     return committer.meta.index != machine.applied_index or parts.node.applies_in_steps
 
 

@@ -67,7 +67,8 @@ class DriverChecker:
 
     def __init__(self, sim: SimWorld, node_of: Callable[[str], Node | None]) -> None:
         self.violation: Violation | None = None
-        self._sim, self._node_of = sim, node_of
+        self._sim = sim
+        self._node_of = node_of
         self._members: dict[str, _Incarnation] = {}
         self._indexes: dict[bytes, int] = {}  # of the committed proposals, by member ID and sequence number
         #: The predecessor of each committed state machine entry, and the term in which it was appended.
@@ -115,7 +116,8 @@ class DriverChecker:
 
     def _check_node(self, name: str, member: _Incarnation, node: Node) -> None:
         """Compare the node with the core's previous step, whose effects it has collected by now."""
-        applied, state = node.applied_index, member.state
+        applied = node.applied_index
+        state = member.state
         if not member.applied <= applied <= member.released:
             detail = (
                 f"it is at entry {applied} after {member.applied}; the core released up to {member.released}"
@@ -131,10 +133,8 @@ class DriverChecker:
         if node.machine.custom.last != member.last_writes:
             self._check_writes(name, member.last_writes, node.machine.custom.last)
             member.last_writes = node.machine.custom.last
-        seen, actual = (
-            (node.role, node.term, node.leader_id),
-            (state.role, state.current_term, state.leader_id),
-        )
+        seen = (node.role, node.term, node.leader_id)
+        actual = (state.role, state.current_term, state.leader_id)
         if seen != actual:
             self._report(
                 name,
@@ -191,7 +191,8 @@ class DriverChecker:
         deadline: float,
     ) -> None:
         """Stand in for ``ReadIndexQueue.enqueue``, and check the read when it is released."""
-        arrival, process = member.context, self._sim.host(name).process
+        arrival = member.context
+        process = self._sim.host(name).process
 
         def released(error: RpcError | None) -> None:
             # A killed sole voter can still start and confirm a round, but its steps are no longer recorded.
@@ -203,7 +204,8 @@ class DriverChecker:
 
     def _check_read(self, name: str, member: _Incarnation, arrival: int) -> None:
         assert member.node is not None
-        applied, lowest = member.node.machine.applied_index, None
+        applied = member.node.machine.applied_index
+        lowest = None
         for context, index in reversed(member.confirmed):
             if context > arrival:
                 if index <= applied:

@@ -58,7 +58,8 @@ class _Promise(NamedTuple):
         """Return whether the promise would survive a power cut."""
         if not self.vote:
             return disk.holds(self.entry, self.entry_term)
-        term, vote = disk.hard_state.current_term, disk.hard_state.voted_for
+        term = disk.hard_state.current_term
+        vote = disk.hard_state.voted_for
         return term > self.term or (term, vote) == (self.term, self.vote)
 
 
@@ -92,7 +93,8 @@ class DurabilityChecker:
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         """Process one step (``cluster.StepListener``)."""
-        before, self._states[name] = self._states.get(name), state
+        before = self._states.get(name)
+        self._states[name] = state
         if event is None:
             if before is not None and before.config.node_id != state.config.node_id:
                 self._forget(name)
@@ -124,7 +126,8 @@ class DurabilityChecker:
 
     def _note_committed(self, name: str, state: RaftState) -> None:
         index = min(state.commit_index, state.persisted_index)
-        term, known = state.log.term_at(index), self._committed.get(name)
+        term = state.log.term_at(index)
+        known = self._committed.get(name)
         if term > 0 and (known is None or known.entry < index):
             description = f"it committed entry {index} of term {term}"
             promise = _Promise(description, state.current_term, 0, index, term)
@@ -132,7 +135,8 @@ class DurabilityChecker:
 
     def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
-        last, self._incarnations[name] = self._earlier_incarnations[name], number
+        last = self._earlier_incarnations[name]
+        self._incarnations[name] = number
         file = self._sim.hosts[name].disk.durable_file(f"{self._config_of(name).data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
         if not self.is_checked(name):
@@ -157,7 +161,9 @@ class DurabilityChecker:
 
     def _check_recovered(self, name: str, state: RaftState) -> None:
         """Check that a restarted member has recovered its vote and acknowledged entries."""
-        vote, held, log = self._votes.get(name), self._acknowledged.get(name), state.log
+        vote = self._votes.get(name)
+        held = self._acknowledged.get(name)
+        log = state.log
         if self.violation or name in self._lying_hosts:
             return
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
@@ -183,7 +189,8 @@ class DurabilityChecker:
     def _on_sent(self, name: str, message: Message) -> None:
         state = self._states[name]
         if type(message) is AppendReply:
-            index, term = message.match_index, message.term
+            index = message.match_index
+            term = message.term
             entry_term = state.log.term_at(index) if message.success and state.current_term == term else 0
             if index and entry_term > 0:
                 description = (
@@ -206,7 +213,8 @@ class DurabilityChecker:
         if host.stalled_until <= self._sim.engine.now:
             act()
             return
-        process, due = host.process, host.stalled_until
+        process = host.process
+        due = host.stalled_until
 
         def later(_: object) -> bool:
             if process is not None and (process.ended is None or process.ended >= due):
@@ -240,7 +248,9 @@ class DurabilityChecker:
 
     def check_recovered_copy(self, name: str, state: RaftState, cause: str) -> None:
         """Check a member's vote and committed entries against what it would recover after ``cause``."""
-        term, vote, log = state.current_term, state.voted_for, state.log
+        term = state.current_term
+        vote = state.voted_for
+        log = state.log
         for promise in self._permanent_promises(name):
             if promise.vote:
                 is_kept = term > promise.term or (term, vote) == (promise.term, promise.vote)

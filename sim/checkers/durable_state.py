@@ -76,7 +76,8 @@ class DurableMember:
             self._position = found[1]
 
     def __str__(self) -> str:
-        term, vote = self.hard_state.current_term, self.hard_state.voted_for
+        term = self.hard_state.current_term
+        vote = self.hard_state.voted_for
         return f"term {term}, a vote for {vote}, and entries up to {self._log.next_index - 1}"
 
     def holds(self, index: int, term: int) -> bool:

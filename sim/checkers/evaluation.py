@@ -49,12 +49,14 @@ class EvaluationChecker:
         self.calls: dict[Position, list[tuple[str, str, str]]] = {}
         self.shown: dict[Position, tuple[str, float, object]] = {}  # the leader, the time and its rows
         self.answered: dict[Position, tuple[str, float]] = {}  # entries on which a sent result depends
-        self.sim, self._replay = sim, replay
+        self.sim = sim
+        self._replay = replay
         replay.on_applied.append(self._on_replayed)
 
     def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
         """Observe a member that has just started."""
-        observer, machines = _Observer(self, name, node, is_alive), services._machines
+        observer = _Observer(self, name, node, is_alive)
+        machines = services._machines
         _wrap(machines._leader, "_evaluate", observer.before_entry)
         _wrap(machines._leader, "_finish", observer.finish)
         _wrap(machines._queries, "_evaluate", observer.run_queries)
@@ -92,7 +94,10 @@ class _Observer:
     def __init__(
         self, checker: EvaluationChecker, name: str, node: Node, is_alive: Callable[[], bool]
     ) -> None:
-        self._checker, self._name, self._node, self._is_alive = checker, name, node, is_alive
+        self._checker = checker
+        self._name = name
+        self._node = node
+        self._is_alive = is_alive
         self._evaluator: Evaluator | None = None
         self._batch: Batch | None = None  # whose writes are not in an entry yet
         self._read: dict[Progress, Position] = {}  # the last entry whose writes each request has seen
@@ -116,8 +121,11 @@ class _Observer:
         return original(batch)
 
     def take_entry(self, original: Callable[..., Writes], *arguments: int) -> Writes:
-        writes, evaluator, checker = original(*arguments), self._evaluator, self._checker
-        batch, self._batch = self._batch, None
+        writes = original(*arguments)
+        evaluator = self._evaluator
+        checker = self._checker
+        batch = self._batch
+        self._batch = None
         if not (evaluator and batch and self._is_alive()):
             return writes
         started = batch.requests[: batch.started]

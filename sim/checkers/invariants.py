@@ -287,7 +287,8 @@ class Invariants:
 
     def _check_base(self, node_id: int, state: RaftState) -> None:
         """Check that a snapshot covers only committed entries and has the right term."""
-        base, term = state.log.base_index, state.log.base_term
+        base = state.log.base_index
+        term = state.log.base_term
         if base > len(self.committed):
             description = (
                 f"{self.name(node_id)} has a snapshot at {base}, but only {len(self.committed)} is committed"
@@ -352,7 +353,8 @@ def _check_durable(node_id: int, before: RaftState, after: RaftState, first: int
 def check_commit_quorum(node_id: int, leader: RaftState) -> None:
     """Check that a committed entry is on a majority of each voter set of the configuration."""
     assert leader.leadership is not None
-    commit, configuration = leader.commit_index, leader.configuration
+    commit = leader.commit_index
+    configuration = leader.configuration
     held = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
     for group in (configuration.voters, configuration.outgoing):
         if group and 2 * sum([voter in held for voter in group]) <= len(group):

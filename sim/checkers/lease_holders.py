@@ -35,7 +35,9 @@ class LeaseHolderChecker:
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Observe all clients of this process while the body runs."""
-        grant, renew, pause = LeaseCalls.lease_grant, LeaseCalls.lease_keep_alive_once, KeepAlive._pause
+        grant = LeaseCalls.lease_grant
+        renew = LeaseCalls.lease_keep_alive_once
+        pause = KeepAlive._pause
 
         async def observed_grant(client: LeaseCalls, *args: Any, **named: Any) -> LeaseGrant:
             requested_at = client.world.clock.monotonic()

@@ -47,10 +47,12 @@ class _Leader:
     def __init__(self, expirer: LeaseExpirer, report: Callable[[str, int, str], None]) -> None:
         self.expirer = expirer
         self._report = report
-        self._member, self._now = expirer._member, expirer._clock.monotonic
+        self._member = expirer._member
+        self._now = expirer._clock.monotonic
         self._leases: dict[int, _Bounds] = {}
         # A restarted member may already lead, and then its TTLs have started at an unknown time.
-        self._term, self._scanned = self._term_as_leader(), -inf
+        self._term = self._term_as_leader()
+        self._scanned = -inf
         self._seen = self._now()
         self._disturbed = self._seen  # when it last stalled or began to lead
         self._expiring = self._seen  # when it last had an expiry in flight
@@ -63,7 +65,8 @@ class _Leader:
 
     def observe(self, *, scan: bool = False) -> None:
         """Update the bounds, and report a lease that should have expired."""
-        term, now = self._term_as_leader(), self._now()
+        term = self._term_as_leader()
+        now = self._now()
         if term != self._term:
             self._term, self._leases, self._disturbed, self._scanned = term, {}, now, self._seen
         if now - min([self._seen, *self._blocking]) > _STALL_SECONDS:
@@ -83,11 +86,13 @@ class _Leader:
         until = now + self.expirer._grace / 2
         for bounds in self._leases.values():
             if self._seen < bounds.earliest < until and not bounds.is_extended:
-                bounds.earliest, bounds.is_extended = until, True
+                bounds.earliest = until
+                bounds.is_extended = True
                 bounds.reason = f"the leader had just been paused for {now - self._seen:.3f} s"
 
     def _scan(self, now: float) -> None:
-        known, self._leases = self._leases, {}
+        known = self._leases
+        self._leases = {}
         for lease in self._member.machine.lessor:
             bounds = known.get(lease.id)
             if bounds is None or bounds.lease is not lease:
@@ -122,7 +127,8 @@ class _Leader:
         for bounds in renewed:
             bounds.renewing += 1
             if now < bounds.earliest:
-                bounds.earliest, bounds.is_extended = now + bounds.lease.ttl, False
+                bounds.earliest = now + bounds.lease.ttl
+                bounds.is_extended = False
                 bounds.reason = "a renewal had arrived on time"
         try:
             return await renew(lease_ids)

@@ -109,7 +109,8 @@ class RuleChecker:
         self._probed_terms: dict[_Situation, set[int]] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        before, self._states[name] = self._states.get(name, state), state
+        before = self._states.get(name, state)
+        self._states[name] = state
         if self.violation:
             return
         if event is None:
@@ -243,7 +244,9 @@ class _Moves:
     """Generates the next events for a node. Most of them make progress, so that a walk gets far."""
 
     def __init__(self, state: RaftState, rng: random.Random) -> None:
-        self._state, self._log, self._rng = state, state.log, rng
+        self._state = state
+        self._log = state.log
+        self._rng = rng
         self._peers = [one for one in state.configuration.members if one != state.config.node_id]
         self._peer = rng.choice(self._peers or _NEW_MEMBERS)
         self._term = max(1, state.current_term + rng.choices((0, -1, 1), (30, 2, 1))[0])
@@ -276,7 +279,8 @@ class _Moves:
         return self._rng.random() < 0.15
 
     def _index(self) -> int:
-        last, commit = self._log.last_index, self._state.commit_index
+        last = self._log.last_index
+        commit = self._state.commit_index
         return max(
             0, self._rng.choice((last, last, last, last, last - 1, last - 2, last + 1, commit, commit + 1))
         )
@@ -301,7 +305,8 @@ class _Moves:
         )
 
     def _drivers(self) -> Iterator[Event]:
-        state, index = self._state, self._index()
+        state = self._state
+        index = self._index()
         if state.installing is not None and self._rng.random() < 0.5:
             yield types.SnapshotInstalled(state.installing.meta.index - self._rarely())
         yield types.Persisted(index, self._term_at(index), self._term)
@@ -322,7 +327,8 @@ class _Moves:
 
     def _unexpected(self) -> Iterator[Event]:
         """Yield a message that is misdirected, comes from a removed member, or reports a lost entry."""
-        stranger, last = self._rng.choice(_NEW_MEMBERS), self._log.last_index
+        stranger = self._rng.choice(_NEW_MEMBERS)
+        last = self._log.last_index
         match self._rng.randrange(5):
             case 0:
                 yield self._message(types.TimeoutNow, to=stranger)
@@ -338,7 +344,8 @@ class _Moves:
                 yield from (lost, lost)
 
     def _candidate(self) -> Iterator[Event]:
-        rng, pre_vote = self._rng, self._rng.random() < 0.3
+        rng = self._rng
+        pre_vote = self._rng.random() < 0.3
         for sender in self._some_peers()[:2]:
             yield self._message(
                 types.VoteRequest, sender=sender, term=self._term + rng.randrange(2), pre_vote=pre_vote,
@@ -349,7 +356,8 @@ class _Moves:
 
     def _votes(self) -> Iterator[Event]:
         for sender in self._some_peers():
-            pre_vote, granted = (self._state.role == Role.PRE_CANDIDATE) != self._rarely(), not self._rarely()
+            pre_vote = (self._state.role == Role.PRE_CANDIDATE) != self._rarely()
+            granted = not self._rarely()
             term = self._term + (pre_vote and granted)
             commit = {} if granted else self._commit_fields()
             yield self._message(
@@ -357,7 +365,8 @@ class _Moves:
             )
 
     def _append(self) -> Iterator[Event]:
-        previous, count = self._index(), self._rng.randrange(3)
+        previous = self._index()
+        count = self._rng.randrange(3)
         entries = tuple(Entry(self._term, previous + 1 + offset, b"new") for offset in range(count))
         if self._log.base_index <= previous and self._rng.random() < 0.3:
             entries = self._log.batch(previous + 1, count, 1 << 20)  # a repeated request
@@ -369,7 +378,8 @@ class _Moves:
         )  # fmt: skip
 
     def _leader(self) -> Iterator[Event]:
-        index, drawn = self._index(), self._rng.random()
+        index = self._index()
+        drawn = self._rng.random()
         if drawn < 0.4:
             yield self._message(types.TimeoutNow)
         elif drawn < 0.8:
@@ -380,7 +390,8 @@ class _Moves:
 
     def _acknowledgments(self) -> Iterator[Event]:
         assert self._state.leadership is not None
-        index, senders = self._index(), self._some_peers()
+        index = self._index()
+        senders = self._some_peers()
         for peer in self._state.leadership.progress:
             if peer.node_id in senders:
                 yield self._message(
@@ -394,7 +405,8 @@ class _Moves:
         context = max(0, self._state.leadership.read_round + self._rng.choice((0, 0, 0, -1, 1)))
         sessions = {peer.node_id: peer.session for peer in self._state.leadership.progress}
         for sender in self._some_peers():
-            lacks, session = self._index() * self._rarely(), sessions.get(sender, 0)
+            lacks = self._index() * self._rarely()
+            session = sessions.get(sender, 0)
             yield self._message(
                 types.HeartbeatReply,
                 sender=sender,
@@ -415,7 +427,8 @@ class _Moves:
 
     def _change(self) -> types.ConfChange:
         """Return a change of up to 3 members. One of several voters needs a joint configuration."""
-        rng, members = self._rng, self._state.configuration.members
+        rng = self._rng
+        members = self._state.configuration.members
         changes = (
             Change(rng.choice(list(ChangeKind)), member)
             for member in rng.sample((*members, *_NEW_MEMBERS), rng.choice((0, 1, 1, 2, 2, 3)))

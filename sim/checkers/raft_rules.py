@@ -171,7 +171,8 @@ def _check_durability(step: _Step) -> None:
 
 
 def _check_vote(step: _Step, request: VoteRequest) -> None:
-    before, after = step.before, step.after
+    before = step.before
+    after = step.after
     granted = any(type(reply) is VoteReply and reply.vote_granted for reply in step.sent)
     current = (request.last_log_term, request.last_log_index) >= (before.log.last_term, before.log.last_index)
     _require(
@@ -225,7 +226,9 @@ def _check_follower(step: _Step) -> None:
 
 
 def _check_append(step: _Step, request: AppendRequest) -> None:
-    before, after, rule = step.before, step.after, "append (5.3)"
+    before = step.before
+    after = step.after
+    rule = "append (5.3)"
     if before.log.term_at(request.prev_log_index) != request.prev_log_term:
         unchanged = after.log is before.log and after.commit_index == before.commit_index
         rejected = unchanged and max(_acknowledged(step), default=0) <= before.commit_index
@@ -247,8 +250,10 @@ def _check_append(step: _Step, request: AppendRequest) -> None:
 def _check_election(step: _Step) -> None:
     """Check the step of a node that was not the leader."""
     before, event, _, after, reply, _ = step
-    node_id, configuration = before.config.node_id, before.configuration
-    began, forced = after.campaigns != before.campaigns, type(reply) is TimeoutNow
+    node_id = before.config.node_id
+    configuration = before.configuration
+    began = after.campaigns != before.campaigns
+    forced = type(reply) is TimeoutNow
     has_timed_out = type(event) is Tick and before.election_elapsed + 1 >= before.election_timeout
     due = forced or (has_timed_out and not after.lease_guard)
     if began or due:
@@ -381,7 +386,9 @@ def _has_lease(leadership: Leadership) -> bool:
 def _check_reads(step: _Step) -> None:
     """Check that each served read is backed by a lease, or by a quorum round that began after its request."""
     before, _, effects, after, message, sent = step
-    old, new, rule = before.leadership, after.leadership, "read (thesis 6.4)"
+    old = before.leadership
+    new = after.leadership
+    rule = "read (thesis 6.4)"
     served = [(one.to, one.context, one.read_index) for one in sent if type(one) is ReadIndexReply]
     if type(message) is not ReadIndexReply:
         served += [(after.config.node_id, one.context, one.read_index) for one in effects.reads]

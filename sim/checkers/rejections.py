@@ -45,7 +45,9 @@ class RejectionChecker:
 
     def __init__(self, sim: SimWorld, replay: Replay, evaluation: EvaluationChecker) -> None:
         self.violation: Violation | None = None
-        self._sim, self._replay, self._evaluation = sim, replay, evaluation
+        self._sim = sim
+        self._replay = replay
+        self._evaluation = evaluation
         self._possible: Counter[Hashable] = Counter()  # the calls that were not rejected, by content
         self._rejected: dict[Hashable, tuple[str, str]] = {}  # the client and a description
         self._lock_names: set[bytes] = set()  # members write these keys with requests of their own
@@ -54,7 +56,8 @@ class RejectionChecker:
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Observe all clients of this process while the body runs."""
-        call, send = RpcClient.call, CommandSender.call
+        call = RpcClient.call
+        send = CommandSender.call
         query = CommandSender.query
 
         async def observed_call(client: RpcClient, path: str, request: Any, *args: Any, **named: Any) -> Any:
@@ -112,7 +115,8 @@ class RejectionChecker:
     def _on_replayed(self, entry: Entry, result: ApplyResult) -> None:
         if result.error is not None or entry.kind != EntryKind.NORMAL or not entry.data:
             return
-        kind, payload = entry.data[0], entry.data[HEADER.size :]
+        kind = entry.data[0]
+        payload = entry.data[HEADER.size :]
         if kind == Command.AS_USER:
             _, kind, payload = unwrap(payload)
         if kind == Command.MACHINE_WRITES:

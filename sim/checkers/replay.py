@@ -81,7 +81,8 @@ class Replay:
             return None  # there is no single log, which ``SafetyChecker`` reports
         found: list[Violation] = []
         while (entry := self._log.get(self.machine.applied_index + 1)) and entry.index <= last:
-            result, self._dump = self.machine.apply(entry), None
+            result = self.machine.apply(entry)
+            self._dump = None
             self.tokens.apply_events(self.machine.auth.take_token_events(), 0.0)
             for listener in self.on_applied:
                 listener(entry, result)

@@ -38,7 +38,8 @@ class ResponseMemoryChecker:
 
     def __init__(self, now: Callable[[], float], server_of: Callable[[str], ClientServer | None]) -> None:
         self.violation: Violation | None = None
-        self._now, self._server_of = now, server_of
+        self._now = now
+        self._server_of = server_of
         self._measured: dict[str, float] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -52,7 +53,8 @@ class ResponseMemoryChecker:
 
 
 def _excesses(server: ClientServer) -> Iterator[tuple[str, Discrepancy]]:
-    sizes, slow = [0], [0]
+    sizes = [0]
+    slow = [0]
     for connection in server._connections:
         protocol = connection.protocol
         if connection._broken or not protocol.queued_bytes:
@@ -94,10 +96,12 @@ def _excess(detail: str, sizes: list[int], limit: int) -> Discrepancy:
 
 def _largest_batch(stream: Stream) -> int:
     """Return the most bytes that a response has after its first revision. No data must have been sent."""
-    data, largest = b"".join(stream.chunks), 0
+    data = b"".join(stream.chunks)
+    largest = 0
     while data:
         end = 5 + int.from_bytes(data[1:5])
-        events, data = rpc.WatchResponse.FromString(data[5:end]).events, data[end:]
+        events = rpc.WatchResponse.FromString(data[5:end]).events
+        data = data[end:]
         later = [event for event in events if event.kv.mod_revision != events[0].kv.mod_revision]
         # After a compaction, a revision takes less memory than was reserved for it, and others fill the rest.
         if all(event.HasField("prev_kv") or event.kv.version == 1 for event in events):

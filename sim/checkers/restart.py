@@ -150,7 +150,10 @@ class RestartChecker:
         self, sim: SimWorld, cluster: Callable[[], Cluster], durability: DurabilityChecker, replay: Replay
     ) -> None:
         self.violation: Violation | None = None
-        self._sim, self._cluster, self._durability, self._replay = sim, cluster, durability, replay
+        self._sim = sim
+        self._cluster = cluster
+        self._durability = durability
+        self._replay = replay
         self._rng = stream(sim.seed, "restart checker")
         self._members: dict[str, tuple[Committer, Callable[[], bool]]] = {}
         self._configurations: dict[tuple[int, int], Configuration] = {}  # by member ID and applied index

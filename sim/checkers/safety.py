@@ -84,7 +84,8 @@ class SafetyChecker:
         return self.violation
 
     def _catch_up(self, now: int) -> None:
-        waiting, self._ahead = self._ahead, []
+        waiting = self._ahead
+        self._ahead = []
         for step in sorted(waiting, key=lambda step: step.due):
             ended = step.process.ended
             if ended is None and step.due > now:

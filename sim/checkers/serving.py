@@ -30,7 +30,8 @@ class ServingChecker:
         if parts is None:
             return
         node = parts.node
-        applied, before = node.applied_index, self._highest.get(node.member_id, 0)
+        applied = node.applied_index
+        before = self._highest.get(node.member_id, 0)
         if applied > before:
             self._highest[node.member_id] = applied
         elif applied < before and parts.gate.is_open and not self.violation:

@@ -46,7 +46,10 @@ class _Member:
     """One process of a member."""
 
     def __init__(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
-        self.name, self.node, self.services, self.is_alive = name, node, services, is_alive
+        self.name = name
+        self.node = node
+        self.services = services
+        self.is_alive = is_alive
         self.due = 0  # the next index to compare
         self.auth_revision = 0  # at the last comparison
         self.positions: dict[Watcher, int] = {}  # the first unsent revisions, before a snapshot
@@ -57,7 +60,8 @@ class StateChecker:
 
     def __init__(self, sim: SimWorld, replay: Replay) -> None:
         self.violation: Violation | None = None
-        self._sim, self._replay = sim, replay
+        self._sim = sim
+        self._replay = replay
         self._members: dict[str, _Member] = {}
 
     def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
@@ -100,9 +104,12 @@ class StateChecker:
             self._report(member, rule, str(error), ObjectId.component(Component.STORAGE))
 
     def _compare_auth(self, member: _Member, rule: str) -> None:
-        machine, replay, name = member.node.machine, self._replay, member.name
+        machine = member.node.machine
+        replay = self._replay
+        name = member.name
         member.auth_revision = machine.auth.revision
-        auth, tokens = dump(machine.auth), _tokens_of(member)
+        auth = dump(machine.auth)
+        tokens = _tokens_of(member)
 
         def difference() -> Discrepancy | None:
             for (digest, index), (user, _) in tokens._tokens.items():
@@ -146,7 +153,8 @@ def _position(watcher: Watcher, revision: int) -> int:
 
 def _tokens_of(member: _Member) -> SimpleTokens:
     """Return a copy of the simple tokens that the member's next request would find."""
-    provider, tokens = member.services._authenticator._tokens, SimpleTokens(0.0)
+    provider = member.services._authenticator._tokens
+    tokens = SimpleTokens(0.0)
     if isinstance(provider, SimpleProvider):
         known = [TokenEvent(user, *key) for key, (user, _) in provider._tokens._tokens.items()]
         tokens.apply_events([*known, *member.node.machine.auth._token_events], 0.0)

@@ -137,7 +137,8 @@ def _copier(kind: type) -> Callable[[Any], object]:
 
 
 def _attributes(slots: list[str], value: object) -> dict[str, object]:
-    kind, found = type(value), {}
+    kind = type(value)
+    found = {}
     for name in (*slots, *getattr(value, "__dict__", ())):
         if name not in LOCAL.get(kind, ()):
             view = VIEWS.get((kind, name))

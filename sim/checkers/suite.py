@@ -118,7 +118,8 @@ class Checkers:
 
     def attach(self, name: str) -> None:
         """Observe the member that has just started on a host."""
-        parts, services = self._cluster().parts[name], self._cluster().services[name]
+        parts = self._cluster().parts[name]
+        services = self._cluster().services[name]
         process = CURRENT_PROCESS.get()
 
         def is_alive() -> bool:

@@ -202,7 +202,9 @@ class Engine(trio.abc.Clock):
             when, poll = self._suspended_polls.pop()
             self.at(when, poll, _POLL)
         limit = seconds_to_ns(deadline) if deadline > 0 else 0
-        heap, words, log = self._heap, self._words, self.log
+        heap = self._heap
+        words = self._words
+        log = self.log
         scheduler = self._fast_scheduler
         try:
             while heap and heap[0][0] <= limit:
@@ -236,7 +238,8 @@ class Engine(trio.abc.Clock):
             self._next_pause = when + _PAUSE_EVERY_NS
             self.before_advance(when)
         left = self._iterations - (when // _ITERATION_NS - self.now // _ITERATION_NS)
-        self.now, self._iterations = when, left if left > 0 else 0
+        self.now = when
+        self._iterations = left if left > 0 else 0
 
     def _jump_to(self, deadline: float, limit: int) -> None:
         if limit > self.now:

@@ -109,7 +109,8 @@ def guard(escapes: list[str]) -> Iterator[None]:
     for owner, name, replacement in patches:
         setattr(owner, name, replacement)
     outer = _escapes, _thread
-    _escapes, _thread = escapes, get_ident()
+    _escapes = escapes
+    _thread = get_ident()
     try:
         yield
     finally:
@@ -140,7 +141,8 @@ def escapes_first(escapes: list[str]) -> Iterator[None]:
 def harness() -> Iterator[None]:
     """Suspend the guard so that the harness can access the real system, e.g. to show progress."""
     global _escapes
-    saved, _escapes = _escapes, None
+    saved = _escapes
+    _escapes = None
     outer_thread = exempt_thread.value
     exempt_thread.value = _native_id[0]()
     try:

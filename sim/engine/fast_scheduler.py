@@ -56,7 +56,9 @@ class FastScheduler:
 
     def run(self) -> bool:
         """Run tasks until all are blocked. Return False if Trio must take over first."""
-        runner, ready, deadlines = self._runner, self._ready, self._deadlines
+        runner = self._runner
+        ready = self._ready
+        deadlines = self._deadlines
         for _ in range(_ITERATIONS_MAX):
             if not ready:
                 return bool(runner.tasks) and not deadlines._active
@@ -79,7 +81,8 @@ class FastScheduler:
         return False
 
     def _step(self, task: Any) -> None:
-        send, value = task._next_send_fn, task._next_send
+        send = task._next_send_fn
+        value = task._next_send
         task._next_send_fn = task._next_send = None
         self._context.task = task
         end: outcome.Outcome[object] | None = None

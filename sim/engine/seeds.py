@@ -90,7 +90,8 @@ def throw_into(task: trio.lowlevel.Task, error: BaseException) -> None:
         return
     frames = [frame.f_code.co_name for frame, _ in task.iter_await_frames()]
     if _NURSERY_END not in frames[-3:]:
-        task._next_send_fn, task._next_send = task.coro.throw, error
+        task._next_send_fn = task.coro.throw
+        task._next_send = error
 
 
 def current_run_loop() -> object:
@@ -132,7 +133,8 @@ class _Order(random.Random):
 class _HookedOrder(random.Random):
     def __init__(self, order: _Order, scheduler_hook: SchedulerHook) -> None:
         super().__init__(0)
-        self._order, self._scheduler_hook = order, scheduler_hook
+        self._order = order
+        self._scheduler_hook = scheduler_hook
 
     def shuffle(self, x: MutableSequence[Any]) -> None:
         if get_ident() == self._order.thread:

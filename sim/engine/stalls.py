@@ -42,11 +42,13 @@ def interrupt_stalls(
 
     def watch() -> None:
         watched: object = None
-        since, limit = 0.0, seconds
+        since = 0.0
+        limit = seconds
         while not done.wait(limit / 10):
             current = progress()
             if current is None or current != watched:
-                watched, since = current, time.process_time()
+                watched = current
+                since = time.process_time()
             elif time.process_time() - since >= limit:
                 watched, limit = None, seconds / 10  # each other task may run into the same loop
                 stalled = caller if thread is None else thread()

@@ -236,7 +236,8 @@ def generate_fault(
     low, high = kind.durations
     at = rng.randrange(max(1, total if open_ended else total - 200))
     duration = min(rng.randint(low, high), high if open_ended else total - at) if high else 0
-    targets, amount = _generate_targets(rng, name, nodes, leader), rng.randint(*kind.amounts)
+    targets = _generate_targets(rng, name, nodes, leader)
+    amount = rng.randint(*kind.amounts)
     if name in AT_POINTS and rng.random() < _NAMED:
         name = f"{name}:{rng.choice(list(POINTS))}"
     if failpoint_of(name):  # small amounts matter most: few hits, and the operations next to the failpoint

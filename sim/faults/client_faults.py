@@ -37,7 +37,8 @@ def generate_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
     found = []
     for _ in range(rng.randint(1, _MAX_FAULTS)):
         name = rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
-        kind, at = KINDS[name], rng.randrange(max(1, total - 200))
+        kind = KINDS[name]
+        at = rng.randrange(max(1, total - 200))
         duration = min(rng.randint(*kind.durations), total - at) if kind.durations[1] else 0
         target = rng.choice(client_names(clients))
         found.append(Fault(at, name, duration, (target,), rng.randint(*kind.amounts)))

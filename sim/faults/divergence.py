@@ -97,8 +97,10 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
     The seed selects the member and the component. The cluster needs at least three voters and the periodic
     corruption check.
     """
-    sim, rng = cluster.sim, stream(cluster.sim.seed, "divergence")
-    name, component = rng.choice(cluster.names), rng.choice(list(DIVERGENCES))
+    sim = cluster.sim
+    rng = stream(cluster.sim.seed, "divergence")
+    name = rng.choice(cluster.names)
+    component = rng.choice(list(DIVERGENCES))
     node = cluster.nodes[name]
     while node.applies_in_steps:
         await sim.sleep(_POLL_SECONDS)

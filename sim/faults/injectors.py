@@ -598,7 +598,8 @@ def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 )  # fmt: skip
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
-    armed, disk = context.arm(targets[0], "disk-full", 0), context.sim.host(targets[0]).disk
+    armed = context.arm(targets[0], "disk-full", 0)
+    disk = context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
     if armed is None:
         return None
@@ -626,7 +627,8 @@ def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
 
     A failed write may stay readable without being durable. The member stops, and restarts at the end.
     """
-    point, host = failpoint_of(fault.kind), context.sim.host(targets[0])
+    point = failpoint_of(fault.kind)
+    host = context.sim.host(targets[0])
     armed = context.arm(host.name, "disk-error", 0 if point else fault.amount)
     if armed is None or not point:
         return armed
@@ -693,7 +695,8 @@ def _harmful_calls(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 @fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
 def _reset_peers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reset the connections between a member and its peers, but not those of its clients."""
-    sim, peers = context.sim, others(context, targets)
+    sim = context.sim
+    peers = others(context, targets)
     count = sum(sim.network.reset_between(sim.host(targets[0]), sim.host(name)) for name in peers)
     return _noop if count else None
 

@@ -238,7 +238,8 @@ def generate_knobs(seed: int) -> dict[str, int]:
     share = rng.choice(_FRACTIONS)
     found = {}
     for name, small in KNOBS.items():
-        drawn, value = rng.random(), rng.choice(small)
+        drawn = rng.random()
+        value = rng.choice(small)
         if drawn < max(share, _MIN_PROBABILITY.get(name, 0.0)) or name in MEMBER_KNOBS:
             found[name] = value
     return found

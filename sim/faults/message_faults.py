@@ -19,7 +19,8 @@ def install_proxies(
     context: FaultContext[Hosts], name: str, field: str, value: object, default: object
 ) -> Heal | None:
     """Install faulty proxies between a member and its peers, and reset their connections to use them."""
-    sim, peers = context.sim, others(context, (name,))
+    sim = context.sim
+    peers = others(context, (name,))
     heals: list[Heal] = []
     for link in sim.network.links([name], peers) + sim.network.links(peers, [name]):
         proxy = link.proxy

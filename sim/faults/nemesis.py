@@ -211,7 +211,9 @@ class Nemesis:
         return existing if len(existing) == len(names) else None
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
-        host, key, event = self.sim.host(name), (name, operation), self._starting
+        host = self.sim.host(name)
+        key = (name, operation)
+        event = self._starting
         assert event is not None
         if host.is_armed(operation):
             return None

@@ -184,7 +184,8 @@ class Operator(Generic[HostsT, ClusterT]):
         node = self.cluster.nodes.get(task.target)
         if node is None or node.limits.waiting_bytes < 0:
             return
-        usual, node.limits.waiting_bytes = node.limits.waiting_bytes, -1
+        usual = node.limits.waiting_bytes
+        node.limits.waiting_bytes = -1
         try:
             while not task.ending:
                 await client.world.clock.sleep(_COMPACTION_SECONDS)
@@ -242,7 +243,8 @@ class Operator(Generic[HostsT, ClusterT]):
 
     async def grow(self, client: RpcClient, task: Task) -> None:
         """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
-        name, others = self._new_name(), self.cluster.names
+        name = self._new_name()
+        others = self.cluster.names
         if not await self._add(client, name, learner=task.fault.amount == 1):
             return
         while not task.ending:
@@ -487,7 +489,8 @@ async def _change_membership(
     client: RpcClient, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
 ) -> bool:
     """Retry a membership change until its outcome is known. Return False if it definitely did not happen."""
-    rejections, indeterminate = 0, False
+    rejections = 0
+    indeterminate = False
     while True:
         try:
             if indeterminate and await done():

@@ -39,7 +39,9 @@ class _RarePointFault:
     """The state of the fault on one member."""
 
     def __init__(self, context: FaultContext[SimWorld], name: str, delay: int) -> None:
-        self._context, self._name, self._delay = context, name, delay
+        self._context = context
+        self._name = name
+        self._delay = delay
         self._seen: set[str] = set()
         self._restore_speed: Heal | None = None
         self._healed = False
@@ -69,7 +71,8 @@ class _RarePointFault:
         return sum(sim.network.reset_between(sim.host(self._name), sim.host(name)) for name in peers) > 0
 
     def _restore_disk(self, _: object) -> bool:
-        restore_speed, self._restore_speed = self._restore_speed, None
+        restore_speed = self._restore_speed
+        self._restore_speed = None
         if restore_speed is not None:
             restore_speed()
         return False

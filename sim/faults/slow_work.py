@@ -74,13 +74,15 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
     applier: Any = None if node is None else node._applier
     if type(applier) is not Applier:
         return
-    batch_end, due_at = 0, 0.0
+    batch_end = 0
+    due_at = 0.0
 
     def is_due() -> bool:
         nonlocal batch_end, due_at
         assert node is not None
         if node.applied_index >= batch_end:
-            batch_end, due_at = node.commit_index, operator.sim.now + task.fault.amount / 1000
+            batch_end = node.commit_index
+            due_at = operator.sim.now + task.fault.amount / 1000
         return task.ending or operator.sim.now >= due_at
 
     vars(applier)["is_due"], applier.__class__ = is_due, _SlowApplier
@@ -111,7 +113,8 @@ class _SlowReads:
             self._held[client] = None
 
     def release(self) -> None:
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         self._released |= held
         for client in held:
             self._scheduler._schedule(client)

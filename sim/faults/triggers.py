@@ -24,7 +24,9 @@ _MS: Final = 1_000_000
 
 class _Trigger:
     def __init__(self, fault: Fault, armed_at: int) -> None:
-        self.fault, self.armed_at, self.left = fault, armed_at, fault.count
+        self.fault = fault
+        self.armed_at = armed_at
+        self.left = fault.count
 
 
 class Triggers:

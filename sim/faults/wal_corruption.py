@@ -36,7 +36,8 @@ def _segments(disk: SimDisk) -> list[Inode]:
 
 def _records(segment: Inode) -> list[int]:
     """Return the start offset of each record in a segment, and the end offset of the last one."""
-    data, offset = segment.read(0, segment.size), HEADER_BYTES
+    data = segment.read(0, segment.size)
+    offset = HEADER_BYTES
     found = [offset]
     while frame := frame_at(data, offset):
         offset += record_bytes(frame.length)
@@ -147,7 +148,8 @@ def _change_owner(disk: SimDisk, rng: random.Random) -> bool:
     if len(_segments(disk)) < 2:
         return False  # a member takes its identity from its WAL, so this would be the other member's disk
     segment = rng.choice(_segments(disk))
-    header, end = _header(segment), _records(segment)[-1]
+    header = _header(segment)
+    end = _records(segment)[-1]
     owner = replace(header.identity, member_id=header.identity.member_id ^ 1)
     segment.write(0, encode_header(replace(header, identity=owner)).ljust(end, b"\0"))
     return True
@@ -164,7 +166,8 @@ def _backend_rows(disk: SimDisk, bucket: str) -> dict[bytes, bytes]:
 
 def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the records of the newest segment, if the backend has applied one of its entries."""
-    segment, row = _segments(disk)[-1], _backend_rows(disk, META_BUCKET).get(META_KEY)
+    segment = _segments(disk)[-1]
+    row = _backend_rows(disk, META_BUCKET).get(META_KEY)
     meta = None if row is None else decode_meta(row)
     # An empty first segment looks like that of a new member, which writes its initial entries again.
     if meta is None or meta.installed or not 1 < _header(segment).first_index <= meta.index:

@@ -76,7 +76,8 @@ class Disk:
         """Start the next write, if one is queued and none is in flight. Return whether it started."""
         if self.in_flight is not None or self.waiting is None:
             return False
-        self.in_flight, self.waiting = self.waiting, None
+        self.in_flight = self.waiting
+        self.waiting = None
         self.in_flight.term = current_term
         return True
 
@@ -111,13 +112,16 @@ class Disk:
 
     def crash(self, survives: int) -> None:
         """Drop queued writes. ``survives`` keeps none (0), all (1) or half (2) of the write in flight."""
-        batch, self.in_flight, self.waiting = self.in_flight, None, None
+        batch = self.in_flight
+        self.in_flight = None
+        self.waiting = None
         if batch is None or survives == 0:
             return
         steps = batch.steps if survives == 1 else batch.steps[: len(batch.steps) // 2 + 1]
         for position, (hard_state, entries, install) in enumerate(steps):
             if survives == 2 and position == len(steps) - 1:
-                entries, install = entries[: len(entries) // 2], None
+                entries = entries[: len(entries) // 2]
+                install = None
             self.persist(hard_state, entries, install)
 
     def restart(self, config: Config, applied: int = 0) -> RaftState:
@@ -137,7 +141,8 @@ class Disk:
         if install is not None:  # atomically discards the old log
             self.snapshot = install
             self.entries = []
-            self.base_index, self.base_term = install.index, install.term
+            self.base_index = install.index
+            self.base_term = install.term
         if entries:
             del self.entries[entries[0].index - self.base_index - 1 :]
             self.entries += entries

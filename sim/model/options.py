@@ -11,7 +11,9 @@ from ..output_files import OutputFile
 
 __all__ = ["SearchCommand", "search_options"]
 
-_ANY, _RANDOM, _EXHAUSTIVE = ("Common options"), "Random schedules (the default)", "Exhaustive search"
+_ANY = "Common options"
+_RANDOM = "Random schedules (the default)"
+_EXHAUSTIVE = "Exhaustive search"
 _COUNT = click.IntRange(0, 15)
 
 

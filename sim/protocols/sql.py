@@ -73,7 +73,11 @@ _SECONDS_BY_UNIT: Final = {"ms": 0.001, "millisec": 0.001, "s": 1, "m": 60}
 _CLOCK_PERIOD: Final = re.compile(r"'0?0:(\d\d):(\d\d)'")  # as psycopg sends a ``timedelta``
 
 # The types, by their OIDs in ``pg_type``.
-_BOOL, _DATE, _NUMERIC, _UUID, _JSONB = 16, 1082, 1700, 2950, 3802
+_BOOL = 16
+_DATE = 1082
+_NUMERIC = 1700
+_UUID = 2950
+_JSONB = 3802
 _INTERVAL: Final = 1186
 _NUMBER_FORMATS: Final = {20: "!q", 21: "!h", 23: "!i", 26: "!I", 700: "!f", 701: "!d"}
 _TIMESTAMPS: Final = (1114, 1184)

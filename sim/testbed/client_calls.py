@@ -57,7 +57,8 @@ def _text_of(value: object, convert: Callable[[object], str]) -> str:
 def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
     """Format a call as source code. A state machine call is shown as ``counter.add(1)``."""
     if name == "call" and args and isinstance(method := args[0], Method | str):
-        name, args = method if isinstance(method, str) else f"{method.machine}.{method.name}", args[1:]
+        name = method if isinstance(method, str) else f"{method.machine}.{method.name}"
+        args = args[1:]
     named = (f"{key}={format_value(value)}" for key, value in kwargs.items())
     return f"{name}({', '.join([*map(format_value, args), *named])})"
 

@@ -185,7 +185,8 @@ class TestbedNemesis(SimNemesis):
         An event of the engine would run while the thread waits for the disk. No crash could then follow a
         program's last sync, which may make a name durable whose data is not.
         """
-        caller, waits = current_process(), self._waits
+        caller = current_process()
+        waits = self._waits
 
         def start() -> None:
             # During the sync, another fault may kill the caller, or the test may begin to wait for healing.

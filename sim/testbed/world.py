@@ -837,7 +837,8 @@ def blocked_tasks() -> list[str]:
 
 
 def _line(task: trio.lowlevel.Task) -> str | None:
-    process, location = task.context.get(CURRENT_PROCESS), task_location(task)
+    process = task.context.get(CURRENT_PROCESS)
+    location = task_location(task)
     return None if process is None or location is None else f"{process.host.name} waits in {location}"
 
 

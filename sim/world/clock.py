@@ -58,7 +58,8 @@ class HostClock:
 
     def _now(self) -> int:
         """Return true time as the program sees it: the end of its blocking call, if it is in one."""
-        now, stalled = self._engine.now, self._host.stalled_until
+        now = self._engine.now
+        stalled = self._host.stalled_until
         return stalled if stalled > now else now
 
     def monotonic_ns(self) -> int:

@@ -146,7 +146,8 @@ class Pipe:
         self.writer = Waiter(sender.process)
 
     def send(self, data: bytes, fin: bool = False) -> None:
-        now, stalled = self.engine.now, self.link.source.stalled_until
+        now = self.engine.now
+        stalled = self.link.source.stalled_until
         if stalled > now:
             now = stalled
         in_flight = self.in_flight
@@ -364,7 +365,8 @@ class Pipe:
             can_split = self.link.split_rate and self.handshake_bytes <= self.buffered
             cut = self.link.split_point(len(data)) if can_split else 0
             if cut:
-                segment.data, data = data[cut:], data[:cut]
+                segment.data = data[cut:]
+                data = data[:cut]
                 segment.arrival = now + _CHUNK_GAP
                 segment.sent = -1
                 self.last = max(self.last, segment.arrival)

@@ -44,7 +44,8 @@ class SimDatagramSocket:
 
     def __init__(self, network: _Network, process: Process, ip: str | None, port: int) -> None:
         self.address = f"{ip or process.host.address}:{port}"
-        self.ip, self.port = ip, port
+        self.ip = ip
+        self.port = port
         self.peer: tuple[str, int] | None = None  # if set, the only sender whose datagrams are received
         self.refused = False  # the peer's host has reported that its port is closed
         self._network = network
@@ -76,7 +77,8 @@ class SimDatagramSocket:
         self._process.check()
         if len(data) > _PAYLOAD_BYTES_MAX:
             return
-        network, host = self._network, self._process.host
+        network = self._network
+        host = self._process.host
         targets = list(network.hosts.values()) if address[0] == BROADCAST else []
         with suppress(OSError):
             targets = targets or [network.resolve(address[0], host)]
@@ -84,7 +86,9 @@ class SimDatagramSocket:
             self._transmit(target, data, address)
 
     def _transmit(self, target: Host, data: bytes, address: tuple[Any, ...]) -> None:
-        engine, process, sender = self._network.engine, self._process, (self.source(address), self.port)
+        engine = self._network.engine
+        process = self._process
+        sender = (self.source(address), self.port)
         link = self._network.link(process.host, target)
         sent = max(engine.now, process.host.stalled_until)
 

@@ -71,7 +71,9 @@ class _PendingSync:
     __slots__ = ("begun", "due", "persist")
 
     def __init__(self, begun: int, due: int, persist: Callable[[], None]) -> None:
-        self.begun, self.due, self.persist = begun, due, persist
+        self.begun = begun
+        self.due = due
+        self.persist = persist
 
 
 class Mounted(Protocol):
@@ -461,7 +463,8 @@ class SimDisk:
 
     def block(self, persist: Callable[[], None]) -> None:
         """Block the program's event loop for one sync, at the end of which ``persist`` persists the data."""
-        begun, delay = self.program_now(), self.sync_delay()
+        begun = self.program_now()
+        delay = self.sync_delay()
         self.schedule_durable(begun, begun + delay, persist)  # due before the program resumes
         self.host.stall(delay)
 

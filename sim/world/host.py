@@ -185,7 +185,8 @@ class Host:
         if self.paused or self.stalled_until > self.engine.now:
             return False
         self.blocked = False
-        deferred, self._deferred = self._deferred, {}
+        deferred = self._deferred
+        self._deferred = {}
         woke = False
         for waiter in deferred:  # if one stalls the host again, the rest are deferred again
             woke = waiter.fire() or woke
@@ -363,7 +364,8 @@ class Waiter:
 
     def die(self) -> None:
         """Make ``wait`` raise ``ProcessDied``."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             trio.lowlevel.reschedule(task, outcome.Error(ProcessDied(self._process.host.name)))
 

@@ -128,10 +128,12 @@ class Inode:
         """
         self.commit(max(kept, mark - rng.choice((1, 2, mark))))
         stays_cached = not may_revert or rng.random() < 0.5
-        data, size = bytearray(self.data), self.size
+        data = bytearray(self.data)
+        size = self.size
         self.roll_back_after(-1)
         if stays_cached:
-            self.data, self.size = data, size
+            self.data = data
+            self.size = size
         for mirror in self.mirrors:
             mirror.reload()
 
@@ -186,7 +188,8 @@ class Inode:
 
         "tear" keeps everything except some sectors of the last write. A single-sector write cannot be torn.
         """
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         self._times.clear()
         self._committed += len(pending)
         if mode == "keep":

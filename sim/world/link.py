@@ -141,7 +141,8 @@ class Link:
         ``is_light`` means that their connection has little else in flight. They then wait only for the link's
         queue, not for the whole backlog of other connections, which is still in their senders' buffers.
         """
-        now, stalled = self._engine.now, self.source.stalled_until
+        now = self._engine.now
+        stalled = self.source.stalled_until
         if stalled > now:
             now = stalled
         when = now + self.delay()
@@ -173,6 +174,7 @@ class Link:
         """Remove one clog. Removing the last one delivers all buffered data in a burst."""
         self.clogged -= 1
         if self.clogged == 0:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for one in waiting:
                 one.engine.after(0, one.released)

@@ -109,10 +109,12 @@ class _ProxiedPipe(Pipe):
         passed = b""
         if not self._saw_preamble:
             if not data.startswith(MAGIC):
-                self._passthrough, self._rest = True, b""
+                self._passthrough = True
+                self._rest = b""
                 return data
             self._saw_preamble = True
-            passed, data = MAGIC, data[len(MAGIC) :]
+            passed = MAGIC
+            data = data[len(MAGIC) :]
         while len(data) >= _PREFIX.size:
             end = _PREFIX.size + _PREFIX.unpack_from(data)[0]
             if len(data) < end:
@@ -168,7 +170,8 @@ class _ProxiedPipe(Pipe):
 
     def _should_forward(self, message: Message) -> bool:
         """Return whether to forward a message now. May also schedule a delayed or duplicate delivery."""
-        proxy, rng = self._proxy, self._proxy.rng
+        proxy = self._proxy
+        rng = self._proxy.rng
         if type(message).__name__ in proxy.withheld:
             self._count("withheld")
             return False

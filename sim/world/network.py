@@ -405,12 +405,14 @@ class NetworkPort:
         return await self.connect("localhost", unix_port(path))
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
-        names, caller = self._network.names, self._process.host
+        names = self._network.names
+        caller = self._process.host
         await self._wait(names.delay_of(host, caller))
         return (await self._in_thread(partial(names.address_of, host, caller)),)
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        names, caller = self._network.names, self._process.host
+        names = self._network.names
+        caller = self._process.host
         await self._wait(names.reverse_delay_of(address, caller))
         return (await self._in_thread(partial(names.name_of, address, caller)),)
 
@@ -435,7 +437,8 @@ class NetworkPort:
         self, host: str, port: int, source_port: int = 0, *, first_address: int = 0, timeout: float = math.inf
     ) -> Endpoint:
         await trio.lowlevel.checkpoint()
-        names, caller = self._network.names, self._process.host
+        names = self._network.names
+        caller = self._process.host
         await self._wait(names.delay_of(host, caller))
         self._process.network_operation()
         ip = names.destination_of(host, caller)

@@ -24,7 +24,8 @@ class Overrides:
         ``default`` is the field's value when it has no overrides.
         """
         self._number += 1
-        number, key = self._number, (target, field)
+        number = self._number
+        key = (target, field)
         self._values.setdefault(key, {})[number] = value
         setattr(target, field, value)
 

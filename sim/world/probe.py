@@ -49,7 +49,8 @@ class SimProbe:
     def _record_step(self, event: object, effects: object, state: object) -> None:
         """Record a step of the core, after checking that the task that started the core took it."""
         assert self._step is not None
-        process, task = self._process, trio.lowlevel.current_task()
+        process = self._process
+        task = trio.lowlevel.current_task()
         if event is None:
             process.core_task = task
         elif task is not process.core_task:

@@ -96,7 +96,9 @@ class SimUserCode:
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
         """As in ``UserCode``, but ``seconds`` is ignored."""
         global _running
-        is_slow, outcome, clock = self._rng.random() < _SLOW, None, self._process.world.clock
+        is_slow = self._rng.random() < _SLOW
+        outcome = None
+        clock = self._process.world.clock
         with suppress(StopIteration):
             while True:
                 call = job.send(outcome)

@@ -145,7 +145,8 @@ class SimWorld:
     def _new_process(self, host: SimMachine, step: StepRecorder | None) -> Process:
         host.incarnations += 1
         process = Process(host, host.incarnations)
-        clock, rng = SimClock(process, host.clock), SimRng(process)
+        clock = SimClock(process, host.clock)
+        rng = SimRng(process)
         process.world = World(
             name=host.name,
             clock=clock,
@@ -244,7 +245,8 @@ class SimWorld:
         if process.alive:
             if process.before_end is not None:
                 process.before_end()
-            process.alive, process.fatal_signal = False, fatal_signal
+            process.alive = False
+            process.fatal_signal = fatal_signal
             process.host.children.remove(process)
             self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | 3)
             self._cut_sockets(process, silent=False)
@@ -314,7 +316,8 @@ class SimWorld:
             return False
         if self.on_lifecycle is not None:
             self.on_lifecycle(host.name, Lifecycle.POWER_CUT if power else Lifecycle.KILL)
-        processes, host.children = host.processes, []
+        processes = host.processes
+        host.children = []
         for one in processes:
             if one.alive:
                 one.ended = self.engine.now if died_at is None else died_at
@@ -325,7 +328,8 @@ class SimWorld:
         if process is not None and process.ended is not None:
             host.disk.die_at(process.ended)
         if power:
-            host.up, host.has_rebooted = False, True
+            host.up = False
+            host.has_rebooted = True
             host.disk.power_cut(mode)
         else:
             host.disk.interrupt_writes()

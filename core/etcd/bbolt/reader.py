@@ -218,7 +218,8 @@ def _children(page: bytes, number: int) -> list[int]:
 
 def _leaf_elements(page: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
     end = PAGE_HEADER_BYTES + _count(page) * ELEMENT_BYTES
-    element_offset, size = PAGE_HEADER_BYTES, len(page)
+    element_offset = PAGE_HEADER_BYTES
+    size = len(page)
     for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:end]):
         start = element_offset + offset
         middle = start + key_bytes

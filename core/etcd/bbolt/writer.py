@@ -234,7 +234,8 @@ def _leaf_parts(elements: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
     offset = len(elements) * ELEMENT_BYTES
     pack = LEAF_ELEMENT.pack
     for key, value in elements:
-        key_bytes, value_bytes = len(key), len(value)
+        key_bytes = len(key)
+        value_bytes = len(value)
         heads.append(pack(flags, offset, key_bytes, value_bytes))
         data += (key, value)
         offset += key_bytes + value_bytes - ELEMENT_BYTES

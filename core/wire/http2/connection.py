@@ -174,13 +174,15 @@ class ServerConnection(Sender):
 
     def _process_frames(self, data: bytes) -> int:
         """Process all complete frames and return the number of bytes consumed."""
-        position, end = 0, len(data)
+        position = 0
+        end = len(data)
         if not self._preface_seen:
             if data[:24] != PREFACE[:end]:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad client preface")
             if end < 24:
                 return 0
-            position, self._preface_seen = 24, True
+            position = 24
+            self._preface_seen = True
         while end - position >= 9 and not self.closed:
             high, low, kind, flags, stream_id = _unpack(data, position)
             length = high << 8 | low
@@ -553,7 +555,8 @@ class ServerConnection(Sender):
             return
         if stream.stream_id in self.large_requests:  # its large message is complete
             self.active_requests[stream.stream_id] = None
-        window, unread = self._initial_window, 0
+        window = self._initial_window
+        unread = 0
         if isinstance(stream, Stream):
             unread = stream.unread
             if stream.received * 2 >= window:  # not earlier, so that a short call needs no WINDOW_UPDATE

@@ -83,12 +83,14 @@ class ErrorCode(IntEnum):
 
 def headers_frames(stream_id: int, block: bytes, end_stream: bool, max_frame_bytes: int) -> bytes:
     """Encode a HEADERS frame, followed by CONTINUATION frames if the block does not fit."""
-    first, rest = block[:max_frame_bytes], block[max_frame_bytes:]
+    first = block[:max_frame_bytes]
+    rest = block[max_frame_bytes:]
     flags = (Flag.END_STREAM if end_stream else 0) | (0 if rest else Flag.END_HEADERS)
     size = len(first)
     frames = FRAME.pack(size >> 8, size & 255, FrameType.HEADERS, flags, stream_id) + first
     while rest:
-        first, rest = rest[:max_frame_bytes], rest[max_frame_bytes:]
+        first = rest[:max_frame_bytes]
+        rest = rest[max_frame_bytes:]
         size = len(first)
         flags = 0 if rest else Flag.END_HEADERS
         frames += FRAME.pack(size >> 8, size & 255, FrameType.CONTINUATION, flags, stream_id) + first

@@ -135,7 +135,8 @@ _steps: dict[int, tuple[int, bool, bytes]] = {}
 
 
 def _huffman_step(key: int) -> tuple[int, bool, bytes]:
-    state, out = key >> 8, bytearray()
+    state = key >> 8
+    out = bytearray()
     for position in range(7, -1, -1):
         state = state << 1 | key >> position & 1
         symbol = _SYMBOLS.get(state)

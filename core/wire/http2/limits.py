@@ -94,7 +94,8 @@ class KeepaliveEnforcer:
         Args:
             responses: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
         """
-        last, self._last = self._last, now
+        last = self._last
+        self._last = now
         if responses != self._responses:
             self._responses = responses
             self._strikes = 0

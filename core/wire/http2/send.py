@@ -267,7 +267,8 @@ class Sender:
 
     def take_events(self) -> list[Event]:
         """Return and clear the events raised outside ``receive``."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     # -- frames --------------------------------------------------------------------------------------

@@ -30,7 +30,9 @@ __all__ = ["GatewayStream", "headers_of"]
 _POST_FRACTION: Final = 0.5  # fraction of eligible calls that use POST
 _SPLIT_FRACTION: Final = 0.3  # fraction of messages that are split into two frames
 _BROKEN: Final = (OSError, trio.ClosedResourceError)
-_TEXT, _CONTINUED, _LAST = 1, 0, 0x80
+_TEXT = 1
+_CONTINUED = 0
+_LAST = 0x80
 _KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
 
 

@@ -31,7 +31,8 @@ def encode_request(
         connection, method, target, [*headers, *odd, length], [body[:middle], body[middle:]]
     )
     head, first_half, second_half, end = exchange.request_parts
-    first, rest = head + first_half, second_half + end
+    first = head + first_half
+    rest = second_half + end
     return exchange, [first, rest] if rest and variant in ("late", "chunks") else [first + rest]
 
 

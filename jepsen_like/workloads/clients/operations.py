@@ -32,7 +32,8 @@ async def perform(client: net.RpcClient, operation: Operation) -> Response:
         Rejected, OutcomeUnknown: As raised by the client library.
         ValueError: The operation is not an etcd operation.
     """
-    key, end = operation.key.encode(), operation.range_end.encode()
+    key = operation.key.encode()
+    end = operation.range_end.encode()
     if operation.f == "put" and operation.keep:  # the library's put method has no such option
         message = _put(operation, bytes_of(str(operation.value or ""))).request()
         return _response(values.read_put(await client.call(_PUT, message, rpc.PutResponse.FromString)))

@@ -47,7 +47,8 @@ class V2Client:
         self, world: World, host: str, port: int = 2379, *, login: tuple[str, str] | None = None
     ) -> None:
         self._world = world
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self.login = login
         self._rng = world.rng.stream("manners")
         self._connection: Connection | None = None

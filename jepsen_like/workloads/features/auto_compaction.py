@@ -72,7 +72,9 @@ async def run_auto_compaction(feature: FeatureClient) -> None:
 
 class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng, self.client = feature, feature.rng, feature.client
+        self.feature = feature
+        self.rng = feature.rng
+        self.client = feature.client
         self.keys = KvModel(feature, feature.name())
         feature.involve(ObjectId.component(Component.COMPACTION))
         self.serial = 0
@@ -91,7 +93,8 @@ class _Iteration:
     async def put(self) -> None:
         """Change one key."""
         self.serial += 1
-        key, value = self.keys.key(self.rng.choice(_NAMES)), b"%d" % self.serial
+        key = self.keys.key(self.rng.choice(_NAMES))
+        value = b"%d" % self.serial
         done = await self.feature.expect_ok("put", partial(self.client.put, key, value), key=key.decode())
         self.keys.put(key, value, 0, done.header.revision)
 

@@ -162,7 +162,10 @@ class FeatureClient:
     """
 
     def __init__(self, kind: str, recorder: Recorder, context: ClientContext, client: RpcClient) -> None:
-        self.kind, self.recorder, self.context, self.client = kind, recorder, context, client
+        self.kind = kind
+        self.recorder = recorder
+        self.context = context
+        self.client = client
         self.rng = context.world.rng.stream(f"features/{kind}")
         self.clock = context.world.clock
         self.db: Client = OpenClient(client)  # shares the connection and the session of ``client``
@@ -296,7 +299,8 @@ class FeatureClient:
 
         async def act() -> int:
             nonlocal times, invoked
-            times, invoked = times + 1, self.recorder.latest
+            times = times + 1
+            invoked = self.recorder.latest
             self.recorder.descriptions[invoked] = describe
             self.pending_calls.add(invoked)
             try:
@@ -554,7 +558,8 @@ class FeatureClient:
 
     async def _run_deferred_check(self) -> None:
         self.known_until = inf
-        deferred_check, self.deferred_check = self.deferred_check, None
+        deferred_check = self.deferred_check
+        self.deferred_check = None
         if deferred_check is not None:
             await deferred_check()
             self.known_until = inf
@@ -562,7 +567,8 @@ class FeatureClient:
     def record(self, f: str, *, key: str = "", value: Value = None) -> None:
         """Add a note to the history: an observation at the current time, which is not a call."""
         begin, end = (self.recorder.time(self.context.now()) for _ in range(2))
-        number, unique_name = self.context.number, f"{self.kind}.{f}"
+        number = self.context.number
+        unique_name = f"{self.kind}.{f}"
         self.recorder.note(Operation(number, unique_name, begin, end, "ok", key=key, value=value))
 
 

@@ -44,7 +44,8 @@ _PAUSE_MS: Final = 300
 )
 async def run_concurrent_calls(feature: FeatureClient) -> None:
     """Run one iteration."""
-    rng, name = feature.rng, feature.name()
+    rng = feature.rng
+    name = feature.name()
     members = [rng.randrange(len(feature.context.endpoints)) for _ in range(2)]
     here, there = (feature.context.client(one, request_timeout=_CALL_SECONDS, login=LOGIN) for one in members)
     slots = [_Slot(feature, f"{name}/{number}".encode(), _TTL + 100 * number) for number in range(_SLOTS)]
@@ -66,7 +67,9 @@ class _Slot:
     """A key whose value is its name, attached to a lease with a unique TTL."""
 
     def __init__(self, feature: FeatureClient, key: bytes, ttl: int) -> None:
-        self._feature, self._key, self._ttl = feature, key, ttl
+        self._feature = feature
+        self._key = key
+        self._ttl = ttl
         self.lease = 0
 
     async def _call(self, f: str, client: RpcClient, call: Callable[[], Awaitable[T]]) -> T:

@@ -35,7 +35,8 @@ _GUARD_RANGE: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
 )
 async def run_heavy_writes(feature: FeatureClient) -> None:
     """Write consecutive numbers to a key, then verify the last one."""
-    client, key = feature.client, feature.name()
+    client = feature.client
+    key = feature.name()
     existing = await feature.expect_ok(
         "count", partial(client.get, _GUARD_RANGE[0], range_end=_GUARD_RANGE[1], count_only=True)
     )

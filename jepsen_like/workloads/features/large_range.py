@@ -87,7 +87,9 @@ class _SlowRead:
     """
 
     def __init__(self, feature: FeatureClient, client: RpcClient, request: Get) -> None:
-        self.feature, self.client, self.request = feature, client, request
+        self.feature = feature
+        self.client = client
+        self.request = request
         self._call: Call | None = None
         self._pieces: list[bytes] = []
 
@@ -120,7 +122,9 @@ class _SlowRead:
 
 class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng, self.client = feature, feature.rng, feature.client
+        self.feature = feature
+        self.rng = feature.rng
+        self.client = feature.client
         self.keys = KvModel(feature, feature.name())
         self.serial = 0
         self._revisions: list[int] = []  # revisions with changes
@@ -252,7 +256,8 @@ class _Iteration:
         request = [self._some_range() for _ in range(self.rng.randrange(1, 4))]
         # A transaction is linearizable unless all of its reads are serializable.
         request[1:] = [msgspec.structs.replace(one, serializable=True) for one in request[1:]]
-        call, known = partial(self.client.txn, (), request), self._revisions[-1]
+        call = partial(self.client.txn, (), request)
+        known = self._revisions[-1]
         found = await self.feature.request("txn", call, value=len(request))
         if isinstance(found, RpcError):
             _allow_compacted(found)
@@ -263,10 +268,12 @@ class _Iteration:
             self._responses.append((one, found.header.revision, response))
 
     def _some_range(self) -> Get:
-        start, end = self.keys.prefix, self.keys.end
+        start = self.keys.prefix
+        end = self.keys.end
         if self.rng.random() < 0.3:
             first, last = sorted(self.rng.sample(range(_KEYS), 2))
-            start, end = self.keys.key(f"{first:02}"), self.keys.key(f"{last:02}")
+            start = self.keys.key(f"{first:02}")
+            end = self.keys.key(f"{last:02}")
         order = self.rng.choice(("", "", "ascend", "descend"))
         return Get(
             start, end,
@@ -280,7 +287,8 @@ class _Iteration:
     # -- checks -----------------------------------------------------------------------------------
 
     def _check_reads(self) -> None:
-        responses, self._responses = self._responses, []
+        responses = self._responses
+        self._responses = []
         for request, revision, found in responses:
             at = request.revision or revision
             rows = [row for row in self._rows_at(at) if request.key <= row.key < request.range_end]

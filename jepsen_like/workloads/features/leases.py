@@ -98,7 +98,9 @@ async def run_leases(feature: FeatureClient) -> None:
 
 class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng, self.client = feature, feature.rng, feature.client
+        self.feature = feature
+        self.rng = feature.rng
+        self.client = feature.client
         self.keys = KvModel(feature, feature.name())
         self.leases: dict[int, _Lease] = {}
         self.revoked: list[int] = []  # revoked leases
@@ -165,7 +167,9 @@ class _Iteration:
 
     async def put(self, on: int | None = None) -> None:
         """Put a key with or without a lease, which detaches it from its previous lease."""
-        key, value, lease = self._key(), self._value(), self._any() if on is None else on
+        key = self._key()
+        value = self._value()
+        lease = self._any() if on is None else on
         call = partial(self.client.put, key, value, lease=lease, prev_kv=True)
         done = await self.feature.expect_ok("put", call, key=key.decode(), value=lease)
         self.feature.check_equal("the previous value", done.prev, self.keys.rows.get(key))
@@ -200,7 +204,8 @@ class _Iteration:
 
     async def compare(self) -> None:
         """Run a transaction that compares a key's lease."""
-        key, lease = self._key(), self._any()
+        key = self._key()
+        lease = self._any()
         row = self.keys.rows.get(key)
         when = [Compare.lease(key, "=", lease)]
         done = await self.feature.expect_ok(
@@ -269,7 +274,8 @@ class _Iteration:
         if not self.leases:
             return
         lease = lease or self.rng.choice(list(self.leases.values()))
-        sent_at, alive_until = self.feature.now, lease.alive_until
+        sent_at = self.feature.now
+        alive_until = lease.alive_until
         ttl = await self.feature.expect_ok(
             "renew", partial(self.client.lease_keep_alive_once, lease.id), value=lease.id
         )

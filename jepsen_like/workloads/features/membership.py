@@ -66,7 +66,8 @@ async def _check_leader(feature: FeatureClient) -> None:
     terms: dict[int, int] = feature.recorder.shared.setdefault("g/members/terms", {})
     async with _one_member(feature) as client:
         status = await feature.expect_ok("status", client.status)
-    member, term = status.header.member_id, status.raft_term
+    member = status.header.member_id
+    term = status.raft_term
     feature.check(
         term >= terms.get(member, 0),
         f"member {member:x} went back to term {term} from term {terms.get(member)}",
@@ -94,7 +95,8 @@ class _MemberList:
     """The expected member list and the calls that change it."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
         self.members: list[Member] = []
 
     def _url(self) -> str:

@@ -55,14 +55,16 @@ class _Session:
     """The requests to one endpoint, and the highest revisions in its responses."""
 
     def __init__(self, feature: FeatureClient, client: RpcClient) -> None:
-        self._feature, self._client = feature, client
+        self._feature = feature
+        self._client = client
         self._key = feature.name().encode()
         self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
         self._done = False
 
     async def write(self) -> None:
         """Write until ``read`` has ended."""
-        feature, client = self._feature, self._client
+        feature = self._feature
+        client = self._client
         while not self._done:
             with suppress(Indeterminate):
                 put = await feature.request("put", partial(client.put, self._key, b"v"), client=client)
@@ -73,7 +75,8 @@ class _Session:
     async def read(self) -> None:
         """Read repeatedly. Raises ``Anomaly`` for a stale read and ``Indeterminate`` after too many
         failures."""
-        feature, failures = self._feature, 0
+        feature = self._feature
+        failures = 0
         try:
             for _ in range(_READS):
                 try:
@@ -89,11 +92,14 @@ class _Session:
             self._done = True
 
     async def _read_once(self) -> None:
-        feature, client, highest = self._feature, self._client, dict(self._highest)
+        feature = self._feature
+        client = self._client
+        highest = dict(self._highest)
         read = await feature.request("get", partial(client.get, self._key, serializable=True), client=client)
         if isinstance(read, RpcError):
             raise read
-        revision, before = read.header.revision, highest.get(read.header.member_id, 0)
+        revision = read.header.revision
+        before = highest.get(read.header.member_id, 0)
         feature.check(
             revision >= before,
             f"a serializable read returned revision {revision} from a member that had returned {before}",

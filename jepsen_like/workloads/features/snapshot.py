@@ -28,7 +28,8 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
         ValueError: The file does not end with its hash.
     """
     pieces: list[bytes] = []
-    clock, call = client.world.clock, None
+    clock = client.world.clock
+    call = None
     try:
         with clock.timeout(client.request_timeout):
             call = (await client.connection()).start(_PATH, client.metadata)

@@ -55,7 +55,9 @@ class _Register:
     """One key, and the highest revision of it that any response has contained."""
 
     def __init__(self, feature: FeatureClient, writer: RpcClient, reader: RpcClient) -> None:
-        self.feature, self.writer, self.reader = feature, writer, reader
+        self.feature = feature
+        self.writer = writer
+        self.reader = reader
         self.key = feature.name().encode()
         self.acknowledged = (0, 0)  # the revision, and the call that returned it
         self.done = False

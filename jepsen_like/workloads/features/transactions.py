@@ -63,10 +63,13 @@ async def run_transactions(feature: FeatureClient) -> None:
 
 class _Iteration:
     def __init__(self, feature: FeatureClient, lease: int, kept_lease: int) -> None:
-        self.feature, self.rng, self.lease = feature, feature.rng, lease
+        self.feature = feature
+        self.rng = feature.rng
+        self.lease = lease
         self.kept_lease = kept_lease  # keys move between both leases
         name = feature.name()
-        self.start, self.end = f"{name}/", f"{name}0"
+        self.start = f"{name}/"
+        self.end = f"{name}0"
         self.keys = [f"{self.start}{number}" for number in range(_KEYS)]
         self.always = Request("put", f"{self.start}always")
         self.is_revoking = False
@@ -96,7 +99,8 @@ class _Iteration:
 
     async def send_invalid(self) -> None:
         """Send a transaction whose last step is invalid."""
-        key, missing = self.rng.choice(self.keys), f"{self.start}missing"
+        key = self.rng.choice(self.keys)
+        missing = f"{self.start}missing"
         put = self._put(key)
         error, step = self.rng.choice([
             (errors.LEASE_NOT_FOUND, Request("put", missing, lease=_UNUSED)),
@@ -132,7 +136,8 @@ class _Iteration:
 
     def apply_responses(self) -> None:
         """Check the responses in the order of their revisions, and update the model."""
-        responses, self.responses = self.responses, []
+        responses = self.responses
+        self.responses = []
         for revision, operation in sorted(responses, key=lambda pair: pair[0]):
             self.feature.check(revision > self.revisions[-1], f"{revision} followed {self.revisions[-1]}")
             effects, mismatch = execute(operation, self.states[-1], revision - 1, self._state_at)
@@ -151,8 +156,10 @@ class _Iteration:
     def _steps(self, keys: list[str], depth: int) -> Iterator[Request]:
         """Yield reads of any keys, and writes that divide ``keys``, because none may be written twice."""
         while keys:
-            count, roll = self.rng.randint(1, 4), self.rng.random()
-            own, keys = keys[:count], keys[count:]
+            count = self.rng.randint(1, 4)
+            roll = self.rng.random()
+            own = keys[:count]
+            keys = keys[count:]
             if roll < 0.5:
                 yield from map(self._put, own)
             elif roll < 0.7:
@@ -168,7 +175,8 @@ class _Iteration:
         return Request("put", key, value, lease=lease, prev_kv=self.rng.random() < 0.3)
 
     def _get(self) -> Request:
-        choice, (start, end) = self.rng.choice, self._span()
+        choice = self.rng.choice
+        (start, end) = self._span()
         view = View(
             limit=choice((0, 1, 3)),
             order=choice(("ascend", "descend")),

@@ -47,7 +47,8 @@ async def run_unusual_requests(feature: FeatureClient) -> None:
 
 async def _send(feature: FeatureClient, method: str, request: Any) -> Any:
     """Make one attempt with a ``grpc-timeout``, as Go's client does."""
-    path, client = f"/etcdserverpb.KV/{method}", feature.client
+    path = f"/etcdserverpb.KV/{method}"
+    client = feature.client
     deadline = _DEADLINES_MS[-1] if feature.is_final else feature.rng.choice(_DEADLINES_MS)
     with feature.clock.timeout(client.request_timeout):
         metadata = (*client.metadata, ("grpc-timeout", f"{deadline}m"))
@@ -67,7 +68,8 @@ async def _expect_values(feature: FeatureClient, key: bytes, values: list[bytes]
 
 async def _write_twice(feature: FeatureClient, key: bytes) -> None:
     """As in etcd, a nested transaction may delete the key that an earlier nested one has put."""
-    put, delete = {"request_put": {"key": key}}, {"request_delete_range": {"key": key}}
+    put = {"request_put": {"key": key}}
+    delete = {"request_delete_range": {"key": key}}
     request = _txn({"request_txn": _txn(put)}, {"request_txn": _txn(delete)})
     done = await feature.expect_ok("txn", partial(_send, feature, "Txn", request), key=key.decode())
     deleted = done.responses[1].response_txn.responses[0].response_delete_range.deleted

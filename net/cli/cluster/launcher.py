@@ -143,7 +143,8 @@ class Launcher:
         agreed = len(leaders) == 1 and "0" not in leaders
         lines = [f"  {'member':<6}  {'id':<16}  {'client':<22}  peer"]
         for name, member in self.members.items():
-            plan, own = member.plan, states.get(name, {}).get("id")
+            plan = member.plan
+            own = states.get(name, {}).get("id")
             shown = "" if own is None else own.zfill(16)
             mark = "paused" if member.paused else "down" if name not in states else ""
             if agreed and own in leaders:
@@ -314,7 +315,8 @@ class Launcher:
 
     async def _replace(self, member: MemberProcess, report: Report, user: str) -> None:
         """Remove a member and its data, add a learner in its place, and promote the learner."""
-        name, plan = member.plan.name, member.plan
+        name = member.plan.name
+        plan = member.plan
         listed = await self._list()
         if listed is None:
             raise LauncherError("no member is responding; start one before replacing a member")
@@ -426,7 +428,8 @@ class Launcher:
         self, changed: MemberProcess, report: Report, token: str, path: str, body: Json
     ) -> Json:
         """Send a membership change through another member, retrying until the cluster accepts it."""
-        deadline, last_reason = trio.current_time() + CHANGE_SECONDS, ""
+        deadline = trio.current_time() + CHANGE_SECONDS
+        last_reason = ""
         while True:
             for member in self.members.values():
                 if member is changed or not member.is_running():

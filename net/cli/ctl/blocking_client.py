@@ -360,7 +360,9 @@ class _Connection:
 
     def _exchange(self, stream: int, data: bytes, deadline: float) -> Reply:
         """Send within the flow-control windows and receive until the server ends the stream."""
-        reply, ended, unsent = Reply(), False, True
+        reply = Reply()
+        ended = False
+        unsent = True
         while not ended:
             if unsent:
                 taken = self._framing.send(stream, data, True)
@@ -401,7 +403,8 @@ class _Connection:
 
     def _receive(self, deadline: float) -> bytes:
         """Receive data. Ping an idle server, and fail if the ping times out."""
-        last_received, ping_sent = time.monotonic(), False
+        last_received = time.monotonic()
+        ping_sent = False
         while True:
             expires_at = (
                 last_received + self._keepalive_time + (self._keepalive_timeout if ping_sent else 0.0)

@@ -186,7 +186,8 @@ async def unary_call(
     """
     check_size(request, send_limit)
     read = response_type.FromString  # type: ignore[attr-defined]
-    clock, seconds = client.world.clock, client.request_timeout if timeout is None else timeout
+    clock = client.world.clock
+    seconds = client.request_timeout if timeout is None else timeout
     deadline = clock.monotonic() + seconds
     try:
         found: ResponseT = await client.call(path, request, read, seconds, idempotent=path in READS)

@@ -96,7 +96,8 @@ def _distance(one: str, other: str) -> int:
     """Return the Levenshtein distance."""
     row = list(range(len(other) + 1))
     for index, char in enumerate(one, 1):
-        before, row[0] = row[0], index
+        before = row[0]
+        row[0] = index
         for column, wanted in enumerate(other, 1):
             before, row[column] = (
                 row[column],

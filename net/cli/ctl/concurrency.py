@@ -79,7 +79,8 @@ class Mutex:
 
     async def _enter(self, value: bytes) -> bool:
         """Create the key if it does not exist, and return whether it is the oldest under the prefix."""
-        put, oldest = Put(self.key, value, self._session.lease), _oldest(self.prefix)
+        put = Put(self.key, value, self._session.lease)
+        oldest = _oldest(self.prefix)
         txn = Txn((Compare.create_revision(self.key, "=", 0),), (put, oldest), (Get(self.key), oldest))
         response = await unary_call(self._session.client, TXN, txn.request(), rpc.TxnResponse)
         self.revision = response.header.revision

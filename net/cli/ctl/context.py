@@ -148,7 +148,8 @@ class Context:
         command, dial, keepalive_time, keepalive_timeout = times
         keepalive_time = max(keepalive_time, PING_SECONDS_MIN) if keepalive_time > 0 else math.inf
         keepalive_timeout = keepalive_timeout if keepalive_timeout > 0 else PONG_SECONDS
-        send, receive = max(self.number("max-request-bytes"), 0), max(self.number("max-recv-bytes"), 0)
+        send = max(self.number("max-request-bytes"), 0)
+        receive = max(self.number("max-recv-bytes"), 0)
         if 0 < receive < send:
             raise Failure(
                 BAD_CONNECTION,
@@ -193,7 +194,8 @@ class Context:
             raise (first if isinstance(first, Failure) else Failure(ERROR, report_error(first))) from None
 
     def _read_environment(self) -> None:
-        prefix, flags = self.program.prefix, self._variables()
+        prefix = self.program.prefix
+        flags = self._variables()
         others = ("API", *(WATCH_VARIABLES if self.path[-1].name == "watch" else ()))
         for variable, word in self.environment.items():
             flag = flags.get(variable)
@@ -252,7 +254,8 @@ class Context:
             return None
         name, colon, secret = user.partition(":")
         if password:
-            name, secret = user, password
+            name = user
+            secret = password
         elif not colon:
             from .passwords import prompt_password
 

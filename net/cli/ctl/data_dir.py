@@ -159,7 +159,8 @@ def _rewritten(data_dir: str, timeout: float | None) -> Iterator[dict[bytes, Ent
         export = Export(sorted(buckets.items()))
         for _ in export.measure():
             pass
-        file, offset = PartFile(path), 0
+        file = PartFile(path)
+        offset = 0
         try:
             for chunk in export.chunks(CHUNK_BYTES):
                 if offset < export.size:  # omit the snapshot's trailing hash

@@ -120,6 +120,7 @@ class PartFile:
             self._close_descriptor()
 
     def _close_descriptor(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)

@@ -276,7 +276,8 @@ def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
 def _row(
     member: rpc.Member, state: rpc.StatusResponse | None, leader: int, newest: int
 ) -> Sequence[str | Text]:
-    name, url = member.name or f"{member.ID:x}", next(iter(member.clientURLs), "")
+    name = member.name or f"{member.ID:x}"
+    url = next(iter(member.clientURLs), "")
     if state is None:
         return Text(name, "red"), Text("unreachable", "bold red"), "", "", "", "", Text(url, "dim")
     role = "leader" if leader == member.ID else "learner" if member.isLearner else "follower"

@@ -25,7 +25,8 @@ def help_text(program: Program, path: tuple[Command, ...]) -> str:
 
 def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = True) -> str:
     """Return the usage line, subcommands and flags of the last command in ``path``."""
-    command, is_root = path[-1], len(path) == 1
+    command = path[-1]
+    is_root = len(path) == 1
     program_name = path[0].name.replace("etcd", "tercet") if command.is_ours else path[0].name
     names = [program_name, *(ancestor.name for ancestor in path[1:])]
     if command.children:

@@ -187,7 +187,9 @@ class Client:
         return reason(problem, endpoint)
 
     def _send_to(self, endpoint: str, request: Request, seconds: float | None) -> Response:
-        parts, target, body = urlsplit(endpoint), request.target, request.body
+        parts = urlsplit(endpoint)
+        target = request.target
+        body = request.body
         if self._debug:
             data = f" -d {quoted(body)}" if body is not None else ""
             write_error(f"cURL Command: curl -X {request.method} {endpoint.rstrip('/')}{target}{data}\n")

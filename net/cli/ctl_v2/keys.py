@@ -37,14 +37,16 @@ def _form(context: Context, value: str | None = None) -> dict[str, str]:
 
 def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
     client = context.client()
-    path, form = key_path(context.key()), _form(context, context.value())
+    path = key_path(context.key())
+    form = _form(context, context.value())
     event = _request(client, Request(method, path, query, form, once=query is _NEW))
     show_event(event, context.output)
 
 
 def set_value(context: Context) -> None:
     """Run ``set``, optionally conditional on the previous value or index."""
-    value, index = context.text("swap-with-value"), context.number("swap-with-index")
+    value = context.text("swap-with-value")
+    index = context.number("swap-with-index")
     _put(context, _conditions(value, index))
 
 

@@ -59,10 +59,12 @@ def _options(flags: Iterable[Flag]) -> str:
 
 def _row(flag: Flag) -> tuple[str, str]:
     """Return a flag's names and description. The first backquoted word is the value placeholder."""
-    text, value = flag.text, "" if flag.kind == "bool" else " value"
+    text = flag.text
+    value = "" if flag.kind == "bool" else " value"
     if "`" in text:
         before, word, after = text.split("`", 2)
-        text, value = before + word + after, f" {word}"
+        text = before + word + after
+        value = f" {word}"
     names = ", ".join(
         f"{'-' if len(name) == 1 else '--'}{name}{value}" for name in (flag.name, flag.short) if name
     )

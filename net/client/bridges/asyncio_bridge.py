@@ -237,7 +237,8 @@ class _BridgeThread(TrioThread):
 
     async def call_back(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any) -> Any:
         """Await an asyncio function from Trio. Forward a cancellation, and wait up to ``timeout``."""
-        loop, ended = _CALLER_LOOP.get(), trio.Event()
+        loop = _CALLER_LOOP.get()
+        ended = trio.Event()
         tasks: list[asyncio.Task[Any]] = []
 
         async def call() -> Any:

@@ -125,7 +125,8 @@ class _Session(TrioThread):
     async def call_back(self, wait: BlockingWait, function: Callable[[], Any]) -> Any:
         """On Trio: run a function in the thread that waits. A cancellation abandons the function."""
         ended = trio.Event()
-        pending, results = [function], list[outcome.Outcome[Any]]()
+        pending = [function]
+        results = list[outcome.Outcome[Any]]()
 
         def run() -> None:
             results.extend(map(outcome.capture, pending[:]))
@@ -392,7 +393,8 @@ class BlockingProxy:
     ) -> None:
         scope = None if statement is None else statement.scope
         if scope is None:  # an explicit call, possibly from another thread
-            thread, scopes = threading.get_ident(), self._scopes[:]
+            thread = threading.get_ident()
+            scopes = self._scopes[:]
             self._statements.pop(thread, None)
             own = [one for one in scopes if one.owner == thread and not one.session.guard.forked]
             scope = (own or scopes)[-1]

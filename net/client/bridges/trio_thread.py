@@ -391,7 +391,8 @@ class Operation(Notifier):
 
     def _spawn(self) -> None:
         if self._claim.acquire(blocking=False) and not self.thread.spawn(self._run):
-            self._error, self._done = self.thread.closed_error(), True
+            self._error = self.thread.closed_error()
+            self._done = True
             self.notify()
 
     async def _run(self) -> None:
@@ -430,7 +431,8 @@ class Deadline:
                 return
             raise
         if thread.responses != self._responses:  # also to the ping of another wait
-            self._responses, self._silent_seconds = thread.responses, 0.0
+            self._responses = thread.responses
+            self._silent_seconds = 0.0
             return
         self._silent_seconds += self.interval
         if self._silent_seconds >= self._limit and not condition():
@@ -455,7 +457,8 @@ class BlockingWait:
 
     def until(self, condition: Callable[[], bool], *sources: Notifier) -> None:
         """Block until one of ``sources`` makes ``condition`` true. See ``Deadline`` for the errors."""
-        wake, deadline = partial(self.post, _do_nothing), Deadline(self._thread)
+        wake = partial(self.post, _do_nothing)
+        deadline = Deadline(self._thread)
         try:
             for source in sources:
                 source.waiters[wake] = None

@@ -84,7 +84,8 @@ async def watch_while(
     be dead, and etcd 3.4.23 drops a deletion at the compacted revision. Failed requests are retried until
     the caller cancels.
     """
-    clock, interval = client.world.clock, ttl / 3
+    clock = client.world.clock
+    interval = ttl / 3
     while True:
         with clock.timeout(interval):
             try:

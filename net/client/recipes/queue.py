@@ -130,7 +130,8 @@ class Queue(Generic[AnyStr]):
 
     async def _try_claim(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
-        job, claim = self._jobs + number, self._claims + number
+        job = self._jobs + number
+        claim = self._claims + number
         free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
         reads: list[Operation] = [Get(job), Get(claim)]
         done = await self._client.txn(free, [Put(claim, b"", lease.id), *reads], reads, idempotent=True)

@@ -139,7 +139,8 @@ class _Batch:
             )  # fmt: skip
             self._session.identify(message.session, self.number, slots[0])
         else:
-            path, message = CALL_MANY, rpc.CallManyRequest()
+            path = CALL_MANY
+            message = rpc.CallManyRequest()
             for ((machine, method), several), sequences in zip(self.calls.items(), slots, strict=True):
                 group = message.calls.add(machine=machine, method=method, arguments=list(several.values()))
                 self._session.identify(group.session, self.number, sequences)

@@ -231,7 +231,8 @@ class GrpcConnection(GrpcChannel):
         self._connection.close()
         self._probed.clear()
         self._paths.clear()
-        calls, self._calls = self._calls, {}
+        calls = self._calls
+        self._calls = {}
         for call in calls.values():
             call.finish(ConnectionLost(reason))
 
@@ -310,7 +311,8 @@ class GrpcConnection(GrpcChannel):
             scope.cancel()
 
     async def _keep_alive(self, scope: trio.CancelScope) -> None:
-        clock, keepalive = self._world.clock, self._keepalive
+        clock = self._world.clock
+        keepalive = self._keepalive
         while True:
             await clock.sleep(min(keepalive.ping_after, keepalive.ping_timeout))
             now = clock.monotonic()

@@ -86,7 +86,8 @@ class ClientFraming:
 
     def take_output(self) -> bytes:
         """Return and clear the bytes that are ready to be sent."""
-        output, self._output = self._output, []
+        output = self._output
+        self._output = []
         return output[0] if len(output) == 1 else b"".join(output)
 
     def open(self, path: str, metadata: tuple[tuple[str, str], ...]) -> int:
@@ -139,7 +140,8 @@ class ClientFraming:
         if self._buffer:
             data = self._buffer + data
         events: list[Event] = []
-        position, end = 0, len(data)
+        position = 0
+        end = len(data)
         while end - position >= FRAME_BYTES:
             high, low, kind, flags, stream_id = FRAME.unpack_from(data, position)
             start = position + FRAME_BYTES
@@ -170,7 +172,8 @@ class ClientFraming:
             block = _unpadded(flags, payload)
             if flags & Flag.PRIORITY:
                 block = block[5:]
-            self._block, self._block_stream = block, stream_id
+            self._block = block
+            self._block_stream = stream_id
             self._block_ends = bool(flags & Flag.END_STREAM)
             self._end_block(flags, events)
         elif kind == FrameType.CONTINUATION:
@@ -229,8 +232,10 @@ class ClientFraming:
     def _end_block(self, flags: int, events: list[Event]) -> None:
         if not flags & Flag.END_HEADERS:
             return
-        stream_id, block = self._block_stream, self._block
-        self._block_stream, self._block = 0, b""
+        stream_id = self._block_stream
+        block = self._block
+        self._block_stream = 0
+        self._block = b""
         fields = self._decoded.get(block)
         if fields is None:
             try:

@@ -195,7 +195,8 @@ class Watch:
         """Create the watch on any endpoint that responds."""
         if self._restored:
             raise ClusterRestored(self._restored)
-        renew, renewals = False, 0
+        renew = False
+        renewals = 0
         while True:
             try:
                 if renew:
@@ -215,7 +216,8 @@ class Watch:
                 await self._reconnect()
                 continue
             if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
-                renew, renewals = True, renewals + 1
+                renew = True
+                renewals = renewals + 1
                 self.close_stream()
                 continue
             if not response.created and not response.canceled:
@@ -265,7 +267,8 @@ class Watch:
         if response.canceled:
             if self._replay_from < response.compact_revision <= self.next_revision:
                 # Only delivered revisions were compacted: replay what remains of them.
-                self._replay_from, self._last_events = response.compact_revision, ()
+                self._replay_from = response.compact_revision
+                self._last_events = ()
                 self.close_stream()
             else:
                 self._raise_cancelled(response)
@@ -277,7 +280,8 @@ class Watch:
         self._fragments += [event_of(event) for event in response.events]
         if response.fragment:
             return None
-        received, self._fragments = self._fragments, []
+        received = self._fragments
+        self._fragments = []
         through = received[-1].kv.mod_revision if received else revision
         self._check_replay(received, through)
         events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)

@@ -79,14 +79,17 @@ def parse_uint(word: str, base: int = 10) -> int:
 
 def _base(word: str) -> tuple[int, str]:
     """Return the base implied by a number's prefix, and its digits without underscores."""
-    base, digits = 10, word
+    base = 10
+    digits = word
     for prefix, named in (("0x", 16), ("0b", 2), ("0o", 8)):
         if word.lower().startswith(prefix):
-            base, digits = named, word[2:]
+            base = named
+            digits = word[2:]
             break
     else:
         if len(word) > 1 and word[0] == "0":
-            base, digits = 8, word[1:]
+            base = 8
+            digits = word[1:]
     if "_" not in digits:
         return base, digits
     parts = (digits if base == 10 else "0" + digits).split("_")
@@ -109,7 +112,8 @@ def parse_duration(word: str) -> float:
         return 0.0
     if not body:
         raise ValueError(f"time: invalid duration {quoted(word)}")
-    total, position = 0.0, 0
+    total = 0.0
+    position = 0
     while position < len(body):
         part = _PART.match(body, position)
         if part is None:
@@ -181,9 +185,11 @@ def size_text(size: int) -> str:
     """Format a byte count with decimal units: ``20 kB``, ``1.5 MB``."""
     if size < 10:
         return f"{size} B"
-    exponent, power = 0, 1
+    exponent = 0
+    power = 1
     while size >= power * 1000 and exponent < 6:
-        exponent, power = exponent + 1, power * 1000
+        exponent = exponent + 1
+        power = power * 1000
     value = int(size / power * 10 + 0.5) / 10
     unit = ("B", "kB", "MB", "GB", "TB", "PB", "EB")[exponent]
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

@@ -202,14 +202,17 @@ def _long(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Par
 def _shorts(shorts: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
     chars = argument[1:]
     while chars:
-        char, chars = chars[0], chars[1:]
+        char = chars[0]
+        chars = chars[1:]
         flag = shorts.get(char)
         if flag is None:
             raise FlagError(f"unknown shorthand flag: {_rune(char)} in -{char}{chars}")
         if chars[:1] == "=" and len(chars) > 1:
-            value, chars = chars[1:], ""
+            value = chars[1:]
+            chars = ""
         elif chars and flag.kind != "bool":
-            value, chars = chars, ""
+            value = chars
+            chars = ""
         else:
             value = _omitted_value(flag, rest, f"{_rune(char)} in {argument}")
         _set(flag, value, parsed)

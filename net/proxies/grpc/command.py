@@ -126,7 +126,9 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
         ca_file=given["cacert"], cert_file=given["cert"], key_file=given["key"],
         insecure_skip_verify=given["insecure_skip_tls_verify"],
     )  # fmt: skip
-    advertised, prefix, ttl = given["advertise_client_url"], given["resolver_prefix"], given["resolver_ttl"]
+    advertised = given["advertise_client_url"]
+    prefix = given["resolver_prefix"]
+    ttl = given["resolver_ttl"]
     if prefix and ttl < 1:
         raise ValueError(f"invalid resolver-ttl {ttl}")
     if ttl > 0 and not prefix:

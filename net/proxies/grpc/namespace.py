@@ -33,7 +33,8 @@ class Namespace:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         self._end = prefix_end(prefix)
-        add, strip = self._add, self._strip
+        add = self._add
+        strip = self._strip
         self._request_rewriters: Mapping[str, _Change] = {
             "/etcdserverpb.KV/Range": self._prefix_range,
             "/etcdserverpb.KV/Put": self._prefix_put,

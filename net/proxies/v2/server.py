@@ -102,7 +102,8 @@ async def _initial_peers(world: World, config: MemberConfig) -> tuple[str, ...]:
     """Return the initial peer URLs: the stored ones, or else those from the flags."""
     stored = known_peers(world, config.data_dir)
     if stored:
-        log, path = world.probe.log, posixpath.join(config.data_dir, "proxy", "cluster")
+        log = world.probe.log
+        path = posixpath.join(config.data_dir, "proxy", "cluster")
         log("info", "proxy using peer URLs from cluster file", **{"cluster-file": path, "peer-urls": stored})
         return stored
     if config.discovery:

@@ -65,7 +65,8 @@ class Upstream:
         if self._exchange is None or not self._exchange.reusable:
             return False
         self._exchange = None
-        self._idle, self._monitor_done = trio.CancelScope(), trio.Event()
+        self._idle = trio.CancelScope()
+        self._monitor_done = trio.Event()
         return True
 
     async def monitor_idle(self) -> None:

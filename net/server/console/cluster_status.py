@@ -97,7 +97,8 @@ class ClusterView(msgspec.Struct):
 
 def own_state(parts: MemberParts, config: MemberConfig, load: Load) -> MemberState:
     """Return this member's state."""
-    node, (size, in_use) = parts.node, parts.database_size()
+    node = parts.node
+    (size, in_use) = parts.database_size()
     quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
     matches = {}
     if node.is_leader:

@@ -126,7 +126,8 @@ class Recordings:
         return mark, Trace(Header(program="tercet", members=names), self._records(dict(names)), False)
 
     async def _fetch(self, member_id: int, known: _MemberRecording) -> None:
-        sent_ns, payload = self._now_ns(), b"%d" % known.count
+        sent_ns = self._now_ns()
+        payload = b"%d" % known.count
         try:
             if member_id == self._node.member_id:
                 response = await self._serve_recording(payload)

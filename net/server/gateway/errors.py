@@ -50,7 +50,8 @@ class ErrorFormat:
 
     def response(self, failure: GatewayFailure) -> ErrorResponse:
         """Return the response for a failed call."""
-        status, message = HTTP_STATUS.get(failure.code, 500), failure.message
+        status = HTTP_STATUS.get(failure.code, 500)
+        message = failure.message
         if failure.streaming:
             return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), b"")
         challenge = [("Www-Authenticate", message)] if failure.code == Status.UNAUTHENTICATED else []
@@ -74,7 +75,8 @@ class LegacyErrorFormat(ErrorFormat):
     _STATUS: Final[Mapping[int, int]] = {**HTTP_STATUS, 1: 408, 9: 412}
 
     def response(self, failure: GatewayFailure) -> ErrorResponse:
-        status, message = self._STATUS.get(failure.code, 500), failure.message
+        status = self._STATUS.get(failure.code, 500)
+        message = failure.message
         if failure.streaming:
             return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), b"")
         body = dumps({"error": message, "message": message, "code": failure.code}).encode()

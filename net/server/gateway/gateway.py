@@ -39,9 +39,13 @@ PREFIXES: Final = ("/v3", "/v3beta")
 #: A larger body is parsed outside the event loop: some JSON takes microseconds per byte.
 PARSE_INLINE_BYTES: Final = 16 << 10
 
-_KV, _LEASE, _CLUSTER = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Cluster/"
-_MAINTENANCE, _AUTH = "/etcdserverpb.Maintenance/", "/etcdserverpb.Auth/"
-_LOCK, _ELECTION = "/v3lockpb.Lock/", "/v3electionpb.Election/"
+_KV = "/etcdserverpb.KV/"
+_LEASE = "/etcdserverpb.Lease/"
+_CLUSTER = "/etcdserverpb.Cluster/"
+_MAINTENANCE = "/etcdserverpb.Maintenance/"
+_AUTH = "/etcdserverpb.Auth/"
+_LOCK = "/v3lockpb.Lock/"
+_ELECTION = "/v3electionpb.Election/"
 
 #: Path without its prefix -> the method's full name.
 ROUTES: Final[Mapping[str, str]] = {

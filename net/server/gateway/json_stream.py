@@ -28,7 +28,8 @@ __all__ = ["PIECE_BYTES", "json_chunks", "json_pieces"]
 #: Approximate bytes converted per step; a few milliseconds of work.
 PIECE_BYTES: Final = 128 << 10
 
-_VARINT, _BYTES = 0, 2
+_VARINT = 0
+_BYTES = 2
 
 
 async def json_chunks(
@@ -79,7 +80,8 @@ def json_pieces(message_class: type[Message], data: memoryview) -> Iterator[str]
             yield ("]," if listed else "," if before else "") + _opening(field)
         else:
             yield ","
-        before, listed = number, bool(field.is_repeated)
+        before = number
+        listed = bool(field.is_repeated)
         if content:
             assert field.message_type is not None
             yield from json_pieces(GetMessageClass(field.message_type), data[content:end])
@@ -105,7 +107,8 @@ def _runs(
     begin = at = 0
     while at < len(data):
         tag, content = _varint(data, at)
-        field, end = fields.get(tag >> 3), content
+        field = fields.get(tag >> 3)
+        end = content
         if tag & 7 == _BYTES:
             size, content = _varint(data, content)
             end = content + size
@@ -120,7 +123,8 @@ def _runs(
         if alone and field is not None:
             yield field, at, content, end
         elif run is None:
-            run, begin = field, at
+            run = field
+            begin = at
         at = end
     if run is not None:
         yield run, begin, 0, at

@@ -83,7 +83,8 @@ def document() -> Json:
 
 def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
     service, name = method.path[1:].split("/")
-    request, response = method.request.DESCRIPTOR, method.response.DESCRIPTOR
+    request = method.request.DESCRIPTOR
+    response = method.response.DESCRIPTOR
     schema = _reference(response, schemas)
     if method.server_streaming:
         failed = {"$ref": "#/components/schemas/Error"}

@@ -96,7 +96,8 @@ class _Parser:
 
     def _scalar(self, field: FieldDescriptor) -> Any:
         """Read the value of a scalar field; None for an unknown enum name."""
-        value, kind = self._read(), _KINDS[field.type]
+        value = self._read()
+        kind = _KINDS[field.type]
         with suppress(ValueError, ArithmeticError):
             match kind, value:
                 case ("bool", bool()) | ("string", str()):
@@ -122,7 +123,8 @@ class _Parser:
 
     def _read(self) -> Any:
         """Consume a token and return its value; None for null and for a bracket."""
-        first, self._begin = self._peek(), self._next
+        first = self._peek()
+        self._begin = self._next
         if first in "{}[]":
             self._end = self._begin + 1
             return None

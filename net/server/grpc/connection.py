@@ -144,7 +144,8 @@ class GrpcConnection:
         if not data:
             self._ended = True
             return False
-        server, protocol = self.server, self.protocol
+        server = self.server
+        protocol = self.protocol
         now = server.world.clock.monotonic()
         self.last_received = now
         server.received_bytes += len(data)
@@ -173,7 +174,8 @@ class GrpcConnection:
 
     async def _read_preface(self) -> bytes:
         """Read more of a fragmented preface. Return b"" on timeout or disconnect."""
-        limits, clock = self.server.limits, self.server.world.clock
+        limits = self.server.limits
+        clock = self.server.world.clock
         data = b""
         left = max(0.0, self._started_at + limits.first_bytes_seconds - clock.monotonic())
         with clock.timeout(left), contextlib.suppress(OSError):
@@ -245,7 +247,8 @@ class GrpcConnection:
             self._nursery.start_soon(self._cancel_all)
 
     def _start_batches(self) -> None:
-        calls, self.with_input = self.with_input, []
+        calls = self.with_input
+        self.with_input = []
         for call in calls:
             call.start_batches()
 

@@ -57,7 +57,8 @@ def _labels(path: str, route: Route) -> Labels:
 def duration_samples(server: ServerState) -> Iterator[HistogramSample]:
     """Yield the histograms of call durations, for ``Metrics.add_source``."""
     for path, route in server.routes.items():
-        handling, request_type = Histogram(GRPC_SECONDS), _request_type(path)
+        handling = Histogram(GRPC_SECONDS)
+        request_type = _request_type(path)
         for success, recorded in server.durations.of(path):
             handling.add(recorded)
             if request_type:
@@ -78,8 +79,11 @@ def grpc_samples(server: ServerState, in_flight: Mapping[Route, int]) -> Iterato
     yield Sample("etcd_network_client_grpc_sent_bytes_total", server.sent_bytes)
     requests: dict[tuple[str, str], int] = {}
     for path, route in server.routes.items():
-        kind, labels = _kind(path, route), _labels(path, route)
-        started, received, sent = 0, 0, 0
+        kind = _kind(path, route)
+        labels = _labels(path, route)
+        started = 0
+        received = 0
+        sent = 0
         handled = {0: 0}
         for version, one in (("unknown", route), *route.versions.items()):
             begun = one.ok + sum(one.failed.values()) + in_flight.get(one, 0)

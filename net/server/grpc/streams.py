@@ -208,7 +208,8 @@ class GrpcPipelinedCall(_OpenStream):
 
     def start_batches(self) -> None:
         """Pass the requests that have arrived to the handler."""
-        stream, name = self._stream, self._connection.client_common_name
+        stream = self._stream
+        name = self._connection.client_common_name
         stream.head.route.received += len(self._arrived)
         while self._arrived and not stream.finished:
             messages = self._arrived[:_BATCH_REQUESTS]
@@ -225,7 +226,8 @@ class GrpcPipelinedCall(_OpenStream):
 
     def writable(self) -> None:
         """Write the responses that are next in order, and end the stream after the last one."""
-        batches, stream = self._batches, self._stream
+        batches = self._batches
+        stream = self._stream
         while batches and batches[0].responded and not stream.finished and not self._must_wait_for_window():
             batch = batches.popleft()
             self._connection.protocol.consumed(stream, batch.messages)

@@ -200,7 +200,8 @@ class _HttpConnection:
 
     def _admit(self, request: Request) -> None:
         """Raise 403 for a foreign Origin, 421 for a plaintext request with a Host that is not listed."""
-        config, host = self._router.config, request.headers.get("host", "")
+        config = self._router.config
+        host = request.headers.get("host", "")
         if config.reject_cross_origin:
             if not allowed_origin(config.cors, self._origin, host):
                 raise plain_error(403, f"cross-origin request rejected: add {self._origin!r} to --cors")
@@ -220,7 +221,8 @@ class _HttpConnection:
         bodies: list[AsyncGenerator[bytes, None]] = []
 
         async def call() -> None:
-            metadata, account = metadata_of(request.headers), self._http.account
+            metadata = metadata_of(request.headers)
+            account = self._http.account
             body = await gateway.call(
                 self._world, request.path, request.body, metadata, account, request.remote
             )

@@ -100,7 +100,8 @@ class RequestParser:
         end = found.end()
         raw = data[:end]
         head = self.head = self._heads.get(raw) or _remember(self._heads, raw, self._parse_head(raw))
-        self.buffer, self._searched = data[end:], 0
+        self.buffer = data[end:]
+        self._searched = 0
         return head
 
     def read_body(self) -> bytes | None:
@@ -120,7 +121,8 @@ class RequestParser:
             raise ProtocolError(413, "http: request body too large")
         if not complete:
             return None
-        body, self._body = bytes(self._body), bytearray()
+        body = bytes(self._body)
+        self._body = bytearray()
         self.head = self._chunks = None
         return body
 
@@ -224,4 +226,5 @@ class _Chunks:
         self._framing = 0
 
     def on_message_complete(self) -> None:
-        self.complete, self._parser = True, None
+        self.complete = True
+        self._parser = None

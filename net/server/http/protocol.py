@@ -112,7 +112,9 @@ class HttpProtocol:
 
     def open(self, first_bytes: bytes, router: InlineRouter, inline_headers: bytes) -> None:
         """Start with the bytes that were already read. Every inline response gets ``inline_headers``."""
-        self._parser.buffer, self._router, self._inline_headers = first_bytes, router, inline_headers
+        self._parser.buffer = first_bytes
+        self._router = router
+        self._inline_headers = inline_headers
 
     def close(self) -> None:
         """Release a deferred response and break reference cycles. The caller closes the connection."""
@@ -138,7 +140,8 @@ class HttpProtocol:
         if head is None:
             return None
         self.headers = head.fields.headers
-        self.legacy, self._bodiless = head.legacy, head.method == "HEAD"
+        self.legacy = head.legacy
+        self._bodiless = head.method == "HEAD"
         if not head.legacy and self.headers.get("expect", "").lower() == "100-continue":
             await self._send(_STATUS[100] + b"\r\n")
         body = await self._read_body_while_it_arrives()
@@ -222,14 +225,17 @@ class HttpProtocol:
             if handler is None or self._active_at > until:  # the task lets others run between requests
                 self._for_task = True
                 return
-            data, length = parser.buffer, head.fields.length or 0
+            data = parser.buffer
+            length = head.fields.length or 0
             if len(data) < length:
                 return
             self._busy, self._active_at = True, self._clock.monotonic()
             if not handler(data[:length]):
-                self._busy, self._for_task = False, True
+                self._busy = False
+                self._for_task = True
                 return
-            parser.head, parser.buffer = None, data[length:]
+            parser.head = None
+            parser.buffer = data[length:]
             if len(data) == length:
                 break
         self._blocked = self._busy and (self._ended or bool(parser.buffer))
@@ -245,7 +251,8 @@ class HttpProtocol:
     def reply(self, status: int, headers: bytes, body: bytes, trailers: bytes = b"", /) -> None:
         """Send a complete response."""
         if len(body) > BUFFER_BYTES or trailers:
-            framing, body = _CHUNKED, b"%b0\r\n%b\r\n" % (_chunk(body), trailers)
+            framing = _CHUNKED
+            body = b"%b0\r\n%b\r\n" % (_chunk(body), trailers)
         else:
             framing = b"Content-Length: %d\r\n" % len(body)
         self._finish(self._format(status, self._inline_headers + headers, framing, body))
@@ -280,7 +287,8 @@ class HttpProtocol:
             self._finish(unsent_head + _chunk(body) + b"0\r\n\r\n")
 
     def _release(self) -> None:
-        on_release, self._on_release = self._on_release, None
+        on_release = self._on_release
+        self._on_release = None
         if on_release is not None:
             on_release()
 
@@ -370,7 +378,8 @@ class HttpProtocol:
 
     async def _send(self, data: bytes) -> None:
         self.uploads.release()
-        rest, sent = memoryview(data), 0
+        rest = memoryview(data)
+        sent = 0
         try:
             while rest:
                 self.account.set_unread(len(data), sent)

@@ -113,7 +113,8 @@ class _Pending(Progress):
         self.has_read = False  # this member has applied all that was committed when the request arrived
 
     def on_read(self, error: RpcError | None) -> None:
-        self.is_reading, self.has_read = False, error is None
+        self.is_reading = False
+        self.has_read = error is None
 
 
 class Leader:
@@ -186,7 +187,8 @@ class Leader:
             )
 
     def _finish(self, pending: _Pending, outcome: Response | RpcError) -> None:
-        done, pending.done = pending.done, None
+        done = pending.done
+        pending.done = None
         if done is not None:
             self._queued_bytes.add(pending.recipient, -pending.request.size)
             self._partial_bytes -= pending.counted
@@ -197,7 +199,8 @@ class Leader:
         self._finish(pending, rpc_errors.TIMEOUT if pending.entries else error)
 
     def _on_new_state(self, _: object) -> None:
-        self._evaluator, self._in_flight = None, 0
+        self._evaluator = None
+        self._in_flight = 0
         self.rollout.reset()
         self._waker.wake()
 
@@ -221,7 +224,8 @@ class Leader:
         A proposal can be rejected while earlier ones are in flight. Their timers and activations would then
         stay unknown until another entry fails, and there may never be one.
         """
-        evaluator, applied = self._evaluator, self._node.machine.custom
+        evaluator = self._evaluator
+        applied = self._node.machine.custom
         return evaluator is not None and not self._in_flight and evaluator.last != applied.last
 
     async def run(self) -> None:
@@ -282,7 +286,8 @@ class Leader:
                     pending.evaluator = None
             self._evaluator = None
         if self._evaluator is None or self._is_outdated():
-            limit, clock = node.limits.max_request_bytes, self._world.clock.monotonic
+            limit = node.limits.max_request_bytes
+            clock = self._world.clock.monotonic
             self._evaluator = Evaluator(self._definitions, node.machine.custom, limit, clock, node.member_id)
         return self._evaluator
 
@@ -323,8 +328,11 @@ class Leader:
     def _reject_waiting(self) -> None:
         """Fail the requests that cannot be evaluated here."""
         if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
-            waiting, self._queue, self._held = (*self._held, *self._queue), deque(), []
-            suspects, self._suspects = self._suspects, deque()
+            waiting = (*self._held, *self._queue)
+            self._queue = deque()
+            self._held = []
+            suspects = self._suspects
+            self._suspects = deque()
             for pending in (*suspects, *waiting):
                 self._reject(pending, rpc_errors.CORRUPT if self._node.is_leader else rpc_errors.NOT_LEADER)
         while self._queue and self._queue[0].deadline <= self._world.clock.monotonic():
@@ -425,7 +433,8 @@ class Leader:
 
     def _count_results(self, pending: _Pending) -> None:
         if pending.done is not None:
-            size, pending.counted = pending.result_bytes - pending.counted, pending.result_bytes
+            size = pending.result_bytes - pending.counted
+            pending.counted = pending.result_bytes
             self._partial_bytes += size
             if pending.on_results is not None:
                 pending.on_results(size)
@@ -476,7 +485,8 @@ class Leader:
 
     def _check_lock(self, pending: _Pending, now: float) -> bool:
         """Record whether the lock of a request was lost. If that is unknown, hold it and return False."""
-        options, machine = pending.request.options, self._node.machine
+        options = pending.request.options
+        machine = self._node.machine
         if options is None or options.held is None:
             return True
         if options.held.create_revision <= machine.revision:
@@ -496,14 +506,16 @@ class Leader:
 
     def _authorize(self, request: Request) -> RpcError | None:
         """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
-        auth, user = self._node.machine.auth, request.user
+        auth = self._node.machine.auth
+        user = request.user
         if request.action in (Action.RESET_TIME, Action.MANAGE, Action.RETRY_TIMERS, Action.CANCEL_TIMERS):
             return check_admin(auth, user)
         if (options := request.options) is not None:
             if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
                 return error
             if options.subscription is not None:
-                machine, method = request.groups[0].machine, request.groups[0].method
+                machine = request.groups[0].machine
+                method = request.groups[0].method
                 return check_call(auth, user, machine, method, WRITE) or check_call(
                     auth, user, machine, "@events", READ
                 )

@@ -158,7 +158,9 @@ class Queries:
         return bound is not None
 
     async def _run(self, queries: list[_Query]) -> None:
-        revision, log, self._is_closed = self._node.machine.revision, CallLog(), False
+        revision = self._node.machine.revision
+        log = CallLog()
+        self._is_closed = False
         job = self._evaluate(queries, defaultdict(Group, self._node.machine.custom.groups), log)
         await self._world.user_code.run(job, self._call_seconds, self._close)
         log.publish(self._world.probe)
@@ -188,12 +190,14 @@ class Queries:
         self._is_closed = True
 
     def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> UserCodeJob:
-        clock, size = self._world.clock.monotonic, 0
+        clock = self._world.clock.monotonic
+        size = 0
         for query in queries:
             calls = query.request.groups[0]
             _, definition = self._bound[calls.machine]
             assert definition is not None
-            scope, function = Scope(definition, rows, Time()), definition.methods[calls.method]
+            scope = Scope(definition, rows, Time())
+            function = definition.methods[calls.method]
             call = Transaction(scope, function, calls.arguments[0])
             began = clock()
             outcome = yield call

@@ -118,8 +118,11 @@ class Rollout:
 
     def reset(self) -> None:
         """Forget the responses, because the role or the term has changed."""
-        self._classes, self._offsets, self.activations = {}, {}, []
-        self.clock.offset, self._has_polled = None, False
+        self._classes = {}
+        self._offsets = {}
+        self.activations = []
+        self.clock.offset = None
+        self._has_polled = False
         self._reasons = {}
         self.wake()
 
@@ -130,7 +133,8 @@ class Rollout:
             self._waker.wake()
 
     def _should_poll(self) -> bool:
-        node, groups = self._node, self._node.machine.custom.groups
+        node = self._node
+        groups = self._node.machine.custom.groups
         is_used = bool(self._definitions) or SCHEMAS in groups or OPERATIONS in groups
         return (is_used or self._is_urgent) and node.is_leader
 
@@ -258,13 +262,15 @@ class Rollout:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        clock, node = self._world.clock, self._node
+        clock = self._world.clock
+        node = self._node
         while True:
             if not self._should_poll():
                 self.reset()
                 await self._waker.sleep()
                 continue
-            self._is_urgent, term = False, node.term
+            self._is_urgent = False
+            term = node.term
             self._record(node.member_id, self._announcement())
             async with trio.open_nursery() as nursery:
                 for member in node.members():
@@ -385,7 +391,8 @@ class Rollout:
         return None if found is None else found.candidate.schema
 
     def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
-        node, now = self._node, self._world.clock.monotonic()
+        node = self._node
+        now = self._world.clock.monotonic()
 
         def served(member_id: int) -> int:
             return sum(self._schema_of(member_id, name) == schema for name, schema in targets.items())
@@ -404,7 +411,8 @@ class Rollout:
 
     def _agree_on_time(self, voters: list[int], is_complete: bool) -> None:
         offsets = {one: self._offsets[one] for one in voters if one in self._offsets}
-        quorum, own = len(voters) // 2 + 1, self._offsets.get(self._node.member_id)
+        quorum = len(voters) // 2 + 1
+        own = self._offsets.get(self._node.member_id)
         if own is None or len(offsets) < quorum:
             return
         if not is_complete and max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS:

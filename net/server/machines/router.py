@@ -156,7 +156,9 @@ class Router:
 
     def _take(self, size: int) -> list[_Waiting]:
         """Remove requests with about ``size`` bytes, and fail those that have expired on the way."""
-        batch, behind, now = [], [], self._clock.monotonic()
+        batch = []
+        behind = []
+        now = self._clock.monotonic()
         while self._queue and (size > 0 or self._queue[0][1] <= now):
             request, deadline, done, client = waiting = self._queue.popleft()
             if deadline <= now:

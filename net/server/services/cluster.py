@@ -181,7 +181,8 @@ class ClusterService:
         node = self._node
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        learner_index, leader_index = node.match_index(member_id), node.match_index(node.member_id)
+        learner_index = node.match_index(member_id)
+        leader_index = node.match_index(node.member_id)
         if (
             learner_index is not None
             and leader_index is not None

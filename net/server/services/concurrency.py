@@ -139,7 +139,8 @@ class LockQueue:
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))],
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
         )
-        finished, cancelled = trio.Event(), False
+        finished = trio.Event()
+        cancelled = False
 
         def on_finished(call: CallbackCall) -> None:
             finished.set()
@@ -227,7 +228,8 @@ class LockQueue:
 
 def _last_before(waiter: Waiter, machine: Machine) -> Steps[Record | None]:
     """Find the newest key of the queue that was created before the contender's, one page per step."""
-    store, revision = machine.store, machine.revision
+    store = machine.store
+    revision = machine.revision
     last: list[Record] = []
     store.pin(revision)
     try:
@@ -352,7 +354,8 @@ class ElectionService:
         """Respond with the current leader, once the connection has memory for its value."""
 
         def read(_: Machine) -> Steps[Reply]:
-            changes, revision = self._lock_queue.changes, found.header.revision
+            changes = self._lock_queue.changes
+            revision = found.header.revision
             data = changes.data_of(changes.record_at(found.kvs[0].key, revision))
             yield from ()
             return Reply(revision, [_LEADER_KV + encode_varint(len(data)), data])

@@ -174,7 +174,9 @@ class Dispatcher:
         serve(batch)
 
     def _callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
-        node, authenticator, responses = self._node, self._authenticator, self._responses
+        node = self._node
+        authenticator = self._authenticator
+        responses = self._responses
         path = rule.path
         wrap = self._recorder.wrap
         # The renewals of a keep-alive stream arrive in batches, and have no records.

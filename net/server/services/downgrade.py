@@ -38,7 +38,8 @@ class DowngradeService:
         """Validate, enable or cancel a downgrade. Cancelling succeeds also if none is in progress."""
         if request.action not in rpc.DowngradeRequest.DowngradeAction.values():
             raise _UNKNOWN_ACTION.with_traceback(None)
-        cancels, wanted = request.action == rpc.DowngradeRequest.CANCEL, minor_version(request.version)
+        cancels = request.action == rpc.DowngradeRequest.CANCEL
+        wanted = minor_version(request.version)
         if wanted is None and not cancels:
             raise _WRONG_FORMAT.with_traceback(None)
         await caller.read_index()
@@ -52,7 +53,8 @@ class DowngradeService:
         current = minor_version(self._node.machine.cluster_version)
         if current is None:
             raise _NO_VERSION.with_traceback(None)
-        major, minor = current[0], current[1] - 1
+        major = current[0]
+        minor = current[1] - 1
         if wanted != (major, minor):
             raise _INVALID_TARGET.with_traceback(None)
         if self._node.machine.downgrade:

@@ -35,7 +35,8 @@ class HealthService:
         self._notify()
 
     def _notify(self) -> None:
-        changed, self._changed = self._changed, trio.Event()
+        changed = self._changed
+        self._changed = trio.Event()
         changed.set()
 
     @unary(f"{_SERVICE}/Check", access=Access.ANYONE, on_learner=True)
@@ -59,7 +60,8 @@ class HealthService:
         known = not request.service
         last_sent: int | None = None
         while True:
-            changed, stopped = self._changed, self._stopped
+            changed = self._changed
+            stopped = self._stopped
             now = self._current_status() if known else healthpb.HealthCheckResponse.SERVICE_UNKNOWN
             if now != last_sent:
                 last_sent = now

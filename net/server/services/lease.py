@@ -97,7 +97,8 @@ class LeaseService:
         """List all lease IDs. Since etcd 3.5, the caller must be allowed to read all of their keys."""
 
         def read(machine: Machine) -> Steps[Reply]:
-            revision, auth = machine.revision, machine.auth
+            revision = machine.revision
+            auth = machine.auth
             is_strict = self._authenticator.behavior.strict_authorization
             must_check = auth.enabled and is_strict and not auth.is_root(caller.user.name)
             to_check = list(machine.lessor) if must_check else []
@@ -117,14 +118,16 @@ class LeaseService:
         """Query the leader and respond with the local header. Listing keys requires read access to all."""
 
         def add_keys(machine: Machine) -> Steps[Reply]:
-            revision, lease = machine.revision, machine.lessor.get(request.ID)
+            revision = machine.revision
+            lease = machine.lessor.get(request.ID)
             response = rpc.LeaseTimeToLiveResponse.FromString(body)
             if lease is None:  # it has ended since the leader responded
                 response = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             keys = list(lease.keys) if lease is not None and response.TTL >= 0 else []
             if machine.auth.enabled:
                 yield from require_keys(machine.auth, caller.user, keys, READ)
-            parts, in_order = [response.SerializeToString()], (yield from sorted_in_pages(keys))
+            parts = [response.SerializeToString()]
+            in_order = yield from sorted_in_pages(keys)
             while page := list(islice(in_order, PAGE_KEYS)):
                 parts.append(rpc.LeaseTimeToLiveResponse(keys=page).SerializeToString())
                 if len(page) == PAGE_KEYS:

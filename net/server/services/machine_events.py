@@ -71,7 +71,8 @@ class MachineEventService:
         return await caller.read(partial(_read_events, request))
 
     async def _wait(self, cursor: tuple[str, int]) -> None:
-        arrived, waiting = trio.Event(), self._waiting.setdefault(cursor, {})
+        arrived = trio.Event()
+        waiting = self._waiting.setdefault(cursor, {})
         waiting[arrived] = None
         try:
             await arrived.wait()

@@ -66,7 +66,8 @@ def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.E
         row_count=sum(len(groups[name]) for name in names),
         time_shift=stored_time(groups).shift,
     )
-    message, size = rpc.ExportResponse(), 0
+    message = rpc.ExportResponse()
+    size = 0
     for name in names:
         suffix = name.removeprefix(machine)
         for key, value in groups[name].items():
@@ -74,6 +75,7 @@ def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.E
             size += len(key) + len(value)
             if len(message.rows) == _MESSAGE_ROWS or size >= _MESSAGE_BYTES:
                 yield message
-                message, size = rpc.ExportResponse(), 0
+                message = rpc.ExportResponse()
+                size = 0
     if message.rows:
         yield message

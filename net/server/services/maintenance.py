@@ -151,7 +151,8 @@ class MaintenanceService:
             self._on_defragment(False)
 
     async def _defragment(self, *, is_automatic: bool) -> RpcError | None:
-        clock, probe = self._world.clock, self._world.probe
+        clock = self._world.clock
+        probe = self._world.probe
         started = clock.monotonic()
         size, size_in_use = self._parts.database_size()
         probe.log("info", "starting defragment", db_size_bytes=size, automatic=is_automatic)
@@ -170,7 +171,8 @@ class MaintenanceService:
             )
         finally:
             probe.gauge("etcd_disk_defrag_inflight", 0.0)
-        took, size = clock.monotonic() - started, self._parts.database_size()[0]
+        took = clock.monotonic() - started
+        size = self._parts.database_size()[0]
         self._schedule.record(took, has_failed=False)
         probe.observe("etcd_disk_backend_defrag_duration_seconds", took)
         probe.log("info", "finished defragment", db_size_bytes=size, took=f"{took:.3f}s")
@@ -179,14 +181,16 @@ class MaintenanceService:
     @unary(_SERVICE + "HashKV", access=Access.ADMIN_PLAIN_ERRORS)
     async def hash_kv(self, request: rpc.HashKVRequest, caller: Caller) -> Reply:
         """Hash the key history up to a revision. The result equals etcd's."""
-        clock, started = self._world.clock, self._world.clock.monotonic()
+        clock = self._world.clock
+        started = self._world.clock.monotonic()
         reply = await caller.read(partial(self._hash_history, request.revision))
         self._world.probe.observe("etcd_mvcc_hash_rev_duration_seconds", clock.monotonic() - started)
         return reply
 
     def _hash_history(self, revision: int, machine: Machine) -> Steps[Reply]:
         store = machine.store
-        newest, compacted = store.revision, store.compacted
+        newest = store.revision
+        compacted = store.compacted
         if revision > 0 and not (revision == compacted and self._behavior.hash_at_compaction):
             error = check_compaction(revision, compacted, newest)
             if error is not None:
@@ -200,7 +204,9 @@ class MaintenanceService:
     @unary(_SERVICE + "MoveLeader", access=Access.ADMIN_PLAIN_ERRORS, may_block=True)
     async def move_leader(self, request: rpc.MoveLeaderRequest, caller: Caller) -> Reply:
         """Transfer leadership to a voter. Leader only; a transfer to itself succeeds immediately."""
-        node, clock, target = self._node, self._world.clock, request.targetID
+        node = self._node
+        clock = self._world.clock
+        target = request.targetID
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
         found = node.machine.members.get(target)

@@ -67,7 +67,8 @@ class RangeStreamService:
             await wait_for(self._node.read_index)
         end = end_to_check(request.key, request.range_end)
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))
-        account, size = account_of(caller.call), _SLICES * PAGE_BYTES
+        account = account_of(caller.call)
+        size = _SLICES * PAGE_BYTES
         # Clients also use this method for small ranges, which must not wait for other connections.
         # A failed attempt wastes a slice, so a connection makes one at a time, and none while it waits.
         if not (account.has_room(size) or account.is_waiting or account in self._attempting):

@@ -77,7 +77,8 @@ class ReflectionService:
             await call.send(response.SerializeToString())
 
     def _respond(self, request: Request) -> Response:
-        response, known = Response(), _descriptors()
+        response = Response()
+        known = _descriptors()
         match request.WhichOneof("message_request"):
             case "list_services":
                 for name in known.services:

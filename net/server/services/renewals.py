@@ -68,7 +68,8 @@ class _Progress(msgspec.Struct):
 
     def record_error(self, position: int, error: RpcError) -> None:
         if position < self.failed_at:
-            self.failed_at, self.error = position, error
+            self.failed_at = position
+            self.error = error
 
 
 #: Some requests of a batch, by their ascending positions.
@@ -120,7 +121,8 @@ class Renewals:
             self._enqueue(progress, range(count))
 
     def _start_authorizing(self, progress: _Progress, user: Identity) -> None:
-        batch, lessor = progress.batch, self._node.machine.lessor
+        batch = progress.batch
+        lessor = self._node.machine.lessor
         small: list[int] = []
         large: list[int] = []
         for position, lease in enumerate(map(lessor.get, progress.ids)):
@@ -142,7 +144,8 @@ class Renewals:
         for number, position in enumerate(positions):
             if progress.batch.responded:
                 return
-            machine, lease_id = self._node.machine, progress.ids[position]
+            machine = self._node.machine
+            lease_id = progress.ids[position]
             try:
                 identity = self._authenticator.renew(user, progress.batch)
                 yield from require_leases(machine.auth, identity, (lease_id,), machine.lessor)
@@ -155,7 +158,8 @@ class Renewals:
             work += 1 + (0 if lease is None else len(lease.keys))
             if work >= PAGE_KEYS:
                 self._enqueue(progress, permitted)
-                permitted, work = [], 0
+                permitted = []
+                work = 0
                 yield
         if permitted:
             self._enqueue(progress, permitted)
@@ -266,9 +270,11 @@ class Renewals:
         progress.unsettled -= count
         if progress.unsettled or progress.batch.responded:
             return
-        header, response = self._responses.header(self._node.machine.revision), self._response
+        header = self._responses.header(self._node.machine.revision)
+        response = self._response
         responses = []
         for position in range(progress.failed_at):
-            response.ID, response.TTL = progress.ids[position], progress.ttls[position]
+            response.ID = progress.ids[position]
+            response.TTL = progress.ttls[position]
             responses.append(header + response.SerializeToString())
         progress.batch.complete(responses, progress.error)

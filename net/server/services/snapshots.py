@@ -57,7 +57,8 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
     cluster_version: str
 
     def __init__(self, parts: MemberParts) -> None:
-        node, committer = parts.node, parts.committer
+        node = parts.node
+        committer = parts.committer
         self._view = view = committer.view()[1]
         row = view.get(META_BUCKET, META_KEY)
         assert row is not None, "the backend has no commit"
@@ -72,7 +73,8 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         )
         state = StoredState(view, meta, keys)
         self.buckets = state.buckets
-        self.revision, self.cluster_version = meta.revision, state.cluster_version
+        self.revision = meta.revision
+        self.cluster_version = state.cluster_version
 
     def __exit__(self, *_: object) -> None:
         self._view.close()

@@ -100,7 +100,8 @@ class MachineService:
         is_suspect = message.is_retry and bool(self._node.leader_id or not message.serializable)
         is_for_leader = is_suspect or not self._is_query(message)
         if message.idempotency_key or message.HasField("held"):
-            request, is_for_leader = replace(request, options=_options(message)), True
+            request = replace(request, options=_options(message))
+            is_for_leader = True
         elif message.serializable:
             request = replace(request, options=Options(serializable=True))
         if is_for_leader:
@@ -265,12 +266,11 @@ class MachineService:
         return rpc.ListMachinesResponse(machines=machines)
 
     def _describe(self, name: str, active: Schema | None, user: Identity) -> rpc.MachineInfo:
-        info, definition = (
-            rpc.MachineInfo(name=name, active_version=active.version if active else 0),
-            self._definitions.get(name),
-        )
+        info = rpc.MachineInfo(name=name, active_version=active.version if active else 0)
+        definition = self._definitions.get(name)
         if definition is not None:
-            info.version, info.description = definition.schema.version, definition.description
+            info.version = definition.schema.version
+            info.description = definition.description
             info.is_active = definition.schema == active
             if not info.is_active:
                 info.problem = self._leader.rollout.problem(

@@ -584,7 +584,8 @@ class _Stream:
         self, watcher: Watcher, events: list[Event], store: Store, revision: int
     ) -> Steps[list[bytes]]:
         """Like ``_responses``, but in steps and with only one copy of the events in memory."""
-        head, pace = self._writer.header(revision) + watcher.id_field, Pace()
+        head = self._writer.header(revision) + watcher.id_field
+        pace = Pace()
         fragments: list[bytes] = []
         response = BytesIO()
         response.write(head)

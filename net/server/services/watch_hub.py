@@ -134,7 +134,8 @@ class WatchHub:
             if watcher.is_waiting_since(self._checked_revision):
                 self.remove_watcher(watcher)
                 watcher.fall_behind(0)
-        self._queued_bytes, self._checked_revision = 0, revision
+        self._queued_bytes = 0
+        self._checked_revision = revision
 
     def _defer_to_store(self, keys: Sequence[bytes], revision: int) -> None:
         """Make the watchers of any of the sorted ``keys`` read the store from ``revision`` on."""

@@ -215,7 +215,8 @@ class Watcher:
         """Drop the queue and read the store from ``revision``."""
         self.next_revision = revision
         self._pending = []
-        self._pending_bytes, self._unsized = 0, False
+        self._pending_bytes = 0
+        self._unsized = False
         self.lagging = True
 
     def read(self, store: Store, limit: int, most: int) -> Steps[tuple[list[Event], int]]:
@@ -251,7 +252,10 @@ class Watcher:
         if not pending:
             return [], store.revision
         if self._pending_bytes <= limit and not self._unsized:
-            batch, self._pending, self._pending_bytes, self.needed = pending, [], 0, 0
+            batch = pending
+            self._pending = []
+            self._pending_bytes = 0
+            self.needed = 0
         else:
             size = finish(self._cut(pending, store, limit, _MEASURED_BYTES))
             if not size:
@@ -259,8 +263,10 @@ class Watcher:
                     self.fall_behind(0)
                 self.next_revision = pending[0].record.mod_revision
                 return [], store.revision
-            batch, self._pending = pending[:size], pending[size:]
-            self._pending_bytes, self._unsized = 0, False
+            batch = pending[:size]
+            self._pending = pending[size:]
+            self._pending_bytes = 0
+            self._unsized = False
             for event in self._pending:
                 self._count(event, queued_size(event))
         revision = batch[-1].record.mod_revision
@@ -311,7 +317,8 @@ class EventEncoder:
 
     def _add(self, key: tuple[int, int, bool], event: Event, store: Store) -> bytes:
         if self._bytes > _CACHED_BYTES:
-            self._fields, self._bytes = {}, 0
+            self._fields = {}
+            self._bytes = 0
         prev_kv = key[2]
         if prev_kv:
             event = Event(event.record, _previous_of(event, store))

@@ -74,7 +74,8 @@ class AuthHandler:
         return Response(status, self._headers, go_json(value) + b"\n")
 
     async def _enable(self, request: Request, _: str) -> Response:
-        tree, on = self._access.tree, self._access.auth_enabled
+        tree = self._access.tree
+        on = self._access.auth_enabled
         if request.method == "GET":
             return self._json_response({"enabled": on})
         if (request.method == "PUT") == on:
@@ -96,12 +97,14 @@ class AuthHandler:
     # ---- users
 
     async def _user(self, request: Request, name: str) -> Response:
-        tree, path = self._access.tree, f"{rules.USERS}/{name}"
+        tree = self._access.tree
+        path = f"{rules.USERS}/{name}"
         if not name:
             return self._json_response(
                 {"users": [self._user_json(one) for one in rules.all_users(tree)] or None}
             )
-        before, user = self._index_of(path), rules.find_user(tree, name)
+        before = self._index_of(path)
+        user = rules.find_user(tree, name)
         if request.method == "GET":
             if user is None:
                 raise PermissionDenied(404, f"User {name} does not exist.")
@@ -153,12 +156,14 @@ class AuthHandler:
     # ---- roles
 
     async def _role(self, request: Request, name: str) -> Response:
-        tree, path = self._access.tree, f"{rules.ROLES}/{name}"
+        tree = self._access.tree
+        path = f"{rules.ROLES}/{name}"
         if not name:
             return self._json_response(
                 {"roles": [rules.find_role(tree, one) for one in rules.all_roles(tree)]}
             )
-        before, role = self._index_of(path), rules.find_role(tree, name)
+        before = self._index_of(path)
+        role = rules.find_role(tree, name)
         if request.method == "GET":
             if role is None:
                 raise PermissionDenied(404, f"Role {name} does not exist.")

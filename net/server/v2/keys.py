@@ -90,7 +90,8 @@ class KeysHandler:
         self._compute_lock = trio.Lock()  # one large job at a time; a listing copies all nodes
         self._reads: dict[str, Read] = {}  # parsed inline GETs by request target
         self._files: dict[str, tuple[Node, bytes]] = {}  # cached response bodies by path
-        self._lines_for, self._last_lines = (-1, 0, 0), b""
+        self._lines_for = (-1, 0, 0)
+        self._last_lines = b""
         self.watchers = Watchers(lambda: node.machine.v2)
         self.received: defaultdict[str, int] = defaultdict(int)  # valid requests, by method
 
@@ -187,10 +188,8 @@ class KeysHandler:
             read.path, is_allowed, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
         )
         headers = self._headers(self._node.machine.v2.index, True)
-        produce, leave = (
-            partial(_send_events, watcher, read.stream),
-            partial(self.watchers.unregister, watcher),
-        )
+        produce = partial(_send_events, watcher, read.stream)
+        leave = partial(self.watchers.unregister, watcher)
         return StreamedResponse(200, headers, produce, leave)
 
     # ---- inline

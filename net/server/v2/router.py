@@ -130,7 +130,8 @@ _WRITES: Final = {
 
 def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
     """Yield one member's current samples. ``received`` counts requests by method."""
-    counters, name = store.counters, "etcd_debugging_store_"
+    counters = store.counters
+    name = "etcd_debugging_store_"
     recursive = counters["recursive"]
     for action, reads in (("get", counters["getsSuccess"] - recursive), ("getRecursive", recursive)):
         yield Sample(f"{name}reads_total", float(reads), (("action", action),))

@@ -62,7 +62,8 @@ class StatsHandler:
         return Response(200, [JSON], go_json(handler()))
 
     def _self(self) -> dict[str, Any]:
-        node, now = self._node, self._clock.wall()
+        node = self._node
+        now = self._clock.wall()
         return {
             "name": self._name,
             "id": f"{node.member_id:x}",

@@ -65,7 +65,9 @@ class Watcher:
     def deliver(self) -> None:
         """Deliver the queued events."""
         if self.callback is not None:
-            callback, self.callback, self.ended = self.callback, None, True
+            callback = self.callback
+            self.callback = None
+            self.ended = True
             callback(self.take() if self.bodies else b"")
         self._wakeup.set()
 
@@ -76,7 +78,8 @@ class Watcher:
 
     def matches(self, event: Event) -> bool:
         """Return whether the event matches this watcher."""
-        key, path = event.node.key, self.path
+        key = event.node.key
+        path = self.path
         if event.silent or event.node.modified < self.since:
             return False
         if key == path:
@@ -151,7 +154,8 @@ class Watchers:
         """Return the watchers of the key and its ancestors, and of its descendants if a directory was
         removed.
         """
-        key, by_path = event.node.key, self._by_path
+        key = event.node.key
+        by_path = self._by_path
         found = list(by_path.get("/", ()))
         at = key.find("/", 1)
         while at > 0:

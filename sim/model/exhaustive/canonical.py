@@ -58,7 +58,8 @@ class Canonicalizer:
                 renaming = self._three[(one < two) + 2 * (two < three) + 4 * (one < three)]
                 return renaming, self._renamed(renaming, budget, history, cells)
         ranked = sorted([families[cells[position]] << 3 | position for position in self._free])
-        previous, tie = -1, False
+        previous = -1
+        tie = False
         for rank in ranked:
             tie = tie or rank >> 3 == previous
             previous = rank >> 3

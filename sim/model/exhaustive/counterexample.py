@@ -38,8 +38,11 @@ def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
     known, state = 0, search.initial_state()  # all nodes are initially symmetric, so any naming works
     moves = []
     for step_index, label in enumerate(finding.labels):
-        kind, how, twice = Kind(label & 15), IoMode(label >> 4 & 7), bool(label & 1 << 7)
-        position, argument = label >> 8 & 255, label >> 16
+        kind = Kind(label & 15)
+        how = IoMode(label >> 4 & 7)
+        twice = bool(label & 1 << 7)
+        position = label >> 8 & 255
+        argument = label >> 16
         back = interner.inverse[known]
         node = interner.renamings[back][position + 1]
         message = None
@@ -143,7 +146,8 @@ def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Repl
         try:
             cluster.move(move)
         except RuleViolation as violation:
-            rule, text = violation.rule, violation.text
+            rule = violation.rule
+            text = violation.text
             cluster.chunks.append(cluster.encoder.encode(Note(0, cluster.now_ns, "other", f"{rule}: {text}")))
         digests.append(cluster.chunks[-1])
         if rule:

@@ -261,7 +261,8 @@ class Interner:
                     description = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
                     return "log matching", description
         for peer, match_index in what.matches:
-            leader, member = self.node(nodes[moved]).state, self.node(nodes[peer - 1]).state
+            leader = self.node(nodes[moved]).state
+            member = self.node(nodes[peer - 1]).state
             if not match_index_valid(leader, member, match_index):
                 return (
                     "match index",
@@ -293,7 +294,8 @@ class Interner:
         return found
 
     def _compute_normal(self, number: int, node: int) -> int:
-        message, local = self.messages[number], self.node(node)
+        message = self.messages[number]
+        local = self.node(node)
         if local.pending:
             return number
         if isinstance(message, VoteRequest) and message.term and _is_spent(message, local):
@@ -343,7 +345,8 @@ class Interner:
         return None if found is None else found[1:]
 
     def _compute_fixed_responses(self, number: int, node: int, crashes: bool) -> tuple[int, ...] | None:
-        message, local = self.messages[number], self.node(node)
+        message = self.messages[number]
+        local = self.node(node)
         hard = local.hard
         if local.pending or not isinstance(message, AppendRequest | HeartbeatRequest):
             return None
@@ -377,7 +380,8 @@ def _image(free: Renaming, size: int) -> tuple[int, ...]:
 
 def _holds(local: NodeModel, request: AppendRequest) -> bool:
     """Return whether the log already has the request's entries, which this term's leader cannot truncate."""
-    log, prev = local.disk, request.prev_log_index
+    log = local.disk
+    prev = request.prev_log_index
     return (
         request.term == local.hard.current_term
         and log.last_index >= prev + len(request.entries)

@@ -266,7 +266,9 @@ def apply_events(
 
 def _fork(run: _Run) -> _Run:
     other = _Run(run.before, run.strict, run.steps)
-    other.local, other.sent, other.reads = run.local, list(run.sent), list(run.reads)
+    other.local = run.local
+    other.sent = list(run.sent)
+    other.reads = list(run.reads)
     return other
 
 
@@ -366,7 +368,8 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
     configuration = configuration_of(state.config.voters)
     for entry in state.log.entries(1, meta.index):
         if entry.kind:
-            before, configuration = configuration, after_change(configuration, entry)
+            before = configuration
+            configuration = after_change(configuration, entry)
             if not quorums_intersect(before, configuration):
                 description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                 raise RuleViolation("joint safety", description)

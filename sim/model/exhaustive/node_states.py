@@ -36,7 +36,8 @@ _IO_MODE_COSTS = {
     IoMode.SLOW: budget_unit("slow_writes"),
     IoMode.STALL: budget_unit("stalls"),
 }
-_CRASHES, _DUPLICATES = budget_unit("crashes"), budget_unit("duplicates")
+_CRASHES = budget_unit("crashes")
+_DUPLICATES = budget_unit("duplicates")
 _KIND_COSTS = {
     Kind.CAMPAIGN: 0,
     Kind.PROPOSE: budget_unit("entries"),
@@ -159,7 +160,8 @@ class NodeStates:
 
     def _deliveries(self, cell: int, budget: int) -> Iterator[Step]:
         interner = self.interner
-        node, inbox = self.nodes[cell], self._inboxes[cell]
+        node = self.nodes[cell]
+        inbox = self._inboxes[cell]
         lasting = interner.scope.lasting
         for position, message in enumerate(inbox):
             if position and message == inbox[position - 1]:
@@ -179,7 +181,8 @@ class NodeStates:
     def _events(self, cell: int, budget: int) -> Iterator[Step]:
         """Yield the transitions other than deliveries."""
         interner = self.interner
-        node, inbox = self.nodes[cell], self._inboxes[cell]
+        node = self.nodes[cell]
+        inbox = self._inboxes[cell]
         position = interner.position(node)
         for kind in interner.possible(node):
             cost = _KIND_COSTS[kind]

@@ -105,7 +105,9 @@ def update_history(history: History, observation: Observation) -> History:
     Raises:
         RuleViolation: The observation contradicts the history.
     """
-    elected, committed, commit_terms = history.elected, history.committed, history.commit_terms
+    elected = history.elected
+    committed = history.committed
+    commit_terms = history.commit_terms
     if observation.elected:
         if any(term == observation.term and node_id != observation.node_id for term, node_id in elected):
             raise RuleViolation("election safety", f"term {observation.term} has a second leader")
@@ -120,7 +122,8 @@ def update_history(history: History, observation: Observation) -> History:
         elected = tuple(sorted({**dict(elected), observation.term: observation.node_id}.items()))
     for entry in observation.commits:
         if entry.index > len(committed):
-            committed, commit_terms = (*committed, entry), (*commit_terms, observation.term)
+            committed = (*committed, entry)
+            commit_terms = (*commit_terms, observation.term)
         elif committed[entry.index - 1] != entry:
             raise RuleViolation(
                 "state machine safety", f"{entry} is committed where {committed[entry.index - 1]} was before"

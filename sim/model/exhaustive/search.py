@@ -69,7 +69,8 @@ class _ViolationFound(Exception):
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(rule)
-        self.rule, self.text = rule, text
+        self.rule = rule
+        self.text = text
 
 
 class Search:
@@ -129,9 +130,11 @@ class Search:
         return self.canonical(full_budget(self.scope), self.interner.history_number(History()), cells)[1]
 
     def _levels(self) -> Finding:
-        index, width = 0, self._width
+        index = 0
+        width = self._width
         while self._next:
-            level, self._next = self._next, array("Q")
+            level = self._next
+            self._next = array("Q")
             for start in range(0, len(level), width):
                 if index % _PERIOD == 0:
                     self._check_limits((len(level) - start) // width)
@@ -221,7 +224,8 @@ class Search:
     # --- limits and results ----------------------------------------------------------------------------
 
     def _check_limits(self, left: int) -> None:
-        used, memory = time.process_time() - self._begun, _memory_mb()
+        used = time.process_time() - self._begun
+        memory = _memory_mb()
         memory_mb, cpu_seconds, max_states = self.limits
         if self.progress is not None:
             waiting = left + len(self._next) // self._width

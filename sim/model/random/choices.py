@@ -208,7 +208,8 @@ class RandomChoices:
         PCT (Burckhardt et al. 2010) assigns thread priorities and changes them at a few points. Nodes share
         no scheduler, so a lower priority is modeled as slower message delivery.
         """
-        rng, settings = self._rng, self.settings
+        rng = self._rng
+        settings = self.settings
         steps = [settings.latency_us * factor for factor in (0, 1, 3, 10, 30, 100)]
         acts = [
             Action(ActionKind.PRIORITY, 1, node, rng.choice(steps)) for node in range(1, settings.nodes + 1)
@@ -220,7 +221,8 @@ class RandomChoices:
 
     def _change(self, at: int, leader: int) -> Action:
         """Return a configuration change or the first action of a multi-step membership scenario."""
-        rng, settings = self._rng, self.settings
+        rng = self._rng
+        settings = self.settings
         where = leader or self._node(leader)
         draw = rng.random()
         spares = range(settings.voters + 1, settings.nodes + 1)
@@ -242,7 +244,8 @@ class RandomChoices:
 
     def _grow_during_stall(self, at: int, where: int) -> Action:
         """Stall one state machine while voters are added one by one, then trigger an election."""
-        rng, settings = self._rng, self.settings
+        rng = self._rng
+        settings = self.settings
         behind = rng.randint(1, settings.voters)
         acts = [Action(ActionKind.STALL, at, behind, 2_000 * rng.choice((100, 300, 1000)))]
         for node in rng.sample(range(1, settings.nodes + 1), settings.nodes):
@@ -256,7 +259,8 @@ class RandomChoices:
 
     def _rejoin_wiped(self, at: int, where: int, node: int) -> Action:
         """Add a learner, remove it, wipe its disk, add it again and try to promote it."""
-        rng, step = self._rng, self.settings.latency_us
+        rng = self._rng
+        step = self.settings.latency_us
         learn = ChangeKind.ADD_LEARNER
         kinds = (learn, ChangeKind.REMOVE, None, learn, ChangeKind.ADD_VOTER)
         acts = []

@@ -213,7 +213,8 @@ def _print_result(found: Exploration, shrunk: SearchResult | None, output: Outpu
     assert found.failure is not None
     click.echo(f"invalid: seed {shrunk.seed} violates {shrunk.rule}")
     click.echo(f"  {shrunk.text}")
-    before, after = len(found.failure.schedule.actions), len(shrunk.schedule.actions)
+    before = len(found.failure.schedule.actions)
+    after = len(shrunk.schedule.actions)
     click.echo(f"shrunk from {before} actions to {after}:")
     for action in shrunk.schedule.actions:
         click.echo(f"  {describe(action)}")

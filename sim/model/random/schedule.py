@@ -152,7 +152,9 @@ def describe_action(action: Action) -> str:
     """Return a one-line description of an action."""
     act = ActionKind(action.act)
     too = f" and n{action.extra}" if act == ActionKind.HURRY and action.extra else ""
-    node, amount, extra = action.node, action.amount, action.extra
+    node = action.node
+    amount = action.amount
+    extra = action.extra
     ms = f"{amount / 1000:g} ms"
     link = f"the next message from n{node // 16} to n{node % 16}"
     sides = {0: "both ways", 1: "its messages are lost", 2: "messages to it are lost"}.get(extra, "")

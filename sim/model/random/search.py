@@ -72,7 +72,8 @@ def run_world(world: World, end: Callable[[World], None] = check_progress) -> Se
         world.run()
         end(world)
     except RuleViolation as violation:
-        rule, text = violation.rule, violation.text
+        rule = violation.rule
+        text = violation.text
     schedule = Schedule(world.settings, tuple(world.choices.taken))
     digest = f"{world.digest:016x}"
     return SearchResult(world.settings.seed, not rule, rule, text, digest, world.now, world.steps, schedule)

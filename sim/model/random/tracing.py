@@ -82,7 +82,8 @@ class ScheduleRecorder:
         self._updated_us = now_us
 
     def _conditions(self, time_us: int) -> Conditions:
-        nodes, cut_until = self._world.nodes, self._world.links.cut_until
+        nodes = self._world.nodes
+        cut_until = self._world.links.cut_until
         ids = range(1, len(nodes))
         down = {each for each in ids if nodes[each].incarnation and nodes[each].state is None}
         down.update(self._encoder.conditions.down)  # a node is down until its start is recorded

@@ -171,7 +171,9 @@ class World:
 
     def run_until(self, end: int) -> None:
         """Process all events that are due before ``end``."""
-        heap, nodes, next_sequence = self._heap, self.nodes, self._next_sequence
+        heap = self._heap
+        nodes = self.nodes
+        next_sequence = self._next_sequence
         heappush(heap, (end, -1, _END, 0, None))
         while True:
             now, _, kind, node_id, payload = heappop(heap)
@@ -362,11 +364,16 @@ class World:
     # --- the network -----------------------------------------------------------------------------------
 
     def _send(self, node_id: int, messages: Sequence[Message]) -> None:
-        now, links, choices = self.now, self.links, self.choices
+        now = self.now
+        links = self.links
+        choices = self.choices
         arrival = now + self.settings.latency_us
-        cut_until, slower = links.cut_until, links.extra_delay
-        faults, begun = self.faults, links.begun(now)
-        heap, next_sequence = self._heap, self._next_sequence
+        cut_until = links.cut_until
+        slower = links.extra_delay
+        faults = self.faults
+        begun = links.begun(now)
+        heap = self._heap
+        next_sequence = self._next_sequence
         for message in messages:
             to = message.to
             if type(message) in _SPECIAL:
@@ -446,7 +453,8 @@ class World:
         elif node.state is None or node.paused_until > self.now:
             return
         elif act == ActionKind.PROPOSE:
-            first, count = self._proposals + 1, max(1, action.amount)
+            first = self._proposals + 1
+            count = max(1, action.amount)
             self._proposals += count
             self.step(node, Propose(tuple([b"%d" % number for number in range(first, first + count)])))
         elif act == ActionKind.CHANGE:
@@ -554,7 +562,9 @@ class World:
 
 def _is_durable(node: Node, reply: AppendReply) -> bool:
     """Return whether the disk has the acknowledged entries, not merely a log of that length."""
-    disk, state, index = node.disk, node.state, reply.match_index
+    disk = node.disk
+    state = node.state
+    index = reply.match_index
     if state is None or state.current_term != reply.term or index < state.log.base_index:
         return disk.last_index >= index  # the in-memory log has changed since the acknowledgment
     return index <= disk.base_index or disk.term_at(index) == state.log.term_at(index)
@@ -601,7 +611,8 @@ class Links:
     def cut(self, action: Action, now: int, end: int) -> None:
         """Apply a PARTITION action. Node IDs are less than ``end``."""
         until = now + action.amount
-        mask, direction = action.node, action.extra
+        mask = action.node
+        direction = action.extra
         for one in range(1, end):
             if not mask >> one & 1:
                 continue

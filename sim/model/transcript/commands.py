@@ -437,7 +437,8 @@ class Transcript:
             peer.held = peer.held or []
             self._note_hold(args)
             return
-        held, peer.held = peer.held or [], None
+        held = peer.held or []
+        peer.held = None
         self._note_hold(args)
         for effects, term in held:
             self.env.write(node_id, effects, term)
@@ -449,7 +450,8 @@ class Transcript:
             return
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
-        held, peer.held_applied = peer.held_applied, 0 if args[0] == "hold" else None
+        held = peer.held_applied
+        peer.held_applied = 0 if args[0] == "hold" else None
         self._note_hold(args)
         if held:
             self.env.step(node_id, Applied(held, self.env.rejected_changes))
@@ -457,7 +459,8 @@ class Transcript:
     def _do_install(self, args: list[str]) -> None:
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
-        held, peer.held_install = peer.held_install, 0 if args[0] == "hold" else None
+        held = peer.held_install
+        peer.held_install = 0 if args[0] == "hold" else None
         self._note_hold(args)
         if held:
             self.env.installed(node_id)

@@ -70,7 +70,8 @@ class Peer:
     def crash(self) -> None:
         """Discard everything but the disk."""
         self.state = self.held = self.held_applied = self.held_install = None
-        self.paused, self.unacknowledged = False, []
+        self.paused = False
+        self.unacknowledged = []
 
     @classmethod
     def of(cls, state: RaftState) -> Peer:
@@ -79,7 +80,9 @@ class Peer:
         log = state.log
         hard_state = HardState(state.current_term, state.voted_for, state.commit_index)
         disk = peer.disk = Disk(hard_state, log.entries(log.base_index + 1, log.last_index))
-        disk.base_index, disk.base_term, disk.snapshot = log.base_index, log.base_term, state.snapshot
+        disk.base_index = log.base_index
+        disk.base_term = log.base_term
+        disk.snapshot = state.snapshot
         peer.state = state
         return peer
 
@@ -231,7 +234,8 @@ class InteractionEnv:
 
     def step(self, node_id: int, event: Event) -> None:
         """Apply an event to a node and execute the effects."""
-        peer, state = self.peers[node_id], self.running(node_id)
+        peer = self.peers[node_id]
+        state = self.running(node_id)
         if peer.paused:
             raise BadCommand(f"{self.name(node_id)} is paused: resume it first")
         if isinstance(event, Receive):
@@ -276,7 +280,8 @@ class InteractionEnv:
 
     def installed(self, node_id: int) -> None:
         """Complete a snapshot installation, which replaces the log on disk."""
-        peer, state = self.peers[node_id], self.running(node_id)
+        peer = self.peers[node_id]
+        state = self.running(node_id)
         assert state.installing is not None
         peer.disk.persist(install=state.installing.meta)
         self.step(node_id, SnapshotInstalled(state.installing.meta.index))
@@ -293,7 +298,8 @@ class InteractionEnv:
             self.step(node_id, Applied(state.released_index, self.rejected_changes))
 
     def _record(self, peer: Peer, event: Event, effects: Effects) -> None:
-        state, node_id = peer.state, peer.config.node_id
+        state = peer.state
+        node_id = peer.config.node_id
         assert state is not None
         peer.sequence += 1
         self.records.append(

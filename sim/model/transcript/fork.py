@@ -36,7 +36,8 @@ def fork(trace: Trace, at: int, without: Without = no_such_rule) -> Transcript:
     if not 0 <= at < len(trace.records):
         raise BadCommand(f"the trace has {len(trace.records)} records; there is no record {at}")
     replay = _Replay(trace)
-    env, past = replay.env, trace.records[: at + 1]
+    env = replay.env
+    past = trace.records[: at + 1]
     transcript = Transcript(env, without, bounded_drift=True)
     with ExitStack() as rules:
         for record in past:
@@ -76,7 +77,8 @@ class _Replay:
             self._update_disks()
 
     def _step(self, record: Step) -> None:
-        peer, event = self.env.peers.get(record.node), record.event
+        peer = self.env.peers.get(record.node)
+        event = record.event
         if peer is None or peer.state is None:
             raise BadCommand(
                 f"this trace does not include the start of {self.env.name(record.node)}, which a replay "
@@ -112,8 +114,10 @@ class _Replay:
 
     def finish(self, future: tuple[Record, ...]) -> None:
         """Put the conditions and the messages in place, and complete the work that is not held."""
-        env, conditions = self.env, self._conditions
-        env.cut, env.rejected_changes = set(conditions.cut), conditions.rejected_changes
+        env = self.env
+        conditions = self._conditions
+        env.cut = set(conditions.cut)
+        env.rejected_changes = conditions.rejected_changes
         for node, peer in env.peers.items():
             state = env.running(node)
             peer.paused = node in conditions.paused

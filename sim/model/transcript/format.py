@@ -102,6 +102,7 @@ def message_text(message: Message) -> str:
         elif name == "conf_changes":
             value = ",".join(change_text(decode_conf_change(each)) for each in value)
         elif name == "meta":
-            name, value = "snapshot", f"{value.index}/{value.term} {configuration_text(value)}"
+            name = "snapshot"
+            value = f"{value.index}/{value.term} {configuration_text(value)}"
         shown.append(name if value is True else f"{name}={value}")
     return f"{message.sender}->{message.to} {type(message).__name__} {' '.join(shown)}"

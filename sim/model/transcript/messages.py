@@ -99,7 +99,9 @@ class MessageTracker:
         return number
 
     def _step(self, record: Step, conditions: Conditions) -> int:
-        node, event, effects = record.node, record.event, record.effects
+        node = record.node
+        event = record.event
+        effects = record.effects
         number = self._take(event.message) if isinstance(event, Receive) else -1
         if number >= 0:
             self.sent[number].arrived = self._position

@@ -34,7 +34,8 @@ class AuthAdmin:
     """Changes one user and a few roles, and keeps a model of their permissions."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
         name = feature.name()
         self.keys = KvModel(feature, name)
         self.user = name.replace("/", "-")
@@ -75,7 +76,8 @@ class AuthAdmin:
     async def call(self, method: str, expected_error: RpcError | None = None, **fields: Any) -> Any:
         """Call the Auth service. The call must succeed, or fail with ``expected_error`` if that is given."""
         path = f"/etcdserverpb.Auth/{method}"
-        request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
+        request = METHODS[path].request(**fields)
+        read = METHODS[path].response.FromString
         call = partial(self.feature.client.call, path, request, read)
         if expected_error is None:
             return await self.feature.expect_ok(method, call)
@@ -112,10 +114,12 @@ class AuthAdmin:
         await self.grant_role()
         await self.grant()
         await self.grant_related()
-        client, call = self.feature.client, self.feature.expect_ok
+        client = self.feature.client
+        call = self.feature.expect_ok
         self.lease = (await call("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
         for letter in _KEYS[::2]:
-            key, lease = self.keys.key(letter), self.lease if letter in _ON_LEASE else 0
+            key = self.keys.key(letter)
+            lease = self.lease if letter in _ON_LEASE else 0
             done = await call("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
             self.keys.put(key, b"0", lease, done.header.revision)
 

@@ -9,7 +9,9 @@ import msgspec
 
 __all__ = ["KINDS", "READ", "READWRITE", "ROOT", "WRITE", "Grants", "Need", "covered"]
 
-READ, WRITE, READWRITE = 0, 1, 2
+READ = 0
+WRITE = 1
+READWRITE = 2
 KINDS: Final = (READ, WRITE, READWRITE)
 #: The role that has all permissions.
 ROOT: Final = "root"

@@ -92,8 +92,11 @@ class _User:
     """Makes calls as the user. Any of them may be denied."""
 
     def __init__(self, admin: AuthAdmin, client: RpcClient, serials: Iterator[int]) -> None:
-        self.admin, self.client = admin, client
-        self.feature, self.rng, self.keys = admin.feature, admin.rng, admin.keys
+        self.admin = admin
+        self.client = client
+        self.feature = admin.feature
+        self.rng = admin.rng
+        self.keys = admin.keys
         self.serials = serials
 
     async def try_all(self) -> None:
@@ -152,7 +155,9 @@ class _User:
 
     def _put(self) -> _Attempt:
         """Return a put. Attaching a key to a lease requires write access to all keys of that lease."""
-        key, value, show = self._range()[0], self._value(), self.rng.random() < 0.3
+        key = self._range()[0]
+        value = self._value()
+        show = self.rng.random() < 0.3
         lease = self.admin.lease if self.rng.random() < 0.3 else 0
         needs = [(WRITE, key, b""), *([(READ, key, b"")] if show else [])]
         needs += self._keys_on_lease(WRITE) if lease else []
@@ -188,7 +193,8 @@ class _User:
     def _txn(self) -> _Attempt:
         """Return a txn. It requires the permissions of both branches, whichever is taken."""
         compared, written, read = (self._range()[0] for _ in range(3))
-        value, new = self._value(), self.rng.random() < 0.5
+        value = self._value()
+        new = self.rng.random() < 0.5
         when = [Compare.version(compared, "=", 0)]
         then = [Put(written, value)]
         otherwise: list[Step] = [Get(read)] if new else [Get(read), Delete(written)]

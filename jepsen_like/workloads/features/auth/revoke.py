@@ -39,7 +39,8 @@ __all__ = [
 ]
 
 #: These keys sort after all bounds of the other grants.
-_KEY, _OTHER = "w", "x"
+_KEY = "w"
+_OTHER = "x"
 _OTHER_FIRST: Final = 0.7  # probability that the surviving watch gets an event before the revoked one
 _TIMEOUT_SECONDS: Final = 2.0
 _LEASE_SECONDS: Final = 600
@@ -76,8 +77,10 @@ async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
 
     The other watch on the same stream must continue, whichever of the two gets an event first.
     """
-    feature, role = admin.feature, f"{admin.user}-watch"
-    key, other = admin.keys.key(_KEY), admin.keys.key(_OTHER)
+    feature = admin.feature
+    role = f"{admin.user}-watch"
+    key = admin.keys.key(_KEY)
+    other = admin.keys.key(_OTHER)
     enabled, revision = await admin.status()
     if not enabled:
         return
@@ -139,7 +142,8 @@ async def _put(admin: AuthAdmin, key: bytes, value: bytes) -> None:
 
 async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     """Check that the old password, the old token and anonymous requests are rejected."""
-    feature, key = admin.feature, admin.keys.key(_KEY)
+    feature = admin.feature
+    key = admin.keys.key(_KEY)
     enabled, revision = await admin.status()
     if not enabled:
         return
@@ -187,7 +191,8 @@ async def race_password_change(admin: AuthAdmin, client: RpcClient) -> None:
 
 async def check_stale_tokens(admin: AuthAdmin) -> None:
     """Check that no member accepts an invalidated token, however it learned of the invalidation."""
-    feature, key = admin.feature, admin.keys.key(_KEY)
+    feature = admin.feature
+    key = admin.keys.key(_KEY)
     for token in admin.stale_tokens[-_STALE_TOKENS_TRIED:]:
         member = feature.rng.randrange(len(feature.context.endpoints))
         client = feature.context.client(member, request_timeout=_TIMEOUT_SECONDS)

@@ -37,13 +37,15 @@ _HEAD_START_SECONDS: Final = 0.02
 )
 async def run_revoked_reads(feature: FeatureClient) -> None:
     """Run one iteration, after waiting for authentication to be enabled."""
-    admin, rng = AuthAdmin(feature), feature.rng
+    admin = AuthAdmin(feature)
+    rng = feature.rng
     await admin.wait_for_auth()
     if not (await admin.status())[0]:  # the run has stopped
         feature.checked += 1
         return
     await admin.create_user()
-    key, end = admin.keys.key("a"), admin.keys.end
+    key = admin.keys.key("a")
+    end = admin.keys.end
     await feature.expect_ok("put", partial(feature.client.put, key, b"public"), key=key.decode())
     responses: list[object] = []
 

@@ -148,8 +148,11 @@ class _User:
     """One user. Its ``admin`` acts as root and holds the model of its keys."""
 
     def __init__(self, admin: AuthAdmin, client: RpcClient) -> None:
-        self.admin, self.client = admin, client
-        self.feature, self.rng, self.keys = admin.feature, admin.feature.rng, admin.keys
+        self.admin = admin
+        self.client = client
+        self.feature = admin.feature
+        self.rng = admin.feature.rng
+        self.keys = admin.keys
         self.serial = 0
         self.lease = 0
 
@@ -161,7 +164,8 @@ class _User:
     async def put(self) -> None:
         """Write one of the user's keys."""
         self.serial += 1
-        key, value = self.keys.key(self.rng.choice(_NAMES)), b"%d" % self.serial
+        key = self.keys.key(self.rng.choice(_NAMES))
+        value = b"%d" % self.serial
         done = await self._expect_ok("put", partial(self.client.put, key, value, lease=self.lease))
         self.keys.put(key, value, self.lease, done.header.revision)
 

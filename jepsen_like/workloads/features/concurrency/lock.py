@@ -198,10 +198,12 @@ class _ServiceLeaderHandle(LeaderHandle):
 
     def __init__(self, held: LockHandle, client: RpcClient, leader: electionpb.LeaderKey) -> None:
         super().__init__(held, client)
-        self._leader, self._own_client = leader, client
+        self._leader = leader
+        self._own_client = client
 
     async def proclaim(self, value: str | bytes) -> None:
-        call, leader = self._own_client.call, self._leader
+        call = self._own_client.call
+        leader = self._leader
         data = value if isinstance(value, bytes) else value.encode()
         request = electionpb.ProclaimRequest(leader=leader, value=data)
         try:
@@ -226,7 +228,8 @@ async def check_hold(
     It awaits only ``db``, ``held`` and ``work``, so it also runs on asyncio and in a blocking thread.
     """
     state = _state_of(feature, name, kind)
-    number, token = feature.context.number, held.revision
+    number = feature.context.number
+    token = held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
     with recording_hold(feature, name, held, way) as hold:
@@ -254,7 +257,8 @@ def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _Lo
 async def _use(
     feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState, work: Work
 ) -> None:
-    number, token = feature.context.number, held.revision
+    number = feature.context.number
+    token = held.revision
     try:
         if hasattr(held, "proclaim"):  # a ``LeaderHandle``, or the proxy of a bridge for one
             values = state.proclaimed.setdefault(token, {str(number)})
@@ -279,7 +283,8 @@ async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle
     """Make a fenced write, and check that writes are ordered by token."""
     done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
     position = bisect(state.writes, done)
-    before, after = state.writes[:position][-1:], state.writes[position:][:1]
+    before = state.writes[:position][-1:]
+    after = state.writes[position:][:1]
     state.writes.insert(position, done)
     for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
         feature.check(
@@ -339,7 +344,8 @@ async def _observe(feature: FeatureClient, db: Client, name: str, state: _LockSt
     """
     by_service = feature.rng.random() < 0.5
     leaders = _leaders_by_service(feature, name) if by_service else _leaders_by_library(db, name)
-    last, last_value = 0, ""
+    last = 0
+    last_value = ""
     with feature.clock.timeout(feature.rng.randrange(1, 4)):
         async for token, value in leaders:
             feature.check(
@@ -351,7 +357,8 @@ async def _observe(feature: FeatureClient, db: Client, name: str, state: _LockSt
                     last_value,
                     state.acknowledged.get(last, last_value),
                 )
-            last, last_value = token, value
+            last = token
+            last_value = value
             known = state.proclaimed.get(token)  # None: it does not know yet that it was elected
             feature.check(
                 known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}"

@@ -71,8 +71,11 @@ _RECIPES: Final[tuple[tuple[_Acquire, _Acquire], ...]] = (
 async def run_lock_cancel(feature: FeatureClient) -> None:
     """One client holds, a second cancels its wait, and a third must acquire. Run only after healing."""
     hold, wait = feature.rng.choice(_RECIPES)
-    name, clock = feature.name(), feature.clock
-    held, releasing, released = trio.Event(), trio.Event(), trio.Event()
+    name = feature.name()
+    clock = feature.clock
+    held = trio.Event()
+    releasing = trio.Event()
+    released = trio.Event()
     through = "etcd's service" if hold in (_lock_by_service, _lead_by_service) else "the client library"
 
     async def enter(timeout: float, stay: float = 0.0, *, is_first: bool = False) -> bool:

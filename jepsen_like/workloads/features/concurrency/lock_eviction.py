@@ -79,7 +79,8 @@ async def check_eviction(
 
 async def run_waiter_eviction(feature: FeatureClient) -> None:
     """Delete the keys of a holder and its waiter together. Run only after healing."""
-    name, operator = feature.name(), feature.client
+    name = feature.name()
+    operator = feature.client
     # The Lock service of etcd 3.4 does not check the waiter's own key.
     by_service = feature.rng.random() < 0.5 and not (await operator.status()).version.startswith("3.4.")
 
@@ -135,7 +136,8 @@ def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncCont
 
 async def evict(feature: FeatureClient, held: LockHandle) -> None:
     """Return once the holder's key is gone. Raises ``Indeterminate`` if the outcome is unknown."""
-    operator, key = feature.client, held.key.decode()
+    operator = feature.client
+    key = held.key.decode()
     if feature.rng.random() < 0.5:
         await feature.expect_ok("delete", partial(operator.delete, held.key), key=key)
         return

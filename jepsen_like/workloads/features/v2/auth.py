@@ -30,7 +30,11 @@ _TRIES: Final = 8
 _CHANGED: Final = 0.2  # probability of a password change before an attempt
 _ROLES: Final = "rst"
 _CALL_SECONDS: Final = 2.0
-_OK, _CREATED, _UNAUTHORIZED, _NOT_FOUND, _CONFLICT = 200, 201, 401, 404, 409
+_OK = 200
+_CREATED = 201
+_UNAUTHORIZED = 401
+_NOT_FOUND = 404
+_CONFLICT = 409
 _KINDS: Final = ("read", "write")
 
 #: Key patterns with read access, and with write access.
@@ -52,7 +56,8 @@ async def run_v2_auth(feature: FeatureClient) -> None:
 
 class _Iteration:
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
         self.name = feature.name().replace("/", "-")
         self.directory = f"/g/{self.name}"
         feature.involve(ObjectId.prefix(self.directory), ObjectId.component(Component.V2))
@@ -120,8 +125,11 @@ class _Iteration:
 
     async def change_role(self) -> None:
         """Create a role, grant or revoke a permission, or delete the role."""
-        name, pattern, kind = self._role(), self._pattern(), self.rng.randrange(2)
-        path, rights = f"roles/{name}", self.roles.get(name)
+        name = self._role()
+        pattern = self._pattern()
+        kind = self.rng.randrange(2)
+        path = f"roles/{name}"
+        rights = self.roles.get(name)
         keys = {"kv": {_KINDS[kind]: [pattern]}}
         if self.rng.random() < 0.15:
             await self.expect(_OK if rights else _NOT_FOUND, "DELETE", path)
@@ -139,7 +147,8 @@ class _Iteration:
 
     async def change_user(self) -> None:
         """Grant the user a role, or revoke it."""
-        role, path = self._role(), f"users/{self.name}"
+        role = self._role()
+        path = f"users/{self.name}"
         if role in self.held:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, grant=[role])
             await self.expect(_OK, "PUT", path, user=self.name, revoke=[role])
@@ -177,10 +186,8 @@ class _Iteration:
         for _ in range(_TRIES):
             if self.rng.random() < _CHANGED:
                 await self.change_password()
-            key, kind = (
-                f"{self.directory}/{self.rng.choice(('a', 'ab', 'b/c', 'b'))}",
-                self.rng.randrange(2),
-            )
+            key = f"{self.directory}/{self.rng.choice(('a', 'ab', 'b/c', 'b'))}"
+            kind = self.rng.randrange(2)
             for client, may in (
                 (self.user, self._is_allowed(key, kind)),
                 (self.wrong_password, False),

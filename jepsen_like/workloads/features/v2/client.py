@@ -23,7 +23,8 @@ class AnyMember:
     """Base class for v2 API workloads, with a client for each member."""
 
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
         self.clients: list[V2Client] = []  # one per member
 
     @asynccontextmanager

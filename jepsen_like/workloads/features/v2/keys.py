@@ -25,7 +25,12 @@ __all__ = ["run_v2_keys"]
 _STEPS: Final = (8, 30)
 _AUTH_FRACTION: Final = 0.25  # fraction of iterations that test auth
 _LAST_SECONDS: Final = 4.0  # a TTL of 1 s, an election, and the leader's next expiry check
-_NOT_FOUND, _COMPARE_FAILED, _NOT_FILE, _NOT_DIR, _EXISTS, _NOT_EMPTY = 100, 101, 102, 104, 105, 108
+_NOT_FOUND = 100
+_COMPARE_FAILED = 101
+_NOT_FILE = 102
+_NOT_DIR = 104
+_EXISTS = 105
+_NOT_EMPTY = 108
 _INDEX_CLEARED: Final = 401  # the index that a watch requested is no longer in the event history
 
 
@@ -172,7 +177,8 @@ class _Tree(AnyMember):
         self._create_parents(path, reply.index)
         created = reply.index
         if exist == "true" and node is not None:  # an update keeps the node's type, regardless of ``dir``
-            value, created = None if node.value is None else value or "", node.created
+            value = None if node.value is None else value or ""
+            created = node.created
         self.nodes[path] = _Node(value, created, reply.index)
         action = {"": "set", "true": "update", "false": "create"}[exist]
         self.feature.check_equal(f"the status of {what}", reply.status, 200 if before else 201)
@@ -190,7 +196,8 @@ class _Tree(AnyMember):
         path = self.root + inner
         node = self.nodes.get(path)
         right = self.rng.random() < 0.7
-        by_index, delete = self.rng.random() < 0.5, self.rng.random() < 0.3
+        by_index = self.rng.random() < 0.5
+        delete = self.rng.random() < 0.3
         fields: dict[str, str | int]
         if by_index:
             fields = {"prevIndex": node.modified if node and right else 1}
@@ -235,7 +242,8 @@ class _Tree(AnyMember):
         if not inner and "recursive" not in fields:
             return
         reply = await self.request("DELETE", path, **fields)
-        node, what = self.nodes.get(path), f"DELETE {path} {fields}"
+        node = self.nodes.get(path)
+        what = f"DELETE {path} {fields}"
         if node is None:
             return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
         if node.value is None and not fields:
@@ -246,7 +254,8 @@ class _Tree(AnyMember):
 
     async def post(self, inner: str) -> None:
         """Add an in-order key to a directory. Its name is its index."""
-        path, value = self.root + inner, self._value()
+        path = self.root + inner
+        value = self._value()
         reply = await self.request("POST", path, value=value)
         node = self.nodes.get(path)
         if path_error := self.path_error(path) or (_NOT_DIR if node and node.value is not None else 0):

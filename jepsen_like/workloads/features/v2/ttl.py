@@ -93,13 +93,15 @@ class _Keys(AnyMember):
 
     async def make(self, number: int) -> None:
         """Create a file or a directory with a TTL."""
-        path, is_dir = f"{self.root}/{number}", self.rng.random() < 0.3
+        path = f"{self.root}/{number}"
+        is_dir = self.rng.random() < 0.3
         self.lifetimes[path] = _Lifetime(is_dir)
         await self._set_ttl(path, self.rng.choice(_TTLS), {"dir": "true"} if is_dir else {"value": "made"})
 
     async def race_expiry(self) -> None:
         """Refresh a key at about its deadline. If that succeeds, an expiry in flight must not delete it."""
-        path, refresh = f"{self.root}/race", {"refresh": "true", "prevExist": "true"}
+        path = f"{self.root}/race"
+        refresh = {"refresh": "true", "prevExist": "true"}
         self.lifetimes[path] = _Lifetime(is_dir=False)
         await self._set_ttl(path, 1, {"value": "made"})
         await self.feature.clock.sleep(1 - self.rng.uniform(*_EARLY_SECONDS))
@@ -116,7 +118,8 @@ class _Keys(AnyMember):
 
     async def _set_ttl(self, path: str, ttl: int, fields: dict[str, str]) -> None:
         """Set a key's TTL. 0 makes the key permanent."""
-        sent_at, lifetime = self.feature.now, self.lifetimes[path]
+        sent_at = self.feature.now
+        lifetime = self.lifetimes[path]
         early = sent_at + ttl * (1 - self.feature.fast_clocks) if ttl else inf
         late = self.feature.now + ttl + _BOUND_SECONDS if ttl else inf
         try:

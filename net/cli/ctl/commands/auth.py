@@ -81,7 +81,8 @@ def status(context: Context) -> None:
 
 def user_add(context: Context) -> None:
     """Run ``user add``. The password comes from the argument, a flag, a prompt or stdin, or is omitted."""
-    name, password = _only_name(context, "user add", "user"), context.text("new-user-password")
+    name = _only_name(context, "user add", "user")
+    password = context.text("new-user-password")
     options = auth_pb2.UserAddOptions(no_password=context.flag("no-password"))
     if not password and not options.no_password:
         name, colon, password = name.partition(":")
@@ -172,8 +173,10 @@ def role_list(context: Context) -> None:
 
 def _parse_range(context: Context, first: int) -> tuple[bytes, bytes]:
     """Return the key range from the arguments starting at ``first``. An empty key ignores the end."""
-    prefix, from_key = context.flag("prefix"), context.flag("from-key")
-    key, has_end = context.raw(first), len(context.arguments) > first + 1
+    prefix = context.flag("prefix")
+    from_key = context.flag("from-key")
+    key = context.raw(first)
+    has_end = len(context.arguments) > first + 1
     if key and has_end:
         context.require(not prefix, "unexpected endkey argument with --prefix flag")
         context.require(not from_key, "unexpected endkey argument with --from-key flag")
@@ -188,7 +191,8 @@ def grant_permission(context: Context) -> None:
         len(context.arguments) >= 3,
         "role grant command requires role name, permission type, and key [endkey] as its argument",
     )
-    role, kind = context.arguments[0], context.arguments[1].upper()
+    role = context.arguments[0]
+    kind = context.arguments[1].upper()
     context.require(kind in _KINDS, f"invalid permission type: {context.arguments[1]}")
     key, end = _parse_range(context, 2)
     permission = auth_pb2.Permission(permType=_KINDS[kind], key=key, range_end=end)

@@ -135,7 +135,8 @@ async def _clean_up(context: Context, settings: Settings, client: RpcClient, pre
         for endpoint in settings.endpoints:
             write(f"Defragmenting {quoted(endpoint)}\n")
             async with connect(settings, (endpoint,)) as member:
-                path, empty = "/etcdserverpb.Maintenance/Defragment", rpc.DefragmentRequest()
+                path = "/etcdserverpb.Maintenance/Defragment"
+                empty = rpc.DefragmentRequest()
                 await unary_call(member, path, empty, rpc.DefragmentResponse, timeout=CLEAN_SECONDS)
             write(f"Defragmented {quoted(endpoint)}\n")
 
@@ -160,7 +161,8 @@ def _evaluate(report: _Report, rate: int) -> bool:
         for text, count in sorted(report.errors.items()):
             write(f"FAIL: ERROR({text}) -> {count}\n")
         ok = False
-    slowest, deviation = report.took.longest, report.took.deviation
+    slowest = report.took.longest
+    deviation = report.took.deviation
     for good, passed, failed in (
         (
             report.rate / rate > 0.9,
@@ -185,7 +187,8 @@ def _evaluate(report: _Report, rate: int) -> bool:
 
 async def _perf(context: Context, settings: Settings, rate: int, count: int) -> _Report:
     prefix = context.text("prefix").encode()
-    value, report = secrets.token_bytes(VALUE_BYTES), _Report()
+    value = secrets.token_bytes(VALUE_BYTES)
+    report = _Report()
     async with AsyncExitStack() as stack:
         clients = await _clients(stack, settings, count)
         await _check_prefix_unused(clients[0], prefix)

@@ -86,7 +86,8 @@ Register-ArgumentCompleter -Native -CommandName {quoted} -ScriptBlock {{
 
 def script(context: Context) -> None:
     """Run ``completion SHELL``."""
-    name, shell = context.program.root.name, context.arguments[0]
+    name = context.program.root.name
+    shell = context.arguments[0]
     template = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH, "powershell": _POWERSHELL}.get(shell)
     if template is None:
         raise FlagError(f'invalid argument {quoted(shell)} for "{name} completion"')

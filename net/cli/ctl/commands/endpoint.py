@@ -149,7 +149,8 @@ def _defrag(context: Context, settings: Settings) -> int:
     failures = 0
     for endpoint in _endpoints(context, settings):
         with BlockingClient(settings, (endpoint,)) as client:
-            started, problem = time.monotonic(), ""
+            started = time.monotonic()
+            problem = ""
             try:
                 path = "/etcdserverpb.Maintenance/Defragment"
                 client.call(path, rpc.DefragmentRequest(), rpc.DefragmentResponse)

@@ -56,7 +56,8 @@ def lease_id(word: str, text: str) -> int:
 
 
 def _parse_range(context: Context) -> tuple[bytes, bytes]:
-    prefix, from_key = context.flag("prefix"), context.flag("from-key")
+    prefix = context.flag("prefix")
+    from_key = context.flag("from-key")
     end = b""
     if len(context.arguments) > 1:
         context.require(not (prefix or from_key), _TOO_MANY)
@@ -92,14 +93,16 @@ def get_request(context: Context) -> rpc.RangeRequest:
     )
     serializable = is_serializable(context)
     key, end = _parse_range(context)
-    order, target = context.text("order").upper(), context.text("sort-by").upper()
+    order = context.text("order").upper()
+    target = context.text("sort-by").upper()
     if order not in _ORDERS:
         raise Failure(BAD_FEATURE, f"bad sort order {context.text('order')}")
     if target not in _TARGETS:
         raise Failure(BAD_FEATURE, f"bad sort target {context.text('sort-by')}")
     if order == "ASCEND" and not _TARGETS[target]:
         order = ""  # the natural order, which needs no sorting
-    create, mod = _revision_filter(context, "create"), _revision_filter(context, "mod")
+    create = _revision_filter(context, "create")
+    mod = _revision_filter(context, "mod")
     return rpc.RangeRequest(
         key=key,
         range_end=end,

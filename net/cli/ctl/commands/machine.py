@@ -98,7 +98,8 @@ def _field(field: rpc.InspectedField) -> dict[str, Any]:
 def timers(context: Context) -> None:
     """Run ``machine timers NAME``."""
     found = _inspect(context, part=rpc.InspectRequest.TIMERS)
-    listed, lines = [], []
+    listed = []
+    lines = []
     for one in found.timers:
         listed.append({
             "name": one.name, "due": one.due_unix_ms / 1000, "method": one.method,
@@ -109,7 +110,8 @@ def timers(context: Context) -> None:
         name = json.dumps(one.name, ensure_ascii=False)  # it may contain control characters
         lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {one.method} {one.arguments}")
         if one.failures:
-            state, error = "suspended" if one.is_suspended else "retrying", json.dumps(one.error)
+            state = "suspended" if one.is_suspended else "retrying"
+            error = json.dumps(one.error)
             lines[-1] += f"  {state} (failures: {one.failures}, last: {error})"
     _print(context, found, {"count": found.timer_count, "timers": listed}, lines)
 
@@ -129,7 +131,8 @@ def _change_timers(context: Context, command: str, *, cancel: bool) -> None:
         len(context.arguments) > 1,
         f"machine {command} needs NAME TIMER...; 'machine timers' lists the timers",
     )
-    as_json, (machine, *names) = is_json(context), context.arguments
+    as_json = is_json(context)
+    (machine, *names) = context.arguments
     request = rpc.ChangeTimersRequest(machine=machine, names=names, cancel=cancel)
     path = "/tercetpb.Machines/ChangeTimers"
     if failures := call_once(context.settings(), path, request, rpc.ChangeTimersResponse).failures:
@@ -175,7 +178,8 @@ def is_json(context: Context) -> bool:
 
 
 def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
-    limit, after = context.number("limit"), context.text("after")
+    limit = context.number("limit")
+    after = context.text("after")
     context.require(1 <= limit <= 1000, f"--limit must be 1 to 1000, got {limit}; continue with --after")
     request = rpc.InspectRequest(machine=context.arguments[0], limit=limit, after=after, **selection)
     return call_once(context.settings(), "/tercetpb.Machines/Inspect", request, rpc.InspectResponse)

@@ -89,7 +89,8 @@ def export(context: Context) -> None:
 
 
 async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
-    file, writer = PartFile(path), ExportWriter(name)
+    file = PartFile(path)
+    writer = ExportWriter(name)
     try:
         async with connect(settings) as client:
             await client.call(_LIST, rpc.ListMachinesRequest(), bytes, idempotent=True)
@@ -205,7 +206,8 @@ def import_(context: Context) -> None:
 def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
     """Read the whole file, and return the request that starts its import."""
     try:
-        reader, size = ExportReader(file), 0
+        reader = ExportReader(file)
+        size = 0
         for number, (_, key, value) in enumerate(reader.rows()):
             size += len(key) + len(value)
             if number % ROWS_MAX == 0:
@@ -219,7 +221,8 @@ def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
 
 
 def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
-    request, size = operation.request, 0
+    request = operation.request
+    size = 0
     stored = operation.wait(until_done=False).rows_stored
     part = rpc.ManageRequest(offset=stored)
     request.ClearField("schema")
@@ -228,7 +231,8 @@ def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.
             continue  # an interrupted command has sent this row
         size += len(key) + len(value)
         if part.rows and (len(part.rows) == ROWS_MAX or size > _REQUEST_BYTES):
-            part, size = rpc.ManageRequest(offset=operation.send(part).rows_stored), len(key) + len(value)
+            part = rpc.ManageRequest(offset=operation.send(part).rows_stored)
+            size = len(key) + len(value)
             show("importing", number, request.row_count)
         part.rows.add(group=group, key=key, value=value)
     if reader.checksum != request.checksum:

@@ -49,7 +49,8 @@ def add(context: Context) -> None:
 def remove(context: Context) -> None:
     """``member remove``."""
     member = _member(context)
-    path, request = "/etcdserverpb.Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=member)
+    path = "/etcdserverpb.Cluster/MemberRemove"
+    request = rpc.MemberRemoveRequest(ID=member)
     response = call_once(context.settings(), path, request, rpc.MemberRemoveResponse)
     context.show("member_remove", response, member)
 
@@ -60,7 +61,8 @@ def update(context: Context) -> None:
     urls = _urls(context)
     settings = context.settings()
     check_peer_urls(urls)
-    path, request = "/etcdserverpb.Cluster/MemberUpdate", rpc.MemberUpdateRequest(ID=member, peerURLs=urls)
+    path = "/etcdserverpb.Cluster/MemberUpdate"
+    request = rpc.MemberUpdateRequest(ID=member, peerURLs=urls)
     response = call_once(settings, path, request, rpc.MemberUpdateResponse)
     context.show("member_update", response, member)
 
@@ -75,6 +77,7 @@ def list_all(context: Context) -> None:
 def promote(context: Context) -> None:
     """``member promote``."""
     member = _member(context)
-    path, request = "/etcdserverpb.Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=member)
+    path = "/etcdserverpb.Cluster/MemberPromote"
+    request = rpc.MemberPromoteRequest(ID=member)
     response = call_once(context.settings(), path, request, rpc.MemberPromoteResponse)
     context.show("member_promote", response, member)

@@ -89,7 +89,8 @@ def read_compare(line: bytes) -> rpc.Compare:
     name = os.fsdecode(target)
     found = _COMPARE.match(rest)
     if found is None:
-        key, both = _KEY.match(rest), _KEY_AND_SIGN.match(rest)
+        key = _KEY.match(rest)
+        both = _KEY_AND_SIGN.match(rest)
         shown_key = quoted(_unquote(key[1])) if key else '""'
         got = f'{name}({shown_key}) {os.fsdecode(both[2]) if both else ""} ""'
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown}; got {got}")

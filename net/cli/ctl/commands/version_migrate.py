@@ -13,7 +13,8 @@ __all__ = ["migrate", "version"]
 
 def version(context: Context) -> None:
     """Run ``version``: print the version of the emulated etcd tool."""
-    name, release = context.program.root.name, context.program.version
+    name = context.program.root.name
+    release = context.program.version
     write(f"{name} version: {release}\nAPI version: {release.rpartition('.')[0]}\n")
 
 

@@ -117,7 +117,8 @@ async def _interactive(context: Context, settings: Settings) -> None:
             line = await trio.to_thread.run_sync(sys.stdin.buffer.readline, abandon_on_cancel=True)
             if not line.endswith(b"\n"):
                 raise Failure(INVALID_INPUT, "error reading watch request line: EOF")
-            args, shown = [os.fsdecode(word) for word in split_line(line)], os.fsdecode(line[:-1])
+            args = [os.fsdecode(word) for word in split_line(line)]
+            shown = os.fsdecode(line[:-1])
             if not args:
                 write_error(f"Invalid command: {shown} (watch and progress supported)\n")
             elif args[0] == "progress":

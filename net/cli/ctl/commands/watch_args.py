@@ -44,7 +44,8 @@ class WatchArgs:
 
 def keys_of_environment(environment: Mapping[str, str]) -> tuple[str, str]:
     """Return the key and range end from the environment ("" if unset). Raises ``BadWatch``."""
-    key, end = environment.get("ETCDCTL_WATCH_KEY", ""), environment.get("ETCDCTL_WATCH_RANGE_END", "")
+    key = environment.get("ETCDCTL_WATCH_KEY", "")
+    end = environment.get("ETCDCTL_WATCH_RANGE_END", "")
     if end and not key:
         raise BadWatch(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}")
     return key, end
@@ -55,7 +56,8 @@ def parse_watch_args(arguments: Sequence[str], dash: int, environment: Mapping[s
     command: tuple[str, ...] = ()
     keys = list(arguments)
     if dash >= 0:
-        keys, command = list(arguments[:dash]), tuple(arguments[dash:])
+        keys = list(arguments[:dash])
+        command = tuple(arguments[dash:])
         if not command:
             raise BadWatch(f"{WRONG_NUMBER} (found separator --, but no commands)")
     key, end = keys_of_environment(environment)
