@@ -16,6 +16,7 @@ from ..rpc_errors import RpcRejected, Status
 
 __all__ = [
     "MAX_MESSAGE_BYTES",
+    "PREFIX_BYTES",
     "MessageReader",
     "check_prefix",
     "frame_message",
@@ -28,7 +29,8 @@ __all__ = [
 #: Maximum size of a request message: etcd's gRPC limit. etcd's own request check is lower, 1.5 MiB.
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 
-_PREFIX = struct.Struct(">BI")
+_PREFIX = struct.Struct(">BI")  # the compression flag and the length
+PREFIX_BYTES = _PREFIX.size
 
 
 def frame_message(message: bytes) -> bytes:
@@ -73,25 +75,26 @@ def check_prefix(flag: int, length: int, limit: int, encoding: str) -> None:
 class MessageReader:
     """Splits one stream's DATA into messages. Buffers at most one incomplete message (limit + 5 bytes)."""
 
-    __slots__ = ("_buffer", "_checked", "_encoding", "_limit", "pending")
+    __slots__ = ("_buffer", "_encoding", "_expected", "_limit", "pending")
 
     def __init__(self, limit: int, encoding: str) -> None:
         self._buffer = bytearray()
         self._limit = limit
         self._encoding = encoding
-        self._checked = 0  # total size of the incomplete message; 0: prefix not yet received
+        self._expected = 0  # total size of the incomplete message; 0: prefix not yet received
         #: The number of buffered bytes of an incomplete message.
         self.pending = 0
 
     @property
     def expected(self) -> int:
         """The total bytes of the incomplete message, with its prefix; 0 until the prefix is complete."""
-        return self._checked
+        return self._expected
 
     def clear(self) -> None:
         """Discard the incomplete message."""
         self._buffer.clear()
-        self.pending = self._checked = 0
+        self.pending = 0
+        self._expected = 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume bytes of the stream and return the messages that they complete.
@@ -99,26 +102,26 @@ class MessageReader:
         Raises:
             RpcRejected: a message is invalid; the stream cannot be read any further.
         """
-        size = len(data) - 5
+        size = len(data) - PREFIX_BYTES
         if not self.pending and 0 <= size <= self._limit and _PREFIX.unpack_from(data) == (0, size):
-            return [data[5:]]  # exactly one message, which needs no buffer
+            return [data[PREFIX_BYTES:]]  # exactly one message, which needs no buffer
         buffer = self._buffer
         buffer += data
         self.pending += len(data)
         messages: list[bytes] = []
         position = 0
         while True:
-            if not self._checked:
-                if len(buffer) - position < 5:
+            if not self._expected:  # a new message starts with its prefix
+                if len(buffer) - position < PREFIX_BYTES:
                     break
                 flag, length = _PREFIX.unpack_from(buffer, position)
                 check_prefix(flag, length, self._limit, self._encoding)
-                self._checked = length + 5
-            if len(buffer) - position < self._checked:
+                self._expected = length + PREFIX_BYTES
+            if len(buffer) - position < self._expected:
                 break
-            messages.append(bytes(memoryview(buffer)[position + 5 : position + self._checked]))
-            position += self._checked
-            self._checked = 0
+            messages.append(bytes(memoryview(buffer)[position + PREFIX_BYTES : position + self._expected]))
+            position += self._expected
+            self._expected = 0
         if position:
             del buffer[:position]
             self.pending -= position
@@ -142,10 +145,8 @@ def parse_timeout(text: str) -> float:
 
 
 def percent_encode(text: str) -> bytes:
-    """Encode a text for ``grpc-message``: keep printable ASCII except ``%``, write other UTF-8 bytes as
-    %XX.
-    """
+    """Encode a text for ``grpc-message``: ``%`` and UTF-8 bytes other than printable ASCII become %XX."""
     raw = text.encode("utf-8", "replace")
     return b"".join(
-        bytes((byte,)) if 0x20 <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte for byte in raw
+        bytes((byte,)) if 0x20 <= byte <= 0x7E and byte != ord("%") else b"%%%02X" % byte for byte in raw
     )

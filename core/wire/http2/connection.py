@@ -25,10 +25,12 @@ from typing import Any
 
 from tercet.core.rpc_errors import RpcError, Status
 
-from ..grpc import MessageReader, parse_timeout
+from ..grpc import PREFIX_BYTES, MessageReader, parse_timeout
 from .frames import (
+    DEFAULT_FRAME_BYTES,
     DEFAULT_WINDOW,
     FRAME,
+    FRAME_BYTES,
     MAX_STREAM_ID,
     MAX_WINDOW,
     PREFACE,
@@ -58,17 +60,23 @@ from .streams import (
 
 __all__ = ["ServerConnection"]
 
-_unpack = FRAME.unpack_from
+_unpack_frame_header = FRAME.unpack_from
 #: The frame header and gRPC prefix of a DATA frame: length (16 + 8), type, flags, stream, compressed, size
-_unpack_data = struct.Struct(">HBBBIBI").unpack_from
-_TIMEOUT = b"grpc-timeout"
+_unpack_data_start = struct.Struct(">HBBBIBI").unpack_from
+_DATA_START_BYTES = FRAME_BYTES + PREFIX_BYTES
+_TIMEOUT_FIELD = b"grpc-timeout"
 _DEPENDS_ON_ITSELF = 0x100  # internal flag, outside the 8 wire bits
-_MAX_CACHED_BLOCK = 1024
-_MAX_CACHED = 64
+_MAX_CACHED_BLOCK_BYTES = 1024
+_MAX_CACHED_HEADS = 64
 _MESSAGE_OVERHEAD = 128  # memory overhead of a queued message, in bytes
 _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 _DRAIN_PING = b"tercet\0\1"
-_MAX_SETTINGS = 64
+_KEEPALIVE_PING = b"tercet\0\0"
+_MAX_SETTINGS = 64  # per frame
+_SETTING = struct.Struct(">HI")  # identifier and value
+_PRIORITY_BYTES = 5  # the stream dependency (4 bytes) and the weight
+_DEFAULT_TABLE_BYTES = 4096  # the initial value of SETTINGS_HEADER_TABLE_SIZE
+_MIN_PRODUCTIVE_DATA_BYTES = 16  # a smaller DATA frame counts against the rate limit
 _PADDING_BYTES = 256  # the most that padding adds to a DATA frame
 
 
@@ -101,8 +109,10 @@ def server_preface(limits: Http2Limits) -> bytes:
             (Setting.MAX_HEADER_LIST_SIZE, limits.max_header_list_bytes),
         )
     )
-    more = limits.connection_window - DEFAULT_WINDOW
-    return settings + window_frame(0, more) if more > 0 else settings
+    increment = limits.connection_window - DEFAULT_WINDOW
+    if increment <= 0:
+        return settings
+    return settings + window_frame(0, increment)
 
 
 class ServerConnection(Sender):
@@ -115,39 +125,41 @@ class ServerConnection(Sender):
     """
 
     def __init__(self, limits: Http2Limits, routes: Mapping[str, Route], dirty: list[Any]) -> None:
+        """Queue the server's preface, and wait for the client's."""
         super().__init__(limits, dirty)
         #: Graceful shutdown has started.
         self.draining = False
         #: Set by a driver that calls ``allow``. Otherwise a large message gets its windows immediately.
         self.needs_admission = False
-        self._initial_window = limits.announced_window
-        self._early_window = min(DEFAULT_WINDOW, limits.stream_window)
-        self._now = 0.0
-        self._table_cleared = False
+        self._initial_receive_window = limits.announced_window
+        self._window_before_settings = min(DEFAULT_WINDOW, limits.stream_window)
+        self._now = 0.0  # as of the latest ``receive``
+        self._has_shrunk_table = False  # the client has lowered SETTINGS_HEADER_TABLE_SIZE
         #: The client preface and the first SETTINGS frame have been received.
         self.settings_received = False
         self._stream_limit = limits.max_streams
         self._uncredited_bytes = 0  # received bytes not yet returned to the client's window
         self._credit_threshold = limits.connection_window // 4
-        self._final_id: int | None = None
-        self._nuisance = TokenBucket(limits.nuisance_burst, limits.nuisance_rate, 4.0)
-        self._reset_budget = TokenBucket(limits.reset_burst, limits.reset_rate, 1.0)
+        self._has_sent_final_goaway = False
+        self._unproductive_budget = TokenBucket(limits.nuisance_burst, limits.nuisance_rate, per_response=4.0)
+        self._reset_budget = TokenBucket(limits.reset_burst, limits.reset_rate, per_response=1.0)
         self._pings = KeepaliveEnforcer(
             limits.ping_min_seconds, limits.ping_idle_seconds, limits.ping_strikes
         )
         self._routes = routes
-        self._decoder = HeaderDecoder(4096, limits.max_header_list_bytes)
-        #: Cache of decoded header blocks, valid while the dynamic table is unchanged.
-        self._blocks: dict[bytes, tuple[RequestHead, float | None]] = {}
+        self._decoder = HeaderDecoder(_DEFAULT_TABLE_BYTES, limits.max_header_list_bytes)
+        #: Cache of the head and the timeout of each header block, valid while the dynamic table is unchanged.
+        self._head_by_block: dict[bytes, tuple[RequestHead, float | None]] = {}
         #: Cache of request heads by field list.
-        self._heads: dict[tuple[Field, ...], RequestHead] = {}
-        self._rest = b""
+        self._head_by_fields: dict[tuple[Field, ...], RequestHead] = {}
+        self._unparsed = b""  # the start of an incomplete frame
         self._preface_seen = False
+        # The header block that is arriving in several frames.
         self._block_parts: list[bytes] | None = None  # set while CONTINUATION is expected
         self._block_stream = 0
         self._block_flags = 0
         self._block_bytes = 0
-        self._put(server_preface(limits))
+        self._write(server_preface(limits))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
         """Process received bytes.
@@ -162,13 +174,13 @@ class ServerConnection(Sender):
         """
         self._now = now
         if not self.closed:
-            if self._rest:
-                data = self._rest + data
+            if self._unparsed:
+                data = self._unparsed + data
             try:
-                used = self._process_frames(data)
-                self._rest = data[used:] if used else data
+                parsed_bytes = self._process_frames(data)
+                self._unparsed = data[parsed_bytes:]
             except ConnectionFault as fault:
-                self._rest = b""
+                self._unparsed = b""
                 self._abort(fault.code, fault.text)
         return self.take_events()
 
@@ -177,24 +189,28 @@ class ServerConnection(Sender):
         position = 0
         end = len(data)
         if not self._preface_seen:
-            if data[:24] != PREFACE[:end]:
+            if data[: len(PREFACE)] != PREFACE[:end]:  # also checks an incomplete preface
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad client preface")
-            if end < 24:
+            if end < len(PREFACE):
                 return 0
-            position = 24
+            position = len(PREFACE)
             self._preface_seen = True
-        while end - position >= 9 and not self.closed:
-            high, low, kind, flags, stream_id = _unpack(data, position)
-            length = high << 8 | low
+        while end - position >= FRAME_BYTES and not self.closed:
+            length_high, length_low, kind, flags, stream_id = _unpack_frame_header(data, position)
+            length = (length_high << 8) | length_low
             if length > self.limits.max_frame_bytes:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {length} bytes")
-            stop = position + 9 + length
-            if stop > end:
+            start = position + FRAME_BYTES
+            stop = start + length
+            if stop > end:  # the frame is incomplete
                 break
             if kind == FrameType.HEADERS and flags == Flag.END_HEADERS and self._may_open(stream_id):
-                stop = self._on_request(stream_id, data, position + 9, stop)
-            elif not (kind == FrameType.DATA and self._completes_request(stream_id, data, position)):
-                self._frame(kind, flags, stream_id & MAX_STREAM_ID, data[position + 9 : stop])
+                position = self._on_plain_headers(stream_id, data, start, stop)
+                continue
+            is_handled = kind == FrameType.DATA and self._try_complete_request(stream_id, data, position)
+            if not is_handled:
+                # The highest bit of the stream ID is reserved, and must be ignored.
+                self._dispatch_frame(kind, flags, stream_id & MAX_STREAM_ID, data[start:stop])
             position = stop
         return position
 
@@ -202,39 +218,41 @@ class ServerConnection(Sender):
 
     def _may_open(self, stream_id: int) -> bool:
         """Return whether a HEADERS frame may open this stream now."""
-        is_new = self.last_stream_id < stream_id <= MAX_STREAM_ID and stream_id & 1 == 1
+        # A client's streams have odd, increasing IDs.
+        is_new = self.last_stream_id < stream_id <= MAX_STREAM_ID and stream_id % 2 == 1
         return is_new and self._block_parts is None and self.settings_received
 
-    def _on_request(self, stream_id: int, data: bytes, start: int, stop: int) -> int:
+    def _on_plain_headers(self, stream_id: int, data: bytes, start: int, stop: int) -> int:
         """Open a stream with the header block ``data[start:stop]``, and return where the next frame starts.
 
         If the following frame holds the whole message of a unary request, it is consumed too.
         """
         block = data[start:stop]
-        head, timeout = self._blocks.get(block) or self._request_head(block)
-        is_direct = head.direct and len(self.streams) < self._stream_limit
-        message = self._whole_message(stream_id, data, stop) if is_direct else None
-        if message is None:
-            self._start_stream(stream_id, head, timeout, ended=False)
+        head, timeout = self._head_by_block.get(block) or self._request_head(block)
+        is_eligible = head.allows_fast_path and len(self.streams) < self._stream_limit
+        message = self._whole_message(stream_id, data, stop) if is_eligible else None
+        if message is None:  # take the general path
+            self._open_or_reject_stream(stream_id, head, timeout, ended=False)
             return stop
         self.last_stream_id = stream_id
-        deadline = None if timeout is None else self._deadline(timeout)
+        deadline = None if timeout is None else self._register_deadline(timeout)
         window = self._initial_send_window
-        self._accept(UnaryRequest(self, stream_id, head, message, deadline, window, self._now))
-        return stop + 14 + len(message)
+        self._accept_request(UnaryRequest(self, stream_id, head, message, deadline, window, self._now))
+        return stop + _DATA_START_BYTES + len(message)
 
-    def _completes_request(self, stream_id: int, data: bytes, position: int) -> bool:
+    def _try_complete_request(self, stream_id: int, data: bytes, position: int) -> bool:
         """Consume the frame at ``position`` if it holds the whole message of an open unary request.
 
-        Clients with several requests ready send all HEADERS frames before the DATA frames.
+        Return whether it did. This is the fast path for a client with several requests ready, which sends all
+        their HEADERS frames before the DATA frames.
         """
         partial = self.streams.get(stream_id)
-        if type(partial) is not PartialRequest or partial.received or not partial.head.direct:
+        if type(partial) is not PartialRequest or partial.received or not partial.head.allows_fast_path:
             return False
         message = self._whole_message(stream_id, data, position)
-        if message is None or self._block_parts is not None:
+        if message is None or self._block_parts is not None:  # DATA must not interrupt a header block
             return False
-        self._accept(
+        self._accept_request(
             UnaryRequest(
                 self, stream_id, partial.head, message, partial.deadline, partial.send_window, self._now
             )
@@ -243,47 +261,55 @@ class ServerConnection(Sender):
 
     def _whole_message(self, stream_id: int, data: bytes, position: int) -> bytes | None:
         """Return the message if the frame at ``position`` is the stream's last DATA and holds exactly one."""
-        if position + 14 > len(data):
+        start = position + _DATA_START_BYTES
+        if start > len(data):
             return None
-        high, low, kind, flags, frame_stream_id, compressed, size = _unpack_data(data, position)
-        stop = position + 14 + size
+        length_high, length_low, kind, flags, frame_stream_id, compressed, size = _unpack_data_start(
+            data, position
+        )
+        length = (length_high << 8) | length_low
+        stop = start + size
         if (
             kind == FrameType.DATA
             and flags == Flag.END_STREAM
             and frame_stream_id == stream_id
             and not compressed
-            and high << 8 | low == size + 5 <= self.limits.max_frame_bytes
+            and length == PREFIX_BYTES + size
+            and length <= self.limits.max_frame_bytes
             and stop <= len(data)
         ):
-            return data[position + 14 : stop]
+            return data[start:stop]
         return None
 
-    def _accept(self, request: UnaryRequest) -> None:
-        """Report a request that arrived in one DATA frame, and credit that frame."""
+    def _accept_request(self, request: UnaryRequest) -> None:
+        """Report a request that arrived in one DATA frame, and count that frame for flow control."""
         self.streams[request.stream_id] = request
         self._events.append(request)
-        self._uncredited_bytes += len(request.message) + 5
+        self._uncredited_bytes += PREFIX_BYTES + len(request.message)
         if self._uncredited_bytes > self._credit_threshold:
             self._credit_connection()
 
     # -- all other frames ----------------------------------------------------------------------------
 
-    def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+    def _dispatch_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Pass a frame to the handler of its type. A stream error resets only that stream."""
         if not self.settings_received and (kind != FrameType.SETTINGS or flags & Flag.ACK):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         if self._block_parts is not None and (
             kind != FrameType.CONTINUATION or stream_id != self._block_stream
         ):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "header block interrupted by another frame")
+        handle = _FRAME_HANDLERS.get(kind, ServerConnection._on_unknown)
         try:
-            _FRAME_HANDLERS.get(kind, ServerConnection._on_unknown)(self, flags, stream_id, payload)
+            handle(self, flags, stream_id, payload)
         except StreamFault as fault:
-            self._stream_fault(fault)
+            self._on_stream_fault(fault)
 
     # -- header blocks -------------------------------------------------------------------------------
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
-        if not stream_id & 1:
+        """Handle a HEADERS frame, or store its part of the block until CONTINUATION frames complete it."""
+        if stream_id % 2 == 0:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even-numbered stream")
         if flags & (Flag.PADDED | Flag.PRIORITY):
             payload, depends_on = self._strip_headers(flags, payload)
@@ -292,7 +318,7 @@ class ServerConnection(Sender):
         if depends_on == stream_id:
             flags |= _DEPENDS_ON_ITSELF  # reject only after decoding, to keep the HPACK state in sync
         if flags & Flag.END_HEADERS:
-            self._on_block(flags, stream_id, payload)
+            self._on_header_block(flags, stream_id, payload)
         else:
             self._block_parts = [payload]
             self._block_bytes = len(payload)
@@ -300,6 +326,7 @@ class ServerConnection(Sender):
             self._block_flags = flags
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Add a part to the pending header block, and handle the block if this is its last part."""
         parts = self._block_parts
         if parts is None:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
@@ -310,30 +337,40 @@ class ServerConnection(Sender):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & Flag.END_HEADERS:
             self._block_parts = None
-            self._on_block(self._block_flags, stream_id, b"".join(parts))
+            self._on_header_block(self._block_flags, stream_id, b"".join(parts))
 
-    def _on_block(self, flags: int, stream_id: int, block: bytes) -> None:
+    def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         """Handle a complete header block: a new request or its trailers."""
         ended = bool(flags & Flag.END_STREAM)
-        if stream_id <= self.last_stream_id:
-            fields, _ = self._decode(block)
+        if stream_id <= self.last_stream_id:  # not a new stream
+            fields, _ = self._decode_block(block)
             self._on_trailers(stream_id, fields, ended)
             return
         head, timeout = self._request_head(block)
-        self._start_stream(stream_id, head, timeout, ended, bool(flags & _DEPENDS_ON_ITSELF))
+        depends_on_itself = bool(flags & _DEPENDS_ON_ITSELF)
+        self._open_or_reject_stream(
+            stream_id, head, timeout, ended=ended, depends_on_itself=depends_on_itself
+        )
 
-    def _start_stream(
+    def _open_or_reject_stream(
         self,
         stream_id: int,
         head: RequestHead,
         timeout: float | None,
+        *,
         ended: bool,
-        circular: bool = False,
+        depends_on_itself: bool = False,
     ) -> None:
-        """Validate and open a new client stream."""
+        """Open a new client stream if its head is valid and the stream limit allows it.
+
+        Args:
+            timeout: the ``grpc-timeout`` in seconds; None if there is none.
+            ended: the HEADERS frame has the flag END_STREAM.
+            depends_on_itself: its priority names the stream itself, which is an error.
+        """
         self.last_stream_id = stream_id
         try:
-            if circular:
+            if depends_on_itself:
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
             if head.malformed is not None:
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, head.malformed)
@@ -342,76 +379,86 @@ class ServerConnection(Sender):
             if head.rejection is not None:
                 self._reject_head(stream_id, head.rejection, ended)
                 return
-            self._open(stream_id, head, None if timeout is None else self._deadline(timeout), ended)
+            deadline = None if timeout is None else self._register_deadline(timeout)
+            self._open_stream(stream_id, head, deadline, ended)
         except StreamFault as fault:
-            self._stream_fault(fault)
+            self._on_stream_fault(fault)
 
     def _reject_head(self, stream_id: int, block: bytes, ended: bool) -> None:
-        self._spend_nuisance(1.0)
-        self._headers(stream_id, block, end_stream=True)
+        """Respond with the error ``block``, and ask the client to stop sending unless it has ``ended``."""
+        self._charge_unproductive_frame()
+        self._write_headers(stream_id, block, end_stream=True)
         if not ended:
             self._send_reset(stream_id, ErrorCode.NO_ERROR)
 
-    def _decode(self, block: bytes) -> tuple[list[Field], float | None]:
-        """Return the fields without ``grpc-timeout``, and the timeout in seconds."""
+    def _decode_block(self, block: bytes) -> tuple[list[Field], float | None]:
+        """Return the fields without ``grpc-timeout``, and the timeout in seconds (None if there is none)."""
         try:
             fields = self._decoder.decode(block)
         except HpackError as error:
             raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, str(error)) from None
         except HeaderListTooLarge as error:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, str(error)) from None
-        if self._decoder.changed:
-            self._blocks.clear()
+        if self._decoder.changed:  # the same bytes may now decode to other fields
+            self._head_by_block.clear()
         timeout = None
-        for field in fields:
-            if field[0] == _TIMEOUT:
-                fields.remove(field)
+        for name, value in fields:
+            if name == _TIMEOUT_FIELD:
+                fields.remove((name, value))
                 try:
-                    timeout = parse_timeout(field[1].decode("latin-1"))
+                    timeout = parse_timeout(value.decode("latin-1"))
                 except ValueError:
-                    fields.append((b"grpc-timeout\n", field[1]))  # illegal name: marks the head malformed
+                    # Put the field back under an illegal name, so that the request is reset as malformed.
+                    fields.append((b"grpc-timeout\n", value))
                 break
         return fields, timeout
 
     def _request_head(self, block: bytes) -> tuple[RequestHead, float | None]:
-        known = self._blocks.get(block)
-        if known is not None:
-            return known
-        fields, timeout = self._decode(block)
+        """Return the head of a request and its timeout in seconds, from the caches if possible.
+
+        Blocks that differ only in their timeout share one head. A full cache is emptied.
+        """
+        cached = self._head_by_block.get(block)
+        if cached is not None:
+            return cached
+        fields, timeout = self._decode_block(block)
         key = tuple(fields)
-        head = self._heads.get(key)
-        small = len(block) <= _MAX_CACHED_BLOCK
+        head = self._head_by_fields.get(key)
+        is_cacheable = len(block) <= _MAX_CACHED_BLOCK_BYTES
         if head is None:
             head = build_head(fields, self._routes)
-            if small:
-                if len(self._heads) >= _MAX_CACHED:
-                    self._heads.clear()
-                self._heads[key] = head
-        if small and not self._decoder.changed:
-            if len(self._blocks) >= _MAX_CACHED:
-                self._blocks.clear()
-            self._blocks[block] = (head, timeout)
+            if is_cacheable:
+                if len(self._head_by_fields) >= _MAX_CACHED_HEADS:
+                    self._head_by_fields.clear()
+                self._head_by_fields[key] = head
+        # A block that changes the dynamic table must be decoded each time, to keep the table in sync.
+        if is_cacheable and not self._decoder.changed:
+            if len(self._head_by_block) >= _MAX_CACHED_HEADS:
+                self._head_by_block.clear()
+            self._head_by_block[block] = (head, timeout)
         return head, timeout
 
-    def _open(self, stream_id: int, head: RequestHead, deadline: float | None, ended: bool) -> None:
+    def _open_stream(self, stream_id: int, head: RequestHead, deadline: float | None, ended: bool) -> None:
+        """Add a stream to the table. A streaming call is reported now, a unary one when it is complete."""
         reader = MessageReader(self.limits.max_message_bytes, head.encoding)
-        window = self._initial_send_window
-        kind = Stream if head.route.streaming else PartialRequest
-        stream = kind(stream_id, head, reader, deadline, window, self._initial_window)
+        send_window = self._initial_send_window
+        stream_class = Stream if head.route.streaming else PartialRequest
+        stream = stream_class(stream_id, head, reader, deadline, send_window, self._initial_receive_window)
         self.streams[stream_id] = stream
         if isinstance(stream, Stream):
             self._events.append(StreamOpened(stream))
         if ended:
-            self._end_of_stream(stream)
+            self._on_end_of_stream(stream)
 
     def _on_trailers(self, stream_id: int, fields: list[Field], ended: bool) -> None:
+        """Handle a header block on a stream that is not new. It is valid only as the end of a request."""
         stream = self.streams.get(stream_id)
         if isinstance(stream, PartialRequest) or (isinstance(stream, Stream) and stream.remote_open):
             if not ended or malformed_trailers(fields):
                 raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "malformed trailers")
-            self._end_of_stream(stream)
-        elif stream_id in self._resets:
-            self._spend_nuisance(1.0)
+            self._on_end_of_stream(stream)
+        elif stream_id in self._recent_resets:  # the client sent it before it received the reset
+            self._charge_unproductive_frame()
         elif stream is not None:
             raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
         else:
@@ -420,66 +467,73 @@ class ServerConnection(Sender):
     # -- data ----------------------------------------------------------------------------------------
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        framed = len(payload)
-        self._uncredited_bytes += framed
+        """Handle a DATA frame: charge it to both receive windows, and pass its payload to the stream."""
+        frame_bytes = len(payload)  # flow control counts the padding too
+        self._uncredited_bytes += frame_bytes
         if self._uncredited_bytes > self._credit_threshold:
             self._credit_connection()
         if flags & Flag.PADDED:
-            padding = payload[0] if payload else 0
-            if padding >= framed:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
-            payload = payload[1 : framed - padding]
+            payload = _strip_data_padding(payload)
         stream = self.streams.get(stream_id)
-        ended = flags & Flag.END_STREAM != 0
-        if len(payload) < 16 and not ended and not _is_whole_request(stream, payload):
-            self._spend_nuisance(1.0)
+        ended = (flags & Flag.END_STREAM) != 0
+        is_tiny = len(payload) < _MIN_PRODUCTIVE_DATA_BYTES
+        if is_tiny and not ended and not _is_one_stream_message(stream, payload):
+            self._charge_unproductive_frame()
         if not (type(stream) is PartialRequest or (type(stream) is Stream and stream.remote_open)):
             self._on_unexpected_data(stream_id)
             return
-        stream.recv_window -= framed
+
+        stream.recv_window -= frame_bytes
         # A client that has not received the SETTINGS yet uses the default window (RFC 9113, 6.9.3).
-        if stream.recv_window < 0 and stream.received + framed > self._early_window:
+        if stream.recv_window < 0 and stream.received + frame_bytes > self._window_before_settings:
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         stream.received += len(payload)
-        expected = stream.head.content_length
-        if expected is not None and stream.received > expected:
+        content_length = stream.head.content_length
+        if content_length is not None and stream.received > content_length:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "more DATA than content-length")
+
         try:
             if payload:
-                self._feed(stream, payload)
+                self._buffer_payload(stream, payload)
         except RpcError as error:
             self._reject_message(stream, error, ended)
             return
         if self.buffered_bytes > self.limits.max_buffered_bytes:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too much buffered input")
         if ended:
-            self._end_of_stream(stream)
+            self._on_end_of_stream(stream)
         elif not self.closed:
-            self._grant(stream)
+            self._replenish_window(stream)
 
     def _on_unexpected_data(self, stream_id: int) -> None:
-        if stream_id in self._resets:
+        """Reject DATA on a stream that is not receiving, unless the server has just reset that stream."""
+        if stream_id in self._recent_resets:
             return
         if stream_id == 0 or stream_id > self.last_stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
         raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
 
-    def _feed(self, stream: PartialRequest | Stream, payload: bytes) -> None:
+    def _buffer_payload(self, stream: PartialRequest | Stream, payload: bytes) -> None:
+        """Split DATA into messages. Report those of a streaming call, and store the first of a unary call.
+
+        Raises:
+            RpcError: a message prefix is invalid.
+        """
         if isinstance(stream, PartialRequest) and stream.message is not None:
             return  # a unary call has one message
         reader = stream.reader
-        before = reader.pending
+        pending_before = reader.pending
         try:
             messages = reader.feed(payload)
-        finally:
-            self.buffered_bytes += reader.pending - before
+        finally:  # the reader also holds the bytes if it rejects them
+            self.buffered_bytes += reader.pending - pending_before
         if isinstance(stream, PartialRequest):
             if messages:
-                self._drop_partial(stream)
+                self._drop_incomplete_message(stream)
                 stream.message = messages[0]
                 self.buffered_bytes += len(messages[0])
             return
-        if stream.finished:
+        if stream.finished:  # no handler will read the messages
             return
         for message in messages:
             cost = len(message) + _MESSAGE_OVERHEAD
@@ -488,38 +542,44 @@ class ServerConnection(Sender):
             self._events.append(MessageReceived(stream, message))
 
     def _reject_message(self, stream: PartialRequest | Stream, error: RpcError, ended: bool) -> None:
-        """End the call with an error status because a message prefix is invalid."""
+        """End a call with an error instead of reading its message. ``ended``: the client has sent all."""
         if isinstance(stream, PartialRequest):
+            block = self._cached_status_block(error.code, error.message, initial=True)
             if ended:
                 self._release_buffers(stream)
                 del self.streams[stream.stream_id]
-                self._headers(stream.stream_id, self._status(error.code, error.message, True), True)
+                self._write_headers(stream.stream_id, block, end_stream=True)
             else:
-                self._reject(stream, self._status(error.code, error.message, initial=True))
+                self._reject_incomplete_request(stream, block)
             return
         if ended:
             stream.remote_open = False
         self.finish(stream, error.code, error.message)
         self._events.append(StreamReset(stream))
 
-    def _end_of_stream(self, stream: PartialRequest | Stream) -> None:
-        expected = stream.head.content_length
-        if expected is not None and stream.received != expected:
+    def _on_end_of_stream(self, stream: PartialRequest | Stream) -> None:
+        """Handle the client's END_STREAM: half-close a streaming call, or report a complete unary request.
+
+        A unary request without a complete message fails with the status UNKNOWN.
+        """
+        content_length = stream.head.content_length
+        if content_length is not None and stream.received != content_length:
             raise StreamFault(stream.stream_id, ErrorCode.PROTOCOL_ERROR, "less DATA than content-length")
         if isinstance(stream, Stream):
-            self._drop_partial(stream)
+            self._drop_incomplete_message(stream)
             stream.remote_open = False
             if not stream.finished:
                 self._events.append(HalfClosed(stream))
             return
         message = stream.message
-        torn = stream.reader.pending > 0
+        is_truncated = stream.reader.pending > 0
         self._release_buffers(stream)
         if message is None:
             del self.streams[stream.stream_id]
-            block = self._status(Status.UNKNOWN, "unexpected EOF" if torn else "EOF", initial=True)
-            self._headers(stream.stream_id, block, end_stream=True)
-            self._spend_nuisance(1.0)
+            text = "unexpected EOF" if is_truncated else "EOF"
+            block = self._cached_status_block(Status.UNKNOWN, text, initial=True)
+            self._write_headers(stream.stream_id, block, end_stream=True)
+            self._charge_unproductive_frame()
             return
         request = UnaryRequest(
             self, stream.stream_id, stream.head, message, stream.deadline, stream.send_window, self._now
@@ -529,15 +589,18 @@ class ServerConnection(Sender):
 
     # -- budgets -------------------------------------------------------------------------------------
 
-    def _spend_nuisance(self, cost: float) -> None:
-        if not self._nuisance.take(self._now, self.responses, cost):
+    def _charge_unproductive_frame(self, cost: float = 1.0) -> None:
+        """Count a frame that leads to no response, and end the connection if it floods the server."""
+        if not self._unproductive_budget.take(self._now, self.responses, cost):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many unproductive frames")
 
-    def _spend_reset(self) -> None:
+    def _charge_reset(self) -> None:
+        """Count a reset stream, and end the connection if there are too many (the rapid reset attack)."""
         if not self._reset_budget.take(self._now, self.responses):
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many reset streams")
 
-    def _deadline(self, timeout: float) -> float:
+    def _register_deadline(self, timeout: float) -> float:
+        """Return the deadline for a timeout in seconds, and lower ``next_deadline`` to it if necessary."""
         deadline = self._now + timeout
         if self.next_deadline is None or deadline < self.next_deadline:
             self.next_deadline = deadline
@@ -546,42 +609,50 @@ class ServerConnection(Sender):
     # -- receive windows -----------------------------------------------------------------------------
 
     def _credit_connection(self) -> None:
-        self._put(window_frame(0, self._uncredited_bytes))
+        """Return all received bytes to the connection's window with a WINDOW_UPDATE."""
+        self._write(window_frame(0, self._uncredited_bytes))
         self._uncredited_bytes = 0
 
-    def _grant(self, stream: PartialRequest | Stream) -> None:
+    def _replenish_window(self, stream: PartialRequest | Stream) -> None:
+        """Send a WINDOW_UPDATE for a stream once the client can be given at least half a window.
+
+        A large message that needs admission is reported to the driver instead, which calls ``allow``.
+        """
+        stream_id = stream.stream_id
         if self.needs_admission and self.has_large_message(stream):
-            self.large_requests[stream.stream_id] = self.active_requests[stream.stream_id] = None
+            self.large_requests[stream_id] = None
+            self.active_requests[stream_id] = None
             return
-        if stream.stream_id in self.large_requests:  # its large message is complete
-            self.active_requests[stream.stream_id] = None
-        window = self._initial_window
-        unread = 0
+        if stream_id in self.large_requests:  # its large message is complete
+            self.active_requests[stream_id] = None
+
         if isinstance(stream, Stream):
-            unread = stream.unread
-            if stream.received * 2 >= window:  # not earlier, so that a short call needs no WINDOW_UPDATE
-                window = self.limits.stream_window
-        elif not self.needs_admission:
-            window = self.limits.stream_window
-        missing = window - stream.recv_window - unread
-        if missing * 2 >= window:
-            stream.recv_window += missing
-            self._put(window_frame(stream.stream_id, missing))
+            unread = stream.unread  # withheld until the handler has consumed it, which applies backpressure
+            # The window grows only now, so that a short call needs no WINDOW_UPDATE.
+            gets_full_window = stream.received * 2 >= self._initial_receive_window
+        else:
+            unread = 0
+            gets_full_window = not self.needs_admission
+        window = self.limits.stream_window if gets_full_window else self._initial_receive_window
+        increment = window - stream.recv_window - unread
+        if increment * 2 >= window:
+            stream.recv_window += increment
+            self._write(window_frame(stream_id, increment))
 
     def has_large_message(self, stream: PartialRequest | Stream) -> bool:
         """Return whether a message that exceeds the initial window has begun to arrive on the stream."""
-        return stream.reader.expected > self._initial_window
+        return stream.reader.expected > self._initial_receive_window
 
     def allow(self, stream: PartialRequest | Stream, total: int) -> None:
         """Let the client send the first ``total`` bytes of its large message, if that is still arriving."""
         if self.streams.get(stream.stream_id) is not stream or not self.has_large_message(stream):
             return
-        if total >= stream.reader.expected:
+        if total >= stream.reader.expected:  # the whole message, whose last frame may be padded
             total = stream.reader.expected + _PADDING_BYTES
-        missing = total - stream.reader.pending - stream.recv_window
-        if missing > 0:
-            stream.recv_window += missing
-            self._put(window_frame(stream.stream_id, missing))
+        increment = total - stream.reader.pending - stream.recv_window
+        if increment > 0:
+            stream.recv_window += increment
+            self._write(window_frame(stream.stream_id, increment))
 
     def refuse(self, stream: PartialRequest, error: RpcError) -> None:
         """Fail an open request in ``large_requests`` without receiving the rest."""
@@ -591,110 +662,119 @@ class ServerConnection(Sender):
 
     def consumed(self, stream: Stream, messages: Sequence[bytes]) -> None:
         """Record that the handler consumed messages, and release their share of the window."""
-        if stream.unread:
-            cost = 0
-            for message in messages:
-                cost += len(message) + _MESSAGE_OVERHEAD
-            stream.unread -= cost
-            self.buffered_bytes -= cost
-            if stream.remote_open and not self.closed and stream.stream_id in self.streams:
-                self._grant(stream)
-                if stream.stream_id in self.active_requests:
-                    self._put(b"")  # the driver grants the window when it flushes
+        if not stream.unread:  # the stream has ended and released its buffers
+            return
+        cost = 0
+        for message in messages:
+            cost += len(message) + _MESSAGE_OVERHEAD
+        stream.unread -= cost
+        self.buffered_bytes -= cost
+        if stream.remote_open and not self.closed and stream.stream_id in self.streams:
+            self._replenish_window(stream)
+            if stream.stream_id in self.active_requests:
+                # Mark the connection as dirty: the driver admits large messages when it flushes.
+                self._write(b"")
 
     # -- control frames ------------------------------------------------------------------------------
 
-    def _stream_fault(self, fault: StreamFault) -> None:
+    def _on_stream_fault(self, fault: StreamFault) -> None:
         """Reset a stream after a stream error. This counts against the same budget as client resets."""
-        self._spend_reset()
+        self._charge_reset()
         stream = self.streams.get(fault.stream_id)
         if stream is not None:
             self._discard_stream(stream)
         self._send_reset(fault.stream_id, fault.code)
 
     def _strip_headers(self, flags: int, payload: bytes) -> tuple[bytes, int]:
-        """Strip padding and priority from a HEADERS payload; return the block and the stream dependency."""
+        """Return a HEADERS payload without padding and priority, and its stream dependency (0: none)."""
         start = 0
         end = len(payload)
         depends_on = 0
         if flags & Flag.PADDED:
             if not payload:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "HEADERS without its padding length")
-            start = 1
+            start = 1  # the first byte is the length of the padding at the end
             end -= payload[0]
         if flags & Flag.PRIORITY:
-            if len(payload) < start + 5:
+            if len(payload) < start + _PRIORITY_BYTES:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "HEADERS without its priority")
-            depends_on = int.from_bytes(payload[start : start + 4], "big") & MAX_WINDOW
-            start += 5
+            depends_on = _read_31_bits(payload, start)
+            start += _PRIORITY_BYTES
         if end < start:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
         return payload[start:end], depends_on
 
     def _on_unknown(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._spend_nuisance(1.0)  # unknown types must be ignored
+        self._charge_unproductive_frame()  # unknown types must be ignored
 
     def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE from a client")
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._spend_nuisance(1.0)
+        """Validate a PRIORITY frame, which has no other effect."""
+        self._charge_unproductive_frame()
         if stream_id == 0:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
-        if len(payload) != 5:
+        if len(payload) != _PRIORITY_BYTES:
             raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR, "invalid PRIORITY size")
-        if int.from_bytes(payload[:4], "big") & MAX_WINDOW == stream_id:
+        depends_on = _read_31_bits(payload)
+        if depends_on == stream_id:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
 
     def _on_reset(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle RST_STREAM, with which the client cancels a call."""
         if stream_id == 0 or stream_id > self.last_stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         if len(payload) != 4:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid RST_STREAM size")
-        self._spend_reset()
+        self._charge_reset()
         stream = self.streams.get(stream_id)
         if stream is not None:
             self._discard_stream(stream)
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Acknowledge a PING and enforce the keepalive policy, or handle the client's acknowledgment."""
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid PING size")
-        self._spend_nuisance(1.0)
+        self._charge_unproductive_frame()
         if flags & Flag.ACK:
-            if payload == _DRAIN_PING and self.draining:
+            if payload == _DRAIN_PING and self.draining:  # the client has received the first GOAWAY
                 self.finish_drain()
             return
-        self._put(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
-        if not self._pings.ping(self._now, self.responses, len(self.streams)):
+        self._write(FRAME.pack(0, 8, FrameType.PING, Flag.ACK, 0) + payload)
+        is_tolerated = self._pings.ping(self._now, self.responses, len(self.streams))
+        if not is_tolerated:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Validate a GOAWAY frame. It has no other effect, because the server opens no streams."""
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY size")
-        self._spend_nuisance(1.0)
+        self._charge_unproductive_frame()
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Enlarge the send window of a stream, or of the connection (stream 0), and send what it unblocks."""
         if len(payload) != 4:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE size")
-        self._spend_nuisance(1.0)
-        increment = int.from_bytes(payload, "big") & MAX_WINDOW
+        self._charge_unproductive_frame()
+        increment = int.from_bytes(payload, "big") & MAX_WINDOW  # without the reserved bit
         if stream_id == 0:
             if increment == 0:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
             self._send_window += increment
             if self._send_window > MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
-            if self._waiting:
-                self._pump_waiting()
+            if self._waiting_streams:
+                self._send_waiting_streams()
             return
-        if stream_id > self.last_stream_id or not stream_id & 1:
+        if stream_id > self.last_stream_id or stream_id % 2 == 0:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
         stream = self.streams.get(stream_id)
-        if stream is None:
+        if stream is None:  # it has ended while the frame was in flight
             return
         if increment == 0:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
@@ -702,58 +782,59 @@ class ServerConnection(Sender):
         if stream.send_window > MAX_WINDOW:
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
         if isinstance(stream, Outgoing) and stream.chunks:
-            self._pump(stream)
+            self._send_queued(stream)
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Apply and acknowledge the client's settings, or validate its acknowledgment of the server's."""
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
         if flags & Flag.ACK:
             if payload:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgment with a payload")
-            self._spend_nuisance(1.0)
+            self._charge_unproductive_frame()
             return
-        if len(payload) % 6:
+        if len(payload) % _SETTING.size:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS size")
-        if len(payload) > 6 * _MAX_SETTINGS:
+        if len(payload) > _SETTING.size * _MAX_SETTINGS:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many settings")
-        self._spend_nuisance(10.0)
-        for key, value in struct.iter_unpack(">HI", payload):
+        self._charge_unproductive_frame(cost=10.0)
+        for key, value in _SETTING.iter_unpack(payload):
             self._apply_setting(key, value)
         self.settings_received = True
-        self._put(_SETTINGS_ACK)
+        self._write(_SETTINGS_ACK)
 
     def _apply_setting(self, key: int, value: int) -> None:
+        """Validate and apply one of the client's settings. Those that do not affect sending are ignored."""
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "initial window exceeds 2**31 - 1")
             self._adjust_send_windows(value)
         elif key == Setting.MAX_FRAME_SIZE:
-            if not 16384 <= value <= (1 << 24) - 1:
+            if not DEFAULT_FRAME_BYTES <= value < 2**24:
                 raise ConnectionFault(
                     ErrorCode.PROTOCOL_ERROR, "need 16384 <= SETTINGS_MAX_FRAME_SIZE < 2**24"
                 )
             self._max_send_frame = min(value, 1 << 20)
-            if self._direct_limit >= 0:
-                self._direct_limit = self._max_send_frame
         elif key == Setting.ENABLE_PUSH:
             if value > 1:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "need SETTINGS_ENABLE_PUSH 0 or 1")
-        elif key == Setting.HEADER_TABLE_SIZE and value < 4096 and not self._table_cleared:
+        elif key == Setting.HEADER_TABLE_SIZE and value < _DEFAULT_TABLE_BYTES and not self._has_shrunk_table:
             # The encoder has no dynamic table, but must still signal the size change (RFC 7541, 4.2).
-            self._table_cleared = True
-            self._direct_limit = -1
+            self._has_shrunk_table = True
+            self._owes_table_size_update = True
 
-    def _adjust_send_windows(self, value: int) -> None:
-        change = value - self._initial_send_window
-        self._initial_send_window = value
+    def _adjust_send_windows(self, initial_window: int) -> None:
+        """Apply a new SETTINGS_INITIAL_WINDOW_SIZE, which also changes open streams (RFC 9113, 6.9.2)."""
+        change = initial_window - self._initial_send_window
+        self._initial_send_window = initial_window
         if not change:
             return
-        for stream in list(self.streams.values()):
+        for stream in list(self.streams.values()):  # a copy, because sending can end a stream
             stream.send_window += change
             if stream.send_window > MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "window exceeds 2**31 - 1")
             if isinstance(stream, Outgoing) and stream.chunks:
-                self._pump(stream)
+                self._send_queued(stream)
 
     # -- graceful shutdown
 
@@ -767,24 +848,24 @@ class ServerConnection(Sender):
             return
         self.draining = True
         self.announce_goaway()
-        self._put(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _DRAIN_PING)
+        self._write(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _DRAIN_PING)
 
     def finish_drain(self) -> None:
         """Send the final GOAWAY; later streams are rejected."""
-        if not self.closed and self._final_id is None:
-            self._final_id = self.last_stream_id
+        if not self.closed and not self._has_sent_final_goaway:
+            self._has_sent_final_goaway = True
             self._stream_limit = 0
-            self._put(goaway_frame(self.last_stream_id, ErrorCode.NO_ERROR))
+            self._write(goaway_frame(self.last_stream_id, ErrorCode.NO_ERROR))
 
     @property
     def drained(self) -> bool:
         """Whether the final GOAWAY was sent and all streams have ended, so the caller can flush and close."""
-        return self._final_id is not None and not self.streams
+        return self._has_sent_final_goaway and not self.streams
 
     def ping(self) -> None:
         """Send a keepalive PING. Any data received later shows that the client is alive."""
         if not self.closed:
-            self._put(FRAME.pack(0, 8, FrameType.PING, 0, 0) + b"tercet\0\0")
+            self._write(FRAME.pack(0, 8, FrameType.PING, 0, 0) + _KEEPALIVE_PING)
 
 
 _FRAME_HANDLERS = {
@@ -801,10 +882,26 @@ _FRAME_HANDLERS = {
 }
 
 
-def _is_whole_request(stream: object, payload: bytes) -> bool:
+def _is_one_stream_message(stream: object, payload: bytes) -> bool:
     """Return whether a short payload is exactly one non-empty request of an open stream.
 
     A lease renewal takes at most 15 bytes, and a client may send thousands, each in a frame of its own.
     """
-    is_open = isinstance(stream, Stream) and not (stream.finished or stream.reader.pending)
-    return is_open and 0 < int.from_bytes(payload[:5], "big") == len(payload) - 5
+    if not isinstance(stream, Stream) or stream.finished or stream.reader.pending:
+        return False
+    # Read as one number, the prefix equals the size only if its compression flag is 0.
+    declared_size = int.from_bytes(payload[:PREFIX_BYTES], "big")
+    return declared_size > 0 and declared_size == len(payload) - PREFIX_BYTES
+
+
+def _strip_data_padding(payload: bytes) -> bytes:
+    """Return the data of a padded DATA frame, whose first byte is the length of the padding at its end."""
+    padding = payload[0] if payload else 0
+    if padding >= len(payload):
+        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding exceeds the payload")
+    return payload[1 : len(payload) - padding]
+
+
+def _read_31_bits(payload: bytes, start: int = 0) -> int:
+    """Return the 4-byte integer at ``start`` without its highest bit, which is a flag."""
+    return int.from_bytes(payload[start : start + 4], "big") & MAX_STREAM_ID

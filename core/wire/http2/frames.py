@@ -6,6 +6,7 @@ import struct
 from enum import IntEnum
 
 __all__ = [
+    "DEFAULT_FRAME_BYTES",
     "DEFAULT_WINDOW",
     "FRAME",
     "FRAME_BYTES",
@@ -24,12 +25,14 @@ __all__ = [
 ]
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-#: length (high 16 bits, low 8), type, flags, stream id
+#: The frame header: length (high 16 bits, low 8), type, flags, stream ID.
 FRAME = struct.Struct(">HBBBI")
 FRAME_BYTES = 9
 MAX_STREAM_ID = (1 << 31) - 1
 MAX_WINDOW = (1 << 31) - 1
 DEFAULT_WINDOW = 65535
+#: The initial and the smallest value of SETTINGS_MAX_FRAME_SIZE.
+DEFAULT_FRAME_BYTES = 16384
 
 
 class FrameType:
@@ -83,34 +86,40 @@ class ErrorCode(IntEnum):
 
 def headers_frames(stream_id: int, block: bytes, end_stream: bool, max_frame_bytes: int) -> bytes:
     """Encode a HEADERS frame, followed by CONTINUATION frames if the block does not fit."""
-    first = block[:max_frame_bytes]
+    fragment = block[:max_frame_bytes]
     rest = block[max_frame_bytes:]
-    flags = (Flag.END_STREAM if end_stream else 0) | (0 if rest else Flag.END_HEADERS)
-    size = len(first)
-    frames = FRAME.pack(size >> 8, size & 255, FrameType.HEADERS, flags, stream_id) + first
+    flags = 0 if rest else Flag.END_HEADERS
+    if end_stream:
+        flags |= Flag.END_STREAM
+    size = len(fragment)
+    frames = FRAME.pack(size >> 8, size & 255, FrameType.HEADERS, flags, stream_id) + fragment
     while rest:
-        first = rest[:max_frame_bytes]
+        fragment = rest[:max_frame_bytes]
         rest = rest[max_frame_bytes:]
-        size = len(first)
+        size = len(fragment)
         flags = 0 if rest else Flag.END_HEADERS
-        frames += FRAME.pack(size >> 8, size & 255, FrameType.CONTINUATION, flags, stream_id) + first
+        frames += FRAME.pack(size >> 8, size & 255, FrameType.CONTINUATION, flags, stream_id) + fragment
     return frames
 
 
 def settings_frame(settings: tuple[tuple[int, int], ...]) -> bytes:
+    """Encode a SETTINGS frame from pairs of a ``Setting`` and its value."""
     body = b"".join(struct.pack(">HI", key, value) for key, value in settings)
     return FRAME.pack(len(body) >> 8, len(body) & 255, FrameType.SETTINGS, 0, 0) + body
 
 
 def window_frame(stream_id: int, increment: int) -> bytes:
+    """Encode a WINDOW_UPDATE frame. Stream 0 stands for the whole connection."""
     return struct.pack(">HBBBII", 0, 4, FrameType.WINDOW_UPDATE, 0, stream_id, increment)
 
 
 def reset_frame(stream_id: int, code: int) -> bytes:
+    """Encode a RST_STREAM frame with an ``ErrorCode``."""
     return struct.pack(">HBBBII", 0, 4, FrameType.RST_STREAM, 0, stream_id, code)
 
 
 def goaway_frame(last_stream_id: int, code: int, text: bytes = b"") -> bytes:
-    size = 8 + len(text)
+    """Encode a GOAWAY frame with an ``ErrorCode``, and ``text`` as its debug data."""
+    size = 8 + len(text)  # the stream ID and the code take 4 bytes each
     head = FRAME.pack(size >> 8, size & 255, FrameType.GOAWAY, 0, 0)
     return head + struct.pack(">II", last_stream_id, code) + text

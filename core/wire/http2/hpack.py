@@ -93,7 +93,8 @@ STATIC: Final[tuple[tuple[bytes, bytes], ...]] = tuple(
 #: Maps a name to its first index, and to the index of each of its values.
 STATIC_INDEXES: Final[dict[bytes, tuple[int, dict[bytes, int]]]] = {}
 for _index, (_name, _value) in enumerate(STATIC, 1):
-    STATIC_INDEXES.setdefault(_name, (_index, {}))[1][_value] = _index
+    _, _index_by_value = STATIC_INDEXES.setdefault(_name, (_index, {}))
+    _index_by_value[_value] = _index
 
 
 #: Code lengths in bits, for bytes 0 to 255 and the end-of-string symbol.
@@ -110,46 +111,51 @@ _LENGTHS: Final = (
     21, 21, 26, 26, 28, 27, 27, 27, 20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23,
     26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 )  # fmt: skip
-_END: Final = 256
-_EMPTY: Final = 1  # the state between two codes
+_END_OF_STRING: Final = 256
+_BETWEEN_CODES: Final = 1  # the decoder state without bits: only the leading 1
 _FAILED: Final = -1
 
 
 def _huffman_symbols() -> dict[int, int]:
-    """Map each code, preceded by a 1 bit, to its symbol."""
-    found = {}
-    code = before = 0
+    """Map each code, preceded by a 1 bit that marks its length, to its symbol.
+
+    The code is canonical: in the order of length and then symbol, each code is the previous one plus 1,
+    extended with zero bits to its own length.
+    """
+    symbols = {}
+    code = 0
+    previous_length = 0
     for length, symbol in sorted((length, symbol) for symbol, length in enumerate(_LENGTHS)):
-        code <<= length - before
-        before = length
-        found[1 << length | code] = symbol
+        code <<= length - previous_length
+        symbols[(1 << length) | code] = symbol
         code += 1
-    return found
+        previous_length = length
+    return symbols
 
 
 _SYMBOLS: Final = _huffman_symbols()
 #: Valid padding: a prefix of the all-ones code that is shorter than a byte.
 _PADDINGS: Final = frozenset((2 << length) - 1 for length in range(8))
-#: state * 256 + byte -> (next state * 256 or _FAILED, whether a string may end here, output)
-_steps: dict[int, tuple[int, bool, bytes]] = {}
+#: The next state * 256 (or ``_FAILED``), whether the string may end here, and the decoded bytes. It is a
+#: plain tuple because unpacking one is faster.
+_Transition: TypeAlias = tuple[int, bool, bytes]
+#: By state * 256 + input byte.
+_transitions: dict[int, _Transition] = {}
 
 
-def _huffman_step(key: int) -> tuple[int, bool, bytes]:
-    state = key >> 8
-    out = bytearray()
-    for position in range(7, -1, -1):
-        state = state << 1 | key >> position & 1
+def _compute_transition(state: int, byte: int) -> _Transition:
+    """Feed the 8 bits of ``byte`` to a Huffman decoder in ``state``, starting with the highest bit."""
+    output = bytearray()
+    for position in reversed(range(8)):
+        bit = (byte >> position) & 1
+        state = (state << 1) | bit
         symbol = _SYMBOLS.get(state)
-        if symbol == _END:
-            found = (_FAILED, False, b"")
-            break
+        if symbol == _END_OF_STRING:
+            return _FAILED, False, b""
         if symbol is not None:
-            out.append(symbol)
-            state = _EMPTY
-    else:
-        found = (state << 8, state in _PADDINGS, bytes(out))
-    _steps[key] = found
-    return found
+            output.append(symbol)
+            state = _BETWEEN_CODES
+    return state << 8, state in _PADDINGS, bytes(output)
 
 
 def decode_huffman(text: bytes) -> bytes:
@@ -162,19 +168,22 @@ def decode_huffman(text: bytes) -> bytes:
     Raises:
         ValueError: the string contains the end-of-string code or has invalid padding (RFC 7541, 5.2).
     """
-    state = _EMPTY << 8
-    complete = True
-    out = []
-    steps = _steps
+    shifted_state = _BETWEEN_CODES << 8  # leaves room for the input byte
+    may_end = True
+    pieces = []
     for byte in text:
-        key = state | byte
-        state, complete, piece = steps.get(key) or _huffman_step(key)
-        if state < 0:
+        key = shifted_state | byte
+        transition = _transitions.get(key)
+        if transition is None:
+            transition = _compute_transition(shifted_state >> 8, byte)
+            _transitions[key] = transition
+        shifted_state, may_end, piece = transition
+        if shifted_state == _FAILED:
             raise ValueError("string contains the end-of-string code")
-        out.append(piece)
-    if not complete:
+        pieces.append(piece)
+    if not may_end:
         raise ValueError("padding is not a prefix of the end-of-string code")
-    return b"".join(out)
+    return b"".join(pieces)
 
 
 # HPACK decoder (RFC 7541) with a dynamic table.
@@ -216,6 +225,7 @@ class HeaderDecoder:
         self._max_table = max_table_bytes
         self._table_limit = max_table_bytes
         self._max_list = max_list_bytes
+        # A small block with at most this many fields cannot exceed ``max_list_bytes``.
         self._safe_fields = max_list_bytes // (max_table_bytes + 2 * _SMALL_BLOCK)
         #: Whether the last block changed the dynamic table, so that the same bytes may now decode
         #: differently.
@@ -236,24 +246,25 @@ class HeaderDecoder:
         try:
             while position < end:
                 byte = block[position]
-                if byte >= 0x80:
+                if byte >= 0x80:  # an indexed field (RFC 7541, 6.1)
                     index = byte & 0x7F
                     position += 1
                     if index == 0x7F:
-                        index, position = _integer(block, position, 0x7F)
-                    field = (
-                        table[-(index - _STATIC_LENGTH)] if index > _STATIC_LENGTH else self._static(index)
-                    )
-                elif byte >= 0x40:
-                    field, position = self._literal(block, position, 0x3F)
-                    self._add(field)
-                elif byte >= 0x20:
+                        index, position = _decode_long_integer(block, position, 0x7F)
+                    if index > _STATIC_LENGTH:  # the dynamic table follows, newest entry first
+                        field = table[-(index - _STATIC_LENGTH)]
+                    else:
+                        field = self._static_field(index)
+                elif byte >= 0x40:  # a literal that is added to the table (6.2.1)
+                    field, position = self._decode_literal(block, position, 0x3F)
+                    self._add_to_table(field)
+                elif byte >= 0x20:  # a table size update (6.3)
                     if fields:
                         raise HpackError("table size update after a field")
-                    position = self._resize(block, position)
+                    position = self._resize_table(block, position)
                     continue
-                else:
-                    field, position = self._literal(block, position, 0x0F)
+                else:  # a literal that is not added to the table (6.2.2, 6.2.3)
+                    field, position = self._decode_literal(block, position, 0x0F)
                 fields.append(field)
         except IndexError:
             raise HpackError("truncated field or index out of range") from None
@@ -263,26 +274,31 @@ class HeaderDecoder:
                 raise HeaderListTooLarge(f"more than {self._max_list} bytes of header fields")
         return fields
 
-    def _static(self, index: int) -> Field:
+    def _static_field(self, index: int) -> Field:
         if index == 0:
             raise HpackError("invalid index 0")
         return STATIC[index - 1]
 
-    def _literal(self, block: bytes, position: int, mask: int) -> tuple[Field, int]:
+    def _decode_literal(self, block: bytes, position: int, mask: int) -> tuple[Field, int]:
+        """Decode the literal field at ``position``, and return it with the position after it.
+
+        ``mask`` selects the bits of the first byte that hold the table index of the field's name.
+        """
         index = block[position] & mask
         position += 1
-        if index == mask:
-            index, position = _integer(block, position, mask)
-        if index == 0:
-            name, position = _string(block, position)
-        elif index > _STATIC_LENGTH:
+        if index == mask:  # all ones: the index continues in the next bytes
+            index, position = _decode_long_integer(block, position, mask)
+        if index == 0:  # the name is a literal too
+            name, position = _decode_string(block, position)
+        elif index > _STATIC_LENGTH:  # the dynamic table follows the static one, newest entry first
             name = self._table[-(index - _STATIC_LENGTH)][0]
         else:
             name = STATIC[index - 1][0]
-        value, position = _string(block, position)
+        value, position = _decode_string(block, position)
         return (name, value), position
 
-    def _add(self, field: Field) -> None:
+    def _add_to_table(self, field: Field) -> None:
+        """Add a field to the dynamic table, and evict the oldest fields if it is full."""
         self.changed = True
         self._size += len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
         self._table.append(field)
@@ -290,18 +306,20 @@ class HeaderDecoder:
             self._evict()
 
     def _evict(self) -> None:
-        drop = 0
+        """Remove the oldest fields from the dynamic table until it fits its limit."""
+        evicted_count = 0
         while self._size > self._table_limit:
-            name, value = self._table[drop]
+            name, value = self._table[evicted_count]
             self._size -= len(name) + len(value) + _ENTRY_OVERHEAD
-            drop += 1
-        del self._table[:drop]
+            evicted_count += 1
+        del self._table[:evicted_count]
 
-    def _resize(self, block: bytes, position: int) -> int:
+    def _resize_table(self, block: bytes, position: int) -> int:
+        """Apply the table size update at ``position`` (RFC 7541, 6.3), and return the position after it."""
         limit = block[position] & 0x1F
         position += 1
-        if limit == 0x1F:
-            limit, position = _integer(block, position, 0x1F)
+        if limit == 0x1F:  # all ones: the size continues in the next bytes
+            limit, position = _decode_long_integer(block, position, 0x1F)
         if limit > self._max_table:
             raise HpackError(f"need a table size <= {self._max_table}, got {limit}")
         self.changed = True
@@ -310,29 +328,33 @@ class HeaderDecoder:
         return position
 
 
-def _integer(block: bytes, position: int, start: int) -> tuple[int, int]:
-    """Decode the rest of an integer whose prefix is all ones: at most 4 more bytes (RFC 7541, 5.1)."""
-    number = start
+def _decode_long_integer(block: bytes, position: int, prefix: int) -> tuple[int, int]:
+    """Decode the rest of an integer whose ``prefix`` is all ones (RFC 7541, 5.1).
+
+    Return the integer and the position after it. Each byte adds 7 bits, and at most 4 bytes are accepted.
+    """
+    number = prefix
     for shift in (0, 7, 14, 21):
         byte = block[position]
         position += 1
         number += (byte & 0x7F) << shift
-        if byte < 0x80:
+        if byte < 0x80:  # the last byte
             return number, position
     raise HpackError("integer has too many bytes")
 
 
-def _string(block: bytes, position: int) -> tuple[bytes, int]:
-    first = block[position]
+def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
+    """Decode the string literal at ``position`` (RFC 7541, 5.2), and return it with the position after it."""
+    is_huffman_coded = block[position] >= 0x80
+    length = block[position] & 0x7F
     position += 1
-    length = first & 0x7F
-    if length == 0x7F:
-        length, position = _integer(block, position, 0x7F)
+    if length == 0x7F:  # all ones: the length continues in the next bytes
+        length, position = _decode_long_integer(block, position, 0x7F)
     end = position + length
     if end > len(block):
         raise HpackError("truncated string")
     text = block[position:end]
-    if first >= 0x80:
+    if is_huffman_coded:
         try:
             return decode_huffman(text), end
         except ValueError:
@@ -341,13 +363,14 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
 
 
 def _encode_integer(number: int, prefix_bits: int) -> bytes:
+    """Encode an integer that starts in the low ``prefix_bits`` bits of a byte (RFC 7541, 5.1)."""
     limit = (1 << prefix_bits) - 1
     if number < limit:
         return bytes((number,))
     out = bytearray((limit,))
     number -= limit
-    while number > 127:
-        out.append(number & 127 | 128)
+    while number > 0x7F:
+        out.append((number & 0x7F) | 0x80)  # the high bit means that another byte follows
         number >>= 7
     out.append(number)
     return bytes(out)
@@ -361,13 +384,13 @@ def encode_plain(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
     """
     out = []
     for name, value in fields:
-        index, values = STATIC_INDEXES.get(name, (0, {}))
-        exact = values.get(value)
-        if exact is not None:
-            out.append(bytes((0x80 | exact,)))
+        name_index, index_by_value = STATIC_INDEXES.get(name, (0, {}))
+        field_index = index_by_value.get(value)
+        if field_index is not None:
+            out.append(bytes((0x80 | field_index,)))
             continue
-        out.append(_encode_integer(index, 4))
-        if not index:
-            out.append(_encode_integer(len(name), 7) + name)
-        out.append(_encode_integer(len(value), 7) + value)
+        out.append(_encode_integer(name_index, prefix_bits=4))
+        if not name_index:  # the static table lacks the name
+            out.append(_encode_integer(len(name), prefix_bits=7) + name)
+        out.append(_encode_integer(len(value), prefix_bits=7) + value)
     return b"".join(out)

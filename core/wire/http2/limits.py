@@ -48,15 +48,16 @@ class Http2Limits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenBucket:
-    """Starts full with ``burst`` tokens; refills by ``rate`` per second and ``per_answer`` per response."""
+    """Starts with ``burst`` tokens, and regains ``rate`` per second and ``per_response`` per response."""
 
-    __slots__ = ("_burst", "_last", "_per_response", "_rate", "_responses", "_tokens")
+    __slots__ = ("_burst", "_per_response", "_rate", "_refilled_at", "_responses", "_tokens")
 
     def __init__(self, burst: int, rate: float, per_response: float) -> None:
-        self._burst = self._tokens = float(burst)
+        self._burst = float(burst)
+        self._tokens = float(burst)
         self._rate = rate
         self._per_response = per_response
-        self._last: float | None = None
+        self._refilled_at: float | None = None
         self._responses = 0
 
     def take(self, now: float, responses: int, cost: float = 1.0) -> bool:
@@ -66,10 +67,12 @@ class TokenBucket:
             now: monotonic seconds.
             responses: the connection's cumulative response count.
         """
-        if self._last is not None:
-            gained = (now - self._last) * self._rate + (responses - self._responses) * self._per_response
+        if self._refilled_at is not None:
+            gained = (now - self._refilled_at) * self._rate + (
+                responses - self._responses
+            ) * self._per_response
             self._tokens = min(self._burst, self._tokens + max(gained, 0.0))
-        self._last = now
+        self._refilled_at = now
         self._responses = responses
         self._tokens -= cost
         return self._tokens >= 0.0
@@ -78,15 +81,15 @@ class TokenBucket:
 class KeepaliveEnforcer:
     """Counts keepalive PINGs that arrive too early. Sending HEADERS or DATA resets the count."""
 
-    __slots__ = ("_allowed", "_idle", "_last", "_min_seconds", "_responses", "_strikes")
+    __slots__ = ("_idle_seconds", "_last_ping_at", "_min_seconds", "_responses", "_strikes", "_strikes_max")
 
     def __init__(self, min_seconds: float, idle_seconds: float, strikes: int) -> None:
         self._min_seconds = min_seconds
-        self._idle = idle_seconds
-        self._allowed = strikes
+        self._idle_seconds = idle_seconds
+        self._strikes_max = strikes
         self._strikes = 0
         self._responses = 0
-        self._last: float | None = None
+        self._last_ping_at: float | None = None
 
     def ping(self, now: float, responses: int, open_streams: int) -> bool:
         """Record a PING; return False if it exceeds the limit (GOAWAY ``too_many_pings``).
@@ -94,13 +97,13 @@ class KeepaliveEnforcer:
         Args:
             responses: the number of HEADERS or DATA frames sent so far, or any count that grows with it.
         """
-        last = self._last
-        self._last = now
-        if responses != self._responses:
+        previous_ping_at = self._last_ping_at
+        self._last_ping_at = now
+        if responses != self._responses:  # the server has sent something since the previous PING
             self._responses = responses
             self._strikes = 0
             return True
-        wait = self._min_seconds if open_streams else self._idle
-        if last is not None and now - last < wait:
+        min_interval = self._min_seconds if open_streams else self._idle_seconds
+        if previous_ping_at is not None and now - previous_ping_at < min_interval:
             self._strikes += 1
-        return self._strikes <= self._allowed
+        return self._strikes <= self._strikes_max

@@ -21,7 +21,8 @@ from .hpack import Field, encode_plain
 
 __all__ = ["NO_ROUTE", "RequestHead", "Route", "build_head", "malformed_trailers", "status_block"]
 
-_PSEUDO = (b":method", b":scheme", b":path", b":authority")
+_REQUIRED_PSEUDO = (b":method", b":scheme", b":path")
+_PSEUDO = (*_REQUIRED_PSEUDO, b":authority")
 _CONNECTION_SPECIFIC = (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 _GRPC = "application/grpc"
 #: Visible ASCII except uppercase letters and the colon (RFC 9113, 8.2.1).
@@ -42,6 +43,7 @@ class Route:
     __slots__ = ("failed", "handler", "ok", "received", "sent", "streaming", "versions")
 
     def __init__(self, *, streaming: bool, handler: Any) -> None:
+        """Create a route without calls. ``streaming`` is False for a unary method."""
         self.streaming = streaming
         #: Owned by the driver; opaque to the protocol.
         self.handler = handler
@@ -50,17 +52,20 @@ class Route:
         #: Other calls, by status code. A call that the client abandoned counts as canceled.
         self.failed: dict[int, int] = {}
         #: Messages of streaming calls; the driver updates these counters.
-        self.received = self.sent = 0
+        self.received = 0
+        self.sent = 0
         #: Per-version copies of this route; empty in the copies.
         self.versions: dict[str, Route] = {}
 
     def for_version(self, version: str) -> Route:
         """Return the route for a client API version; ``self`` if it is empty or exceeds the version limit."""
-        found = self.versions.get(version)
-        if found is not None or not version or len(self.versions) >= _VERSIONS_MAX:
-            return found or self
-        found = self.versions[version] = Route(streaming=self.streaming, handler=self.handler)
-        return found
+        if version in self.versions:
+            return self.versions[version]
+        if not version or len(self.versions) >= _VERSIONS_MAX:
+            return self
+        route = Route(streaming=self.streaming, handler=self.handler)
+        self.versions[version] = route
+        return route
 
     def count(self, code: int) -> None:
         """Count a call that ended with ``code``."""
@@ -79,12 +84,12 @@ class RequestHead(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     metadata: Mapping[str, str]  # lowercase names, without protocol fields; the first duplicate wins
-    route: Route  # NOWHERE if the path is unknown
+    route: Route  # NO_ROUTE if the path is unknown
     encoding: str  # grpc-encoding; "" if absent
     content_length: int | None
     malformed: str | None  # why the stream must be reset with PROTOCOL_ERROR
     rejection: bytes | None  # error response to send instead of calling a handler
-    direct: bool  # a valid unary request that one DATA frame may complete
+    allows_fast_path: bool  # a valid unary request that one DATA frame may complete
 
 
 def status_block(code: int, message: str, initial: bool) -> bytes:
@@ -93,39 +98,40 @@ def status_block(code: int, message: str, initial: bool) -> bytes:
     if message:
         fields.append((b"grpc-message", percent_encode(message)))
     if initial:
-        fields[:0] = [(b":status", b"200"), (b"content-type", b"application/grpc")]
+        fields = [(b":status", b"200"), (b"content-type", b"application/grpc"), *fields]
     return encode_plain(fields)
 
 
-def _http_block(status: bytes, text: bytes) -> bytes:
+def _http_error_block(status: bytes, text: bytes) -> bytes:
+    """Encode the response to a request that is not gRPC: an HTTP status, and the gRPC status UNKNOWN."""
     fields = [(b":status", status), (b"content-type", _GRPC.encode())]
     fields += [(b"grpc-status", b"%d" % Status.UNKNOWN), (b"grpc-message", text)]
     return encode_plain(fields)
 
 
-def _malformed(fields: list[Field]) -> str | None:
+def _why_malformed(fields: list[Field]) -> str | None:
     """Describe the first violation of RFC 9113, 8.2 and 8.3; return None if the fields are well-formed."""
-    seen: dict[bytes, bytes] = {}
-    regular = False
+    pseudo_fields: dict[bytes, bytes] = {}
+    has_regular_field = False
     for name, value in fields:
         if name[:1] == b":":
-            if regular:
+            if has_regular_field:
                 return "pseudo-header field after a regular field"
             if name not in _PSEUDO:
                 return "unknown pseudo-header field"
-            if name in seen:
+            if name in pseudo_fields:
                 return "duplicate pseudo-header field"
-            seen[name] = value
+            pseudo_fields[name] = value
             continue
-        regular = True
+        has_regular_field = True
         if not _legal_name(name):
             return "invalid character in a field name"
         if name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
             return "connection-specific field"
         if b"\0" in value or b"\r" in value or b"\n" in value:
             return "control character in a field value"
-    for required in _PSEUDO[:3]:
-        if not seen.get(required):
+    for required in _REQUIRED_PSEUDO:
+        if not pseudo_fields.get(required):
             return "a required pseudo-header field is missing or empty"
     return None
 
@@ -135,16 +141,18 @@ def malformed_trailers(fields: list[Field]) -> bool:
     return any(not _legal_name(name) for name, _ in fields)
 
 
-def _rejection(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
+def _rejection_block(method: str, path: str, content_type: str, routes: Mapping[str, Route]) -> bytes | None:
     """Return the error response for an unroutable request, or None. The texts match grpc-go."""
     if method != "POST":
-        return _http_block(b"405", b"http2: only POST is served here")
+        return _http_error_block(b"405", b"http2: only POST is served here")
     if content_type != _GRPC and not content_type.startswith((_GRPC + "+", _GRPC + ";")):
-        return _http_block(b"415", percent_encode(f'invalid gRPC request content-type "{content_type}"'))
+        return _http_error_block(
+            b"415", percent_encode(f'invalid gRPC request content-type "{content_type}"')
+        )
     if path in routes:
         return None
     service, slash, name = path[1:].rpartition("/")
-    if path[:1] != "/" or not slash:
+    if path[:1] != "/" or not slash:  # a path has the form /SERVICE/METHOD
         return status_block(Status.RESOURCE_EXHAUSTED, f'malformed method name: "{path}"', initial=True)
     if any(known.startswith(f"/{service}/") for known in routes):
         text = f"unknown method {name} for service {service}"
@@ -158,7 +166,7 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
     pseudo: dict[bytes, str] = {}
     metadata: dict[str, str] = {}
     content_length: int | None = None
-    malformed = _malformed(fields)
+    malformed = _why_malformed(fields)
     for name, value in fields:
         text = value.decode("utf-8", "replace")
         if name[:1] == b":":
@@ -172,7 +180,7 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
     encoding = metadata.pop("grpc-encoding", "")
     length = metadata.pop("content-length", None)
     if length is not None:
-        if length.isascii() and length.isdigit() and len(length) < 19:
+        if length.isascii() and length.isdigit() and len(length) < 19:  # 18 digits fit in 63 bits
             content_length = int(length)
         else:
             malformed = malformed or "content-length is not a number"
@@ -180,8 +188,11 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
     route = routes.get(path, NO_ROUTE)
     if route is not NO_ROUTE:
         route = route.for_version(metadata.get("client-api-version", ""))
-    rejection = None if malformed else _rejection(pseudo.get(b":method", ""), path, content_type, routes)
-    plain = malformed is None and rejection is None and content_length is None
+    rejection = (
+        None if malformed else _rejection_block(pseudo.get(b":method", ""), path, content_type, routes)
+    )
+    # The fast path does not compare the size of the body with content-length.
+    needs_no_checks = malformed is None and rejection is None and content_length is None
     return RequestHead(
         path=path,
         metadata=MappingProxyType(metadata),
@@ -190,5 +201,5 @@ def build_head(fields: list[Field], routes: Mapping[str, Route]) -> RequestHead:
         content_length=content_length,
         malformed=malformed,
         rejection=rejection,
-        direct=plain and route is not NO_ROUTE and not route.streaming,
+        allows_fast_path=needs_no_checks and route is not NO_ROUTE and not route.streaming,
     )

@@ -3,7 +3,7 @@
 The common response is unary and fits in one frame and both windows. Its header block and trailers are
 constants, so one ``pack`` and one append produce its three frames. All other responses go through
 ``Outgoing``, whose chunks are sent as the stream and connection windows allow. Streams blocked on the
-connection window are queued in ``_waiting`` and served round-robin; a stream blocked on its own window is
+connection window wait in a queue and are served round-robin; a stream blocked on its own window is
 looked up by ID when that window opens. The cost of an event is thus proportional to the data that it
 unblocks. Regardless of window size, queued data is emitted in bounded bursts; ``resume`` emits the next one.
 """
@@ -16,8 +16,9 @@ from typing import Any, TypeAlias
 
 from tercet.core.rpc_errors import Status
 
-from ..grpc import frame_message, frame_messages, message_prefix
+from ..grpc import PREFIX_BYTES, frame_message, frame_messages, message_prefix
 from .frames import (
+    DEFAULT_FRAME_BYTES,
     DEFAULT_WINDOW,
     FRAME,
     MAX_STREAM_ID,
@@ -40,18 +41,21 @@ Completion: TypeAlias = tuple[str, float, bool]
 
 _HEADERS_BLOCK = encode_plain([(b":status", b"200"), (b"content-type", b"application/grpc")])
 _OK_BLOCK = status_block(0, "", initial=False)
+# The first 5 bytes of each HEADERS frame: its header without the stream ID.
 _HEADERS_START = FRAME.pack(0, len(_HEADERS_BLOCK), FrameType.HEADERS, Flag.END_HEADERS, 0)[:5]
 _OK_START = FRAME.pack(0, len(_OK_BLOCK), FrameType.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, 0)[:5]
-_RESPONSE = struct.Struct(f">5sI{len(_HEADERS_BLOCK)}sHBHIBI")
-_pack_response = _RESPONSE.pack
-_trailer = struct.Struct(f">5sI{len(_OK_BLOCK)}s").pack
+# The HEADERS frame, the header of the DATA frame (with type and flags as one field), and the gRPC prefix.
+_pack_headers_and_prefix = struct.Struct(f">5sI{len(_HEADERS_BLOCK)}sHBHIBI").pack
+_pack_trailers = struct.Struct(f">5sI{len(_OK_BLOCK)}s").pack
 _SIZE_UPDATE_ZERO = b"\x20"  # HPACK dynamic table size update to 0
 _MAX_CACHED_STATUSES = 256
 _BURST_BYTES = 256 << 10  # maximum queued DATA per output
-_USEFUL_BYTES = 1024  # a DATA frame of at least this size counts as productive work
+_PRODUCTIVE_DATA_BYTES = 1024  # a DATA frame of at least this size counts as productive work
 _MAX_TRACKED_RESETS = 512
 
 _CANCELLED = Status.CANCELLED  # an Enum attribute lookup is slow
+_DEADLINE_EXCEEDED = Status.DEADLINE_EXCEEDED.value
+_DEADLINE_MESSAGE = "context deadline exceeded"
 
 
 class Sender:
@@ -64,6 +68,7 @@ class Sender:
     """
 
     def __init__(self, limits: Http2Limits, dirty: list[Any]) -> None:
+        """Start without streams or output, and with the client's default settings (RFC 9113, 6.5.2)."""
         self.limits = limits
         #: Reserved for the driver.
         self.owner: Any = None
@@ -91,25 +96,26 @@ class Sender:
         self.large_requests: dict[int, None] = {}
         #: Those that are new, have received data or have ended. The driver removes them too.
         self.active_requests: dict[int, None] = {}
+        #: The highest ID of a stream that the client has opened.
         self.last_stream_id = 0
         self._dirty = dirty
-        self._out: list[bytes | memoryview] = []
-        self._send_window = DEFAULT_WINDOW
-        self._initial_send_window = DEFAULT_WINDOW
-        self._max_send_frame = 16384
-        self._direct_limit = 16384  # largest fast-path DATA; -1: the next block needs a size update
-        self._burst = _BURST_BYTES  # queued DATA that still fits in the current output
-        self._waiting: dict[int, Outgoing] = {}
-        self._resets: dict[int, None] = {}  # streams that the server reset; late frames are ignored
-        self._statuses: dict[tuple[int, str, bool], bytes] = {}
+        self._output: list[bytes | memoryview] = []
+        self._send_window = DEFAULT_WINDOW  # of the connection
+        self._initial_send_window = DEFAULT_WINDOW  # of a new stream
+        self._max_send_frame = DEFAULT_FRAME_BYTES
+        self._owes_table_size_update = False  # the next header block must start with one
+        self._burst_left = _BURST_BYTES  # queued DATA that still fits in the current output
+        self._waiting_streams: dict[int, Outgoing] = {}  # blocked by the connection's window or the burst
+        self._recent_resets: dict[int, None] = {}  # streams that the server reset; it ignores their frames
+        self._status_blocks: dict[tuple[int, str, bool], bytes] = {}
         self._events: list[Event] = []  # raised while sending; returned by the next ``receive``
         self._on_caught_up: Callable[[], None] | None = None
 
     def take_output(self) -> bytes:
         """Return the pending output and clear it."""
-        data = b"".join(self._out)
-        self._out.clear()
-        self._burst = _BURST_BYTES
+        data = b"".join(self._output)
+        self._output.clear()
+        self._burst_left = _BURST_BYTES
         self._notify_caught_up()
         return data
 
@@ -119,12 +125,11 @@ class Sender:
         return self.queued_bytes > self.limits.max_unread_bytes
 
     def when_drained(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, when the client catches up or disconnects. Replaces any earlier
-        callback.
-        """
+        """Call ``callback`` once, when the client catches up or disconnects. It replaces any earlier one."""
         self._on_caught_up = callback
 
     def _notify_caught_up(self) -> None:
+        """Call and clear the callback of ``when_drained``, unless the client is still behind."""
         callback = self._on_caught_up
         if callback is not None and not self.is_behind:
             self._on_caught_up = None
@@ -133,11 +138,11 @@ class Sender:
     @property
     def has_deferred_output(self) -> bool:
         """Whether the burst limit held back data; call ``resume`` after writing the output."""
-        return bool(self._waiting) and self._send_window > 0
+        return bool(self._waiting_streams) and self._send_window > 0
 
     def resume(self) -> None:
         """Emit the data that did not fit in the last output."""
-        self._pump_waiting()
+        self._send_waiting_streams()
 
     # -- responses
 
@@ -151,34 +156,40 @@ class Sender:
             self.completed.append((request.head.path, request.started, True))
             self.completed_sizes.append((request, size))
         stream_id = request.stream_id
-        framed = size + 5
-        if framed <= self._direct_limit and framed <= request.send_window and framed <= self._send_window:
+        data_bytes = PREFIX_BYTES + size
+        if (
+            data_bytes <= self._max_send_frame
+            and data_bytes <= request.send_window
+            and data_bytes <= self._send_window
+            and not self._owes_table_size_update
+        ):
+            # The fast path: write the HEADERS, DATA and trailer frames immediately.
             del self.streams[stream_id]
-            self._send_window -= framed
-            out = self._out
-            if not out:
+            self._send_window -= data_bytes
+            output = self._output
+            if not output:
                 self._dirty.append(self)
-            out += (
-                _pack_response(
+            output += (
+                _pack_headers_and_prefix(
                     _HEADERS_START,
                     stream_id,
                     _HEADERS_BLOCK,
-                    framed >> 8,
-                    framed & 255,
-                    0,
+                    data_bytes >> 8,  # the DATA frame's 24-bit length
+                    data_bytes & 255,
+                    0,  # the type DATA, and no flags
                     stream_id,
-                    0,
+                    0,  # the message is not compressed
                     size,
                 ),
                 message,
-                _trailer(_OK_START, stream_id, _OK_BLOCK),
+                _pack_trailers(_OK_START, stream_id, _OK_BLOCK),
             )
             return
         outgoing = Outgoing(stream_id, request.send_window)
         self.streams[stream_id] = outgoing
-        self._headers(stream_id, _HEADERS_BLOCK, end_stream=False)
+        self._write_headers(stream_id, _HEADERS_BLOCK, end_stream=False)
         outgoing.trailers = _OK_BLOCK
-        self._queue(outgoing, frame_message(message))
+        self._enqueue(outgoing, frame_message(message))
 
     def reply_unary_in_parts(self, request: UnaryRequest, parts: Sequence[bytes]) -> None:
         """Like ``reply_unary``, for a large message in parts, which are not copied."""
@@ -191,9 +202,9 @@ class Sender:
             self.completed_sizes.append((request, size))
         outgoing = Outgoing(request.stream_id, request.send_window)
         self.streams[request.stream_id] = outgoing
-        self._headers(request.stream_id, _HEADERS_BLOCK, end_stream=False)
+        self._write_headers(request.stream_id, _HEADERS_BLOCK, end_stream=False)
         outgoing.trailers = _OK_BLOCK
-        self._queue(outgoing, message_prefix(size), *parts)
+        self._enqueue(outgoing, message_prefix(size), *parts)
 
     def fail_unary(self, request: UnaryRequest, code: int, message: str) -> None:
         """Fail a unary request with a status. ``UnaryRequest.fail`` calls this at most once."""
@@ -204,7 +215,9 @@ class Sender:
             self.completed.append((request.head.path, request.started, False))
             self.completed_sizes.append((request, 0))
         del self.streams[request.stream_id]
-        self._headers(request.stream_id, self._status(code, message, initial=True), end_stream=True)
+        self._write_headers(
+            request.stream_id, self._cached_status_block(code, message, initial=True), end_stream=True
+        )
 
     def send_message(self, stream: Stream, *messages: bytes) -> int:
         """Send or queue messages of a streaming call. They share DATA frames.
@@ -218,30 +231,28 @@ class Sender:
         self.responses += len(messages)
         if not stream.headers_sent:
             stream.headers_sent = True
-            self._headers(stream.stream_id, _HEADERS_BLOCK, end_stream=False)
+            self._write_headers(stream.stream_id, _HEADERS_BLOCK, end_stream=False)
         if len(messages[-1]) > _BURST_BYTES:  # do not copy a large message
-            head = frame_messages(messages[:-1]) + message_prefix(len(messages[-1]))
-            self._queue(stream, head, messages[-1])
+            before_last_message = frame_messages(messages[:-1]) + message_prefix(len(messages[-1]))
+            self._enqueue(stream, before_last_message, messages[-1])
             return stream.queued
         data = frame_messages(messages)
-        if not stream.chunks and len(data) <= self._room(stream):
-            self._data(stream, data)
+        if not stream.chunks and len(data) <= self._sendable_bytes(stream):
+            self._write_data(stream, data)
         else:
-            self._queue(stream, data)
+            self._enqueue(stream, data)
         return stream.queued
 
     def finish(self, stream: Stream, code: int = 0, message: str = "") -> None:
-        """End a streaming call with a status after its queued data. Does nothing if it is already
-        finished.
-        """
+        """End a streaming call with a status after its queued data. Does nothing if it has finished."""
         if stream.finished:
             return
         stream.finished = True
         self.responses += 1
         stream.head.route.count(code)
-        stream.trailers = self._status(code, message, initial=not stream.headers_sent)
+        stream.trailers = self._cached_status_block(code, message, initial=not stream.headers_sent)
         if not stream.chunks:
-            self._end(stream)
+            self._send_trailers(stream)
 
     def expire(self, now: float) -> None:
         """Fail every request past its deadline with DEADLINE_EXCEEDED. Cheap if there is none.
@@ -250,20 +261,25 @@ class Sender:
         """
         if self.next_deadline is None or now < self.next_deadline:
             return
-        late = [s for s in self.streams.values() if s.deadline is not None and s.deadline <= now]
-        for stream in late:
+        expired = [
+            stream
+            for stream in self.streams.values()
+            if stream.deadline is not None and stream.deadline <= now
+        ]
+        for stream in expired:
             stream.deadline = None
             if isinstance(stream, UnaryRequest):
-                stream.fail(4, "context deadline exceeded")
-                if stream.context is not None:
+                stream.fail(_DEADLINE_EXCEEDED, _DEADLINE_MESSAGE)
+                if stream.context is not None:  # the driver has asked to be notified
                     self._events.append(StreamReset(stream))
             elif isinstance(stream, Stream):
-                self.finish(stream, 4, "context deadline exceeded")
+                self.finish(stream, _DEADLINE_EXCEEDED, _DEADLINE_MESSAGE)
                 self._events.append(StreamReset(stream))
             elif isinstance(stream, PartialRequest):
-                self._reject(stream, self._status(4, "context deadline exceeded", initial=True))
-        left = [s.deadline for s in self.streams.values() if s.deadline is not None]
-        self.next_deadline = min(left, default=None)
+                block = self._cached_status_block(_DEADLINE_EXCEEDED, _DEADLINE_MESSAGE, initial=True)
+                self._reject_incomplete_request(stream, block)
+        deadlines = [stream.deadline for stream in self.streams.values() if stream.deadline is not None]
+        self.next_deadline = min(deadlines, default=None)
 
     def take_events(self) -> list[Event]:
         """Return and clear the events raised outside ``receive``."""
@@ -273,39 +289,45 @@ class Sender:
 
     # -- frames --------------------------------------------------------------------------------------
 
-    def _put(self, data: bytes | memoryview) -> None:
-        out = self._out
-        if not out:
+    def _write(self, data: bytes | memoryview) -> None:
+        """Append bytes to the output, and list the connection as dirty if they are the first."""
+        output = self._output
+        if not output:
             self._dirty.append(self)
-        out.append(data)
+        output.append(data)
 
-    def _headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
-        if self._direct_limit < 0:
+    def _write_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
+        """Write an encoded header block. Unlike DATA, it is not subject to flow control."""
+        if self._owes_table_size_update:
             block = _SIZE_UPDATE_ZERO + block
-            self._direct_limit = self._max_send_frame
-        self._put(headers_frames(stream_id, block, end_stream, self._max_send_frame))
+            self._owes_table_size_update = False
+        self._write(headers_frames(stream_id, block, end_stream, self._max_send_frame))
 
-    def _status(self, code: int, message: str, initial: bool) -> bytes:
+    def _cached_status_block(self, code: int, message: str, initial: bool) -> bytes:
+        """Return a gRPC status as trailers, or as a trailers-only response if ``initial`` is set."""
         key = (code, message, initial)
-        block = self._statuses.get(key)
+        block = self._status_blocks.get(key)
         if block is None:
-            if len(self._statuses) >= _MAX_CACHED_STATUSES:
-                self._statuses.clear()
-            block = self._statuses[key] = status_block(code, message, initial)
+            if len(self._status_blocks) >= _MAX_CACHED_STATUSES:
+                self._status_blocks.clear()
+            block = status_block(code, message, initial)
+            self._status_blocks[key] = block
         return block
 
-    def _drop_partial(self, stream: PartialRequest | Stream) -> None:
+    def _drop_incomplete_message(self, stream: PartialRequest | Stream) -> None:
+        """Free the bytes of the message that the stream was receiving, if any."""
         if stream.stream_id in self.large_requests:
-            self.active_requests[stream.stream_id] = None
-        if pending := stream.reader.pending:
-            self.buffered_bytes -= pending
+            self.active_requests[stream.stream_id] = None  # the driver must update the memory that it charges
+        pending_bytes = stream.reader.pending
+        if pending_bytes:
+            self.buffered_bytes -= pending_bytes
             stream.reader.clear()
 
     def _release_buffers(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
         """Release the receive buffers of a stream that is ending."""
         if not isinstance(stream, (PartialRequest, Stream)):
             return
-        self._drop_partial(stream)
+        self._drop_incomplete_message(stream)
         if isinstance(stream, Stream):
             self.buffered_bytes -= stream.unread
             stream.unread = 0
@@ -313,99 +335,106 @@ class Sender:
             self.buffered_bytes -= len(stream.message)
             stream.message = None
 
-    def _reject(self, stream: PartialRequest, block: bytes) -> None:
+    def _reject_incomplete_request(self, stream: PartialRequest, block: bytes) -> None:
         """Reject a request that is still arriving, and reset its stream."""
         self._release_buffers(stream)
         del self.streams[stream.stream_id]
-        self._headers(stream.stream_id, block, end_stream=True)
+        self._write_headers(stream.stream_id, block, end_stream=True)
         self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
     def _send_reset(self, stream_id: int, code: int) -> None:
-        resets = self._resets
+        """Send RST_STREAM, and remember the stream, because the client's frames may still be in flight."""
+        resets = self._recent_resets
         if len(resets) >= _MAX_TRACKED_RESETS:
-            del resets[next(iter(resets))]
+            oldest_id = next(iter(resets))
+            del resets[oldest_id]
         resets[stream_id] = None
-        self._put(reset_frame(stream_id, code))
+        self._write(reset_frame(stream_id, code))
 
     # -- windows -------------------------------------------------------------------------------------
 
-    def _queue(self, stream: Outgoing, *data: bytes) -> None:
+    def _enqueue(self, stream: Outgoing, *data: bytes) -> None:
+        """Queue DATA, and send what the windows allow. Abort the connection if its queue is too large."""
         size = sum(map(len, data))
         if self.queued_bytes > self.limits.max_queued_bytes and self._exceeds_queue_limit():
             self._abort(ErrorCode.ENHANCE_YOUR_CALM, "too much response data blocked by flow control")
             return
-        idle = not stream.chunks
+        was_empty = not stream.chunks
         stream.chunks.extend(memoryview(part) for part in data if part)
         self._count_queued(stream, size)
-        if idle:
-            self._pump(stream)
+        if was_empty:  # otherwise the stream is blocked, and resumes when it can send again
+            self._send_queued(stream)
 
     def _count_queued(self, stream: Outgoing, change: int) -> None:
+        """Add ``change`` bytes, which may be negative, to the counters of queued data."""
         stream.queued += change
         self.queued_bytes += change
         if not isinstance(stream, Stream):
             self.unary_bytes += change
 
     def _exceeds_queue_limit(self) -> bool:
-        """Return whether the queue exceeds its limit without the largest response, which may have any
-        size.
-        """
-        waiting = (one.queued for one in self.streams.values() if isinstance(one, Outgoing))
-        largest = max(waiting, default=0)
+        """Return whether the queue exceeds its limit without the largest response, which may be any size."""
+        sizes = (stream.queued for stream in self.streams.values() if isinstance(stream, Outgoing))
+        largest = max(sizes, default=0)
         return self.queued_bytes - largest > self.limits.max_queued_bytes
 
-    def _room(self, stream: Outgoing) -> int:
+    def _sendable_bytes(self, stream: Outgoing) -> int:
         """Return the size of the largest DATA frame that the stream may send now; at most 0 if none."""
-        return min(stream.send_window, self._send_window, self._max_send_frame) if self._burst > 0 else 0
+        if self._burst_left <= 0:
+            return 0
+        return min(stream.send_window, self._send_window, self._max_send_frame)
 
-    def _data(self, stream: Outgoing, data: bytes | memoryview) -> None:
-        """Emit one DATA frame, which must fit in ``_room``."""
+    def _write_data(self, stream: Outgoing, data: bytes | memoryview) -> None:
+        """Emit one DATA frame, which must fit in ``_sendable_bytes``."""
         size = len(data)
         stream.send_window -= size
         self._send_window -= size
-        self._burst -= size
-        self._put(FRAME.pack(size >> 8, size & 255, FrameType.DATA, 0, stream.stream_id))
-        self._out.append(data)
-        if size >= _USEFUL_BYTES:
+        self._burst_left -= size
+        self._write(FRAME.pack(size >> 8, size & 255, FrameType.DATA, 0, stream.stream_id))
+        self._output.append(data)
+        if size >= _PRODUCTIVE_DATA_BYTES:
+            # This refills the rate limits, so that a large response pays for the client's WINDOW_UPDATEs.
             self.responses += 1
 
-    def _pump(self, stream: Outgoing) -> None:
-        """Send as much of one stream as the windows allow."""
+    def _send_queued(self, stream: Outgoing) -> None:
+        """Send as much of a stream's queue as the windows allow, and then its trailers if it has any."""
         chunks = stream.chunks
         while chunks:
-            room = self._room(stream)
-            if room <= 0:
-                if stream.send_window > 0:
-                    self._waiting[stream.stream_id] = stream
+            sendable_bytes = self._sendable_bytes(stream)
+            if sendable_bytes <= 0:
+                if stream.send_window > 0:  # otherwise its own WINDOW_UPDATE resumes it
+                    self._waiting_streams[stream.stream_id] = stream
                 return
             chunk = chunks.popleft()
-            if len(chunk) > room:
-                chunks.appendleft(chunk[room:])
-                chunk = chunk[:room]
+            if len(chunk) > sendable_bytes:
+                chunks.appendleft(chunk[sendable_bytes:])
+                chunk = chunk[:sendable_bytes]
             self._count_queued(stream, -len(chunk))
-            self._data(stream, chunk)
+            self._write_data(stream, chunk)
         if stream.trailers is not None:
-            self._end(stream)
+            self._send_trailers(stream)
         elif isinstance(stream, Stream) and stream.starved:
             stream.starved = False
             self._events.append(StreamWritable(stream))
 
-    def _pump_waiting(self) -> None:
-        while self._waiting and self._send_window > 0 and self._burst > 0:
-            stream_id = next(iter(self._waiting))
-            self._pump(self._waiting.pop(stream_id))
+    def _send_waiting_streams(self) -> None:
+        """Resume the waiting streams in order, until the connection's window or the burst is used up."""
+        while self._waiting_streams and self._send_window > 0 and self._burst_left > 0:
+            stream_id = next(iter(self._waiting_streams))
+            self._send_queued(self._waiting_streams.pop(stream_id))
 
-    def _end(self, stream: Outgoing) -> None:
+    def _send_trailers(self, stream: Outgoing) -> None:
+        """End a stream whose queue is empty, and reset it if the client could still send on it."""
         assert stream.trailers is not None
-        self._waiting.pop(stream.stream_id, None)  # its window may have opened while it was queued
+        self._waiting_streams.pop(stream.stream_id, None)  # its window may have opened while it was queued
         self._release_buffers(stream)
         del self.streams[stream.stream_id]
-        self._headers(stream.stream_id, stream.trailers, end_stream=True)
+        self._write_headers(stream.stream_id, stream.trailers, end_stream=True)
         if stream.remote_open:
             self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
 
     def _discard_stream(self, stream: UnaryRequest | PartialRequest | Outgoing) -> None:
-        """Discard all state of a stream that was reset."""
+        """Discard all state of a stream that was reset or disconnected, and count its call as canceled."""
         self._release_buffers(stream)
         del self.streams[stream.stream_id]
         if isinstance(stream, UnaryRequest):
@@ -414,10 +443,10 @@ class Sender:
             if self.completed is not None:
                 self.completed.append((stream.head.path, stream.started, False))
                 self.completed_sizes.append((stream, 0))
-            if stream.context is not None:
+            if stream.context is not None:  # the driver has asked to be notified
                 self._events.append(StreamReset(stream))
         elif isinstance(stream, Outgoing):
-            self._waiting.pop(stream.stream_id, None)
+            self._waiting_streams.pop(stream.stream_id, None)
             if stream.chunks:
                 self._count_queued(stream, -stream.queued)
                 stream.chunks.clear()
@@ -434,7 +463,7 @@ class Sender:
         """Handle a connection error: send GOAWAY and nothing after it."""
         if self.closed:
             return
-        self._put(goaway_frame(self.last_stream_id, code, reason.encode("ascii", "replace")))
+        self._write(goaway_frame(self.last_stream_id, code, reason.encode("ascii", "replace")))
         self.reason = reason
         self.connection_lost()
 
@@ -447,4 +476,4 @@ class Sender:
     def announce_goaway(self) -> None:
         """Start a graceful shutdown: ask the client to open no more streams (RFC 9113, 6.8)."""
         if not self.closed:
-            self._put(goaway_frame(MAX_STREAM_ID, ErrorCode.NO_ERROR))
+            self._write(goaway_frame(MAX_STREAM_ID, ErrorCode.NO_ERROR))

@@ -99,9 +99,7 @@ class UnaryRequest(msgspec.Struct, eq=False):
             self.client.reply_unary_in_parts(self, parts)
 
     def fail(self, code: int, message: str) -> None:
-        """Fail with a gRPC status 1..16. Does nothing if the call is complete or the client has
-        disconnected.
-        """
+        """Fail with a gRPC status 1..16. Does nothing if the call is complete or abandoned."""
         if not self.responded:
             self.client.fail_unary(self, code, message)
 
@@ -178,14 +176,15 @@ class Stream(Outgoing):
         send_window: int,
         recv_window: int,
     ) -> None:
+        """Open a call. The windows are in bytes; ``deadline`` is in monotonic seconds, or None."""
         super().__init__(stream_id, send_window)
         self.head = head
         self.reader = reader
         self.deadline = deadline
         self.recv_window = recv_window
         self.remote_open = True
-        self.received = 0
-        self.unread = 0  # cost of complete messages that the driver has not consumed yet
+        self.received = 0  # payload bytes of all DATA frames
+        self.unread = 0  # bytes, with overhead, of the messages that the driver has not consumed yet
         self.headers_sent = False
         self.finished = False  # a status was set, or the stream was reset
         self.starved = False  # the driver waits for StreamWritable
