@@ -182,11 +182,13 @@ net/statemachine/conversion.py:
 net/statemachine/errors.py:
   typed_error_of: Simulated clients share a process with the members, so they have every error class.
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
-net/statemachine/evaluator.py:
-  Evaluator._fire_timer: A timer must end two leaders, which few runs draw.
-  Evaluator._finish_timer: A timer must lack a thread right after an election, which few runs draw.
-  Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
-  Evaluator._net_growth: A command must clear a table while the database is full, which is rare.
+net/statemachine/evaluator/call_runner.py:
+  CallRunner._run_retry: A command must end two leaders before the faults heal, which few runs draw.
+net/statemachine/evaluator/quota.py:
+  _net_growth: A command must clear a table while the database is full, which is rare.
+net/statemachine/evaluator/timer_runner.py:
+  TimerRunner._fire_timer: A timer must end two leaders, which few runs draw.
+  TimerRunner._finish_timer: A timer must lack a thread right after an election, which few runs draw.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.

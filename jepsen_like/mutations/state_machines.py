@@ -18,7 +18,7 @@ from tercet.net.node.node import Node
 from tercet.net.server.machines.leader import Leader
 from tercet.net.server.machines.queries import Queries
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.evaluator import Evaluator
+from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.net.statemachine.layout import SESSIONS, TIMERS, Timer
 from tercet.net.statemachine.requests import Calls
 from tercet.net.statemachine.sessions import Sessions

@@ -18,7 +18,8 @@ from tercet.core.machine_rows import Position, Writes
 from tercet.net.node.node import Node
 from tercet.net.server.services import Services
 from tercet.net.statemachine.call_log import UserCodeJob
-from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
+from tercet.net.statemachine.evaluator.batch import Batch, Progress
+from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.requests import Response
 from tercet.net.statemachine.schema import stored_schemas

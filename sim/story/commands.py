@@ -17,7 +17,8 @@ import msgspec
 from tercet.core.machine_rows import Position, Writes
 from tercet.net.statemachine.conversion import split_stamp
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.evaluator import Batch, Evaluator
+from tercet.net.statemachine.evaluator.batch import Batch
+from tercet.net.statemachine.evaluator.entry import EntryBuilder
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer, short_key
 from tercet.net.statemachine.preview import preview
 from tercet.net.statemachine.transaction import Outcome, Transaction
@@ -64,12 +65,12 @@ class Commands:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._commands: list[_Command] = []
-        self._unfinished: dict[Evaluator, list[_Command]] = {}  # those of each leader's next entry
+        self._unfinished: dict[EntryBuilder, list[_Command]] = {}  # those of each leader's next entry
 
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Record the commands that all members run while the body runs."""
-        with wrapped(Evaluator, "_add_to_entry", self._add), wrapped(Evaluator, "take_entry", self._take):
+        with wrapped(EntryBuilder, "add_call", self._add), wrapped(EntryBuilder, "take", self._take):
             yield
 
     def events(self, applied: Container[Position | None]) -> Iterator[CommandEvent]:
@@ -80,7 +81,7 @@ class Commands:
     def _add(
         self,
         original: Callable[..., Failure | None],
-        evaluator: Evaluator,
+        builder: EntryBuilder,
         batch: Batch,
         call: Transaction,
         outcome: object,
@@ -96,7 +97,7 @@ class Commands:
         stored_timers: Container[bytes] = call.scope.rows.get(call.scope.definition.name + TIMERS) or ()
         cancelled = (name for name, timer in call.timers.items() if timer is None)
         absent_timers = [name for name in cancelled if short_key(name.encode()) not in stored_timers]
-        failure = original(evaluator, batch, call, outcome, *args, **kwargs)
+        failure = original(builder, batch, call, outcome, *args, **kwargs)
         host = running_host()
         # An activation and a conversion of old values have no function.
         if host is not None and call.function is not None:
@@ -114,12 +115,12 @@ class Commands:
                 failure=failure,
             )
             self._commands.append(command)
-            self._unfinished.setdefault(evaluator, []).append(command)
+            self._unfinished.setdefault(builder, []).append(command)
         return failure
 
-    def _take(self, original: Callable[..., Writes], evaluator: Evaluator, *args: int) -> Writes:
-        writes = original(evaluator, *args)
-        for command in self._unfinished.pop(evaluator, ()):
+    def _take(self, original: Callable[..., Writes], builder: EntryBuilder, *args: int) -> Writes:
+        writes = original(builder, *args)
+        for command in self._unfinished.pop(builder, ()):
             command.position = writes.position
         return writes
 

@@ -31,8 +31,8 @@ from tercet.core.etcd.convert import state_of
 from tercet.core.machine import ApplyResult, Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.statemachine import evaluator
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.evaluator import timer_runner
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.backend import SimBackend
@@ -328,7 +328,7 @@ def most_work(scenario: Callable[[Run], Awaitable[None]], size: int) -> Counter[
     machines = (definition_of(Shelf),) if scenario is rows_and_timers else ()
     with override_knobs(KNOBS), pytest.MonkeyPatch.context() as patch:
         patch.setattr(group, "NODE_MAX", 4)
-        patch.setattr(evaluator, "TIMERS_PER_ENTRY", 4)
+        patch.setattr(timer_runner, "TIMERS_PER_ENTRY", 4)
         in_cluster(test, members=1, machines=machines, **OPTIONS)
     return meter.most
 

@@ -12,7 +12,7 @@ import tercet
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.evaluator import Evaluator
+from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary

@@ -36,7 +36,9 @@ from ...parts import MemberParts
 from ...statemachine.attempts import Decision
 from ...statemachine.call_log import unknown_method
 from ...statemachine.definition import Definition
-from ...statemachine.evaluator import ENTRIES_IN_FLIGHT, Batch, Evaluator, Progress
+from ...statemachine.evaluator import ENTRIES_IN_FLIGHT
+from ...statemachine.evaluator.batch import Batch, Progress
+from ...statemachine.evaluator.evaluator import Evaluator
 from ...statemachine.layout import SCHEMAS, TIME, stored_time
 from ...statemachine.requests import QUEUED_BYTES_MAX, Action, Done, Request, Response
 from ...statemachine.schema import Plan

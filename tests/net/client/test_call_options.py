@@ -19,7 +19,7 @@ from tercet.net.client.state_machines import SUBSCRIPTION
 from tercet.net.node.apply import Applier
 from tercet.net.node.node import Node
 from tercet.net.server.machines import leader, router
-from tercet.net.statemachine import evaluator, transaction
+from tercet.net.statemachine import transaction
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import RESPONSE_FULL
 
@@ -342,7 +342,7 @@ def test_leader_holds_few_results_for_a_follower_and_every_call_gets_its_result(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(router, "FORWARDED_RESULT_BYTES", 20_000)
-    monkeypatch.setattr(evaluator, "ENTRY_BYTES", 1000)
+    monkeypatch.setattr("tercet.net.statemachine.evaluator.batch.ENTRY_BYTES", 1000)
     add, totals = router._Forwarded.add, []
 
     def record_total(results: router._Forwarded, size: int) -> None:
@@ -369,7 +369,7 @@ def test_batches_end_early_when_their_results_exceed_the_leaders_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leader, "PARTIAL_BYTES_MAX", 25_000)
-    monkeypatch.setattr(evaluator, "ENTRY_BYTES", 1000)
+    monkeypatch.setattr("tercet.net.statemachine.evaluator.batch.ENTRY_BYTES", 1000)
 
     async def test(setting: ClusterEnv) -> None:
         request = machines_pb2.CallManyRequest()

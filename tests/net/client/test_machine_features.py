@@ -13,8 +13,9 @@ import trio
 import tercet
 from tercet.net.client.rpc.batcher import _Batch
 from tercet.net.client.rpc.errors import ConnectionLost
-from tercet.net.statemachine import evaluator, sessions, transaction
+from tercet.net.statemachine import sessions, transaction
 from tercet.net.statemachine.definition import definition_of
+from tercet.net.statemachine.evaluator import call_runner
 
 from ...snippets import run_snippet
 from .world import ClusterEnv, with_cluster
@@ -215,5 +216,5 @@ def test_batched_call_is_sent_again_if_earlier_results_fill_the_response(
                 callers.start_soon(add)
         assert sorted(results) == list(range(1, 10))
 
-    monkeypatch.setattr(evaluator, "RESULT_BYTES_MAX", 1)
+    monkeypatch.setattr(call_runner, "RESULT_BYTES_MAX", 1)
     with_cluster(test, options=OPTIONS)

@@ -17,7 +17,8 @@ from tercet.core.raft.types import Entry
 from tercet.net.statemachine.compatibility import contents_of, why_unreadable
 from tercet.net.statemachine.definition import Definition, definition_of
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
+from tercet.net.statemachine.evaluator.batch import Batch, Progress
+from tercet.net.statemachine.evaluator.evaluator import Evaluator
 from tercet.net.statemachine.layout import Time
 from tercet.net.statemachine.requests import Action, Calls, Request
 from tercet.sim.testbed.world import SimulatedWorld

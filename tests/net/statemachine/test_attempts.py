@@ -19,7 +19,7 @@ from tercet.core.rpc_errors import Status
 from tercet.net.server.machines import attempt_checks
 from tercet.net.statemachine import attempts, timers, transaction
 from tercet.net.statemachine.definition import definition_of
-from tercet.net.statemachine.evaluator import Progress
+from tercet.net.statemachine.evaluator.batch import Progress
 from tercet.net.statemachine.layout import Timer
 from tercet.net.statemachine.requests import Action, Calls, Request
 from tercet.net.statemachine.timers import TIMER_FAILURES_MAX, suspended_count

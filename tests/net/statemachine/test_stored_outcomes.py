@@ -12,10 +12,11 @@ import pytest
 
 import tercet
 from tercet.core.auth.values import Identity
-from tercet.net.statemachine import evaluator, idempotency
+from tercet.net.statemachine import idempotency
 from tercet.net.statemachine.arguments import arguments_to_stable_json
 from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
-from tercet.net.statemachine.evaluator import Progress
+from tercet.net.statemachine.evaluator import call_runner
+from tercet.net.statemachine.evaluator.batch import Progress
 from tercet.net.statemachine.requests import Action, Calls, Options, Request
 from tercet.net.statemachine.sessions import DROPPED
 
@@ -101,7 +102,7 @@ def test_limits_of_a_user_drop_its_oldest_outcomes_and_keys(monkeypatch: pytest.
 
 
 def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluator, "RESULT_BYTES_MAX", 2500)
+    monkeypatch.setattr(call_runner, "RESULT_BYTES_MAX", 2500)
     harness = Harness(Desk)
     harness.request(Calls("desk", "report", [], 7), action=Action.OPEN_SESSION)
     first, second = (Calls("desk", "report", ["[1000]"], 7, [sequence], 1) for sequence in (1, 2))

@@ -23,7 +23,7 @@ import tercet
 from tercet.core.auth.values import Identity
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.evaluator import Progress
+from tercet.net.statemachine.evaluator.batch import Progress
 from tercet.net.statemachine.requests import Calls, Request
 from tercet.net.statemachine.table_keys import KeyCodec
 

@@ -37,9 +37,9 @@ def importers() -> dict[str, set[str]]:
     for path in [*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")]:
         parts = path.relative_to(root).with_suffix("").parts
         for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.ImportFrom) and node.module:
-                base = ".".join(parts[: -node.level]) + "." if node.level else ""
-                home = (base + node.module).removeprefix("tercet.")
+            if isinstance(node, ast.ImportFrom):
+                package = parts[: -node.level] if node.level else ()
+                home = ".".join(filter(None, (*package, node.module))).removeprefix("tercet.")
                 for alias in node.names:
                     found.setdefault(f"{home}.{alias.name}", set()).add("tercet." + ".".join(parts))
     return found

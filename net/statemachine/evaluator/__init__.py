@@ -1,0 +1,32 @@
+"""The leader's evaluation: run calls, timers and upgrades, and collect their writes for one log entry.
+
+``evaluator`` orders the work of a ``batch``. ``call_runner``, ``timer_runner`` and ``rewrite_runner`` each do
+one kind of it, and add their writes to ``entry``, which checks them against the ``quota``. ``suspects`` holds
+back work that may have crashed an earlier leader. This module has the limits that they share.
+
+An evaluation is a job for ``World.user_code``: its generators yield each ``Transaction`` and receive its
+outcome. The job may run in another thread while the member goes on, so it touches only the evaluator and its
+``Batch``. It is never interrupted: it is suspended while user code runs.
+
+Terms:
+
+- An *entry* is the Raft log entry with the writes of one ``Batch``. A *closed* batch takes no further call.
+- A request consists of *groups*, each of which has consecutive calls of one method (``Calls``).
+- To *activate* a class is to make it the one that serves its state machine.
+- A *rewrite* converts, in the background, the values that an earlier class has stored.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["ENTRIES_IN_FLIGHT", "ENTRY_BYTES", "LARGE_FIELD_BYTES", "TIMERS_PER_ENTRY"]
+
+#: An entry takes no further call once its writes and results have this size.
+ENTRY_BYTES: Final = 256 << 10
+#: An ordinary field above this size causes a warning, long before a call exceeds the limit on its writes.
+LARGE_FIELD_BYTES: Final = 64 << 10
+#: Entries that a leader replicates at the same time.
+ENTRIES_IN_FLIGHT: Final = 4
+#: Timers of one state machine per entry, so that they leave room for calls.
+TIMERS_PER_ENTRY: Final = 256

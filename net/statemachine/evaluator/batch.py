@@ -1,0 +1,79 @@
+"""The input and the output of one evaluation, and the progress of each request in it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from ..attempts import Decision
+from ..call_log import CallLog
+from ..definition import Definition
+from ..errors import Failure
+from ..layout import Time
+from ..requests import Request
+from . import ENTRY_BYTES
+
+__all__ = ["Batch", "Progress"]
+
+
+class Progress:
+    """A request and the outcomes so far. A long request spans several entries."""
+
+    __slots__ = (
+        "has_lost_lock",
+        "is_complete",
+        "is_response_full",
+        "outcomes",
+        "request",
+        "result_bytes",
+        "wait_reason",
+    )
+
+    def __init__(self, request: Request) -> None:
+        """Track a request of which no call has run yet."""
+        self.request = request
+        # For each of ``request.groups`` that has started, the JSON result or the failure of each call so far.
+        self.outcomes: list[list[bytes | Failure]] = []
+        self.result_bytes = 0  # the total size of ``outcomes``
+        self.is_complete = False  # every call has an outcome
+        # Set by the leader if it holds too many unsent results. The remaining calls then fail without
+        # running.
+        self.is_response_full = False
+        # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
+        self.has_lost_lock = False
+        # A retried call may have crashed an earlier leader, so it can have to wait, for example until the log
+        # has recorded the new attempt (see ``attempts``). This is the reason; None if the call does not wait.
+        self.wait_reason: Decision | None = None
+
+
+class Batch(msgspec.Struct):
+    """The input and the output of one evaluation."""
+
+    time: Time  # the replicated time of the entry
+    wall_clock: float  # the agreed wall clock, in Unix seconds
+    free_bytes: float  # bytes by which the database may grow
+    requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
+    activations: Sequence[Definition]  # the classes to make active
+    started: int = 0  # how many of the requests the evaluation has reached
+    size: int = 0  # bytes of writes and results so far
+    is_closed: bool = False  # the entry takes no further call
+    exceeds_quota: bool = False  # a call has failed because the database is full
+    problems: dict[str, str] = {}  # why an activation has failed, by state machine
+    postponed: list[str] = []  # the state machines whose activations wait for their attempts
+    log: CallLog = msgspec.field(default_factory=CallLog)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the writes and results fill the entry."""
+        return self.size >= ENTRY_BYTES
+
+    def close(self) -> None:
+        """End the evaluation after the current call. Any thread may call this."""
+        self.is_closed = True
+
+    def add_bytes(self, size: int) -> None:
+        """Count writes or results, and close the batch if the entry is full."""
+        self.size += size
+        if self.size >= ENTRY_BYTES:
+            self.is_closed = True

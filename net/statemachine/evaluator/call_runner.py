@@ -1,0 +1,273 @@
+"""Run the calls of a client's request, with its session, idempotency key and lock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Generator, Mapping
+from typing import Final
+
+from tercet.core.rpc_errors import Status
+
+from ...world import Interrupted
+from ..attempts import GIVEN_UP, Attempts, Decision
+from ..call_log import UserCodeJob, unknown_method
+from ..definition import RESULT_BYTES_MAX, Definition, Function
+from ..errors import NOT_HELD, RESPONSE_FULL, Failure, Outcomes, outcome_size, unexpected_failure
+from ..idempotency import IdempotencyKeys, KeyedCall
+from ..requests import Calls, Options
+from ..sessions import Sessions
+from ..transaction import Outcome, Scope, Transaction
+from .batch import Batch, Progress
+from .entry import EntryBuilder
+from .suspects import call_suspect, run_if_allowed
+from .timer_runner import TimerRunner
+
+__all__ = ["CallRunner"]
+
+_RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
+
+
+class CallRunner:
+    """Runs the methods that clients call, and returns stored outcomes to their retries.
+
+    Args:
+        served: The evaluator's classes that can serve calls, by state machine.
+        clock: Returns monotonic seconds, for metrics.
+    """
+
+    def __init__(
+        self,
+        entry: EntryBuilder,
+        attempts: Attempts,
+        timers: TimerRunner,
+        served: Mapping[str, Definition],
+        clock: Callable[[], float],
+    ) -> None:
+        self._entry = entry
+        self._attempts = attempts
+        self._timers = timers
+        self._served = served
+        self._clock = clock
+
+    def serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> UserCodeJob:
+        """Start or continue a request, and append the outcomes of its calls to ``progress``.
+
+        The request stays incomplete if ``batch``, the log entry being built, fills up or a call must wait. A
+        later entry continues it. This generator yields each call of user code, and receives its outcome.
+        """
+        request = progress.request
+        # A request consists of groups of calls. Each group that has been started has a list of outcomes.
+        outcomes_by_group = progress.outcomes
+        # An earlier entry may have ended inside the last of those groups, so resume there.
+        first_group = max(0, len(outcomes_by_group) - 1)
+        for index in range(first_group, len(request.groups)):
+            calls = request.groups[index]
+            if index == len(outcomes_by_group):
+                outcomes_by_group.append([])
+            outcomes = outcomes_by_group[index]
+            if len(outcomes) == len(calls.arguments):
+                continue  # every call of this group has an outcome
+            yield from self._run_calls(batch, progress, calls, sessions)
+            if progress.wait_reason is not None:
+                return
+            if batch.is_closed:
+                has_more_calls = len(outcomes) < len(calls.arguments)
+                has_more_groups = index + 1 < len(request.groups)
+                if has_more_calls or has_more_groups:
+                    return
+        progress.is_complete = True
+
+    def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> UserCodeJob:
+        """Run the ``calls`` that have no outcome yet, and append their outcomes to ``progress``.
+
+        The ``calls`` go to one method, and may need several log entries. This stops early if the current
+        entry is full or a call must wait. For speed, the usual case (the loop's last branch) has no helper.
+        """
+        request = progress.request
+        outcomes = progress.outcomes[-1]  # those of ``calls``
+        scope = self._entry.scope(self._served[calls.machine])
+        function = scope.definition.methods.get(calls.method)
+        # By position: the calls that must not run, such as retries whose outcome the session has stored.
+        skipped = sessions.calls_to_skip(request.user.name, calls) if calls.session else {}
+        progress.wait_reason = None
+        first_position = len(outcomes)  # an earlier entry may have run the calls before it
+        error_count = 0
+        started_at = self._clock()
+
+        for position in range(first_position, len(calls.arguments)):
+            result: bytes | Failure | None  # bytes are the JSON of a return value
+            if progress.is_response_full or progress.result_bytes > RESULT_BYTES_MAX:
+                # Mark the call as skipped, so that the session does not store this failure as its outcome.
+                # The call can then still run when the client sends it again.
+                result = _RESPONSE_FULL
+                skipped[position] = result
+            elif position in skipped:
+                result = _outcome_of_skipped_call(batch, sessions, calls, position, skipped[position])
+            elif request.options is not None or request.is_retry:
+                # Such a request has only one call. Options, such as a required lock, need extra checks, and
+                # so does a retry, because its call may have crashed an earlier leader.
+                result = yield from self._run_call_with_checks(batch, progress, scope, function)
+                if result is None:
+                    return  # the call must wait, and ``progress.wait_reason`` is set
+            elif function is None:
+                result = unknown_method(scope.definition, calls.method)
+            else:
+                call = Transaction(scope, function, calls.arguments[position])
+                outcome = yield call  # the runner of the job runs the user's method
+                failure = self._entry.add_call(batch, call, outcome)
+                result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+
+            outcomes.append(result)
+            progress.result_bytes += len(result) if type(result) is bytes else outcome_size(result)
+            if type(result) is Failure and position not in skipped:
+                error_count += 1
+            if batch.is_closed:
+                break
+
+        # Record the calls that have run: in the session, for later retries, and in the metrics.
+        sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
+        if not new_outcomes:
+            return
+        if calls.session:
+            sessions.record(request.user.name, calls, sequences, new_outcomes, self._entry.time.elapsed)
+        if function is not None:
+            seconds = self._clock() - started_at
+            batch.log.record_metrics(calls.machine, function.name, len(new_outcomes), error_count, seconds)
+
+    def _run_call_with_checks(
+        self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
+        """Run the only call of a request that is a retry, or that has an idempotency key or another option.
+
+        A client retries a request that got no response. The call may have crashed the earlier leader, so it
+        must wait until the log has recorded the new attempt. Return None while it waits, and otherwise its
+        JSON result or its failure. ``function`` is None if the class lacks the method.
+
+        This generator yields the call for its driver to execute, and receives the outcome.
+        """
+        request = progress.request
+        calls = request.groups[0]
+        options = request.options or Options()
+        keys = IdempotencyKeys(self._entry.rows, calls.machine)
+        keyed_call = None
+        if options.idempotency_key:
+            # Look up the key before any check. A call with a known key must get the stored outcome even if
+            # the class has lost the command since, or the caller has lost its lock.
+            keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
+            earlier_outcome = keys.find(keyed_call)
+            if earlier_outcome is not None:
+                batch.add_bytes(outcome_size(earlier_outcome))
+                return earlier_outcome
+
+        rejection = _why_rejected(progress, options, scope.definition, function)
+        if rejection is not None:
+            return rejection
+        if options.held is not None:  # the entry must have no effect if the caller loses this lock
+            self._entry.add_fence(batch, options.held)
+
+        call = Transaction(scope, function, calls.arguments[0])
+        result: bytes | Failure | None
+        if request.is_retry:
+            result = yield from self._run_retry(batch, progress, call)
+        else:
+            outcome = yield call
+            failure = self._entry.add_call(batch, call, outcome)
+            result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+
+        if keyed_call is not None and result is not None:
+            # Store the outcome in the same entry as the writes, for later calls with the same key.
+            written_bytes = keys.record(keyed_call, result, self._entry.time.elapsed)
+            batch.add_bytes(written_bytes)
+        return result
+
+    def _run_retry(
+        self, batch: Batch, progress: Progress, call: Transaction
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
+        """Run a call that a client retries, add its writes to the entry, and return its result or failure.
+
+        The client got no response the first time, perhaps because the call crashed the leader. So the call
+        runs only after the log has recorded that it is about to run, which lets later leaders count the
+        crashes. Until then, this sets ``progress.wait_reason`` and returns None.
+
+        To run the call, this yields it to the runner of user code, and receives its outcome.
+        """
+        request = progress.request
+        outcome = yield from run_if_allowed(
+            call, call_suspect(request), self._attempts, self._entry.time.elapsed
+        )
+        if outcome is Decision.GIVE_UP:  # it has crashed too many leaders
+            batch.log.record_error(call.name, GIVEN_UP)
+            return unexpected_failure(f"{call.name} {GIVEN_UP}")
+        if isinstance(outcome, Decision):  # it may not run yet
+            progress.wait_reason = outcome
+            return None
+
+        if isinstance(outcome, Outcome) and outcome.timers:
+            # The earlier leader may have survived this call, but crashed in a timer that the call had set.
+            # So the timers that are due now must also be recorded in the log before they run.
+            self._timers.mark_due_timers_as_suspects(request.groups[0].machine)
+        failure = self._entry.add_call(batch, call, outcome)
+        if failure is not None:
+            return failure
+        assert isinstance(outcome, Outcome)
+        return outcome.result
+
+
+def _outcome_of_skipped_call(
+    batch: Batch, sessions: Sessions, calls: Calls, position: int, row_key_or_failure: bytes | Failure
+) -> bytes | Failure:
+    """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
+
+    The leader keeps evaluating calls until ``batch`` has enough bytes. A skipped call writes nothing, so the
+    bytes that it reads count instead. Otherwise many retries could occupy the leader for a long time.
+
+    Args:
+        position: The index of the call in ``calls``.
+        row_key_or_failure: For a retry, the key of the row with the outcome of its first run. Otherwise the
+            reason why the session rejects the call, such as its expiry.
+    """
+    if isinstance(row_key_or_failure, Failure):
+        batch.add_bytes(outcome_size(row_key_or_failure))
+        return row_key_or_failure
+    outcome, decoded_bytes = sessions.stored_outcome(row_key_or_failure, calls.sequences[position])
+    # ``decoded_bytes`` is the size of the whole row, or 0 if the row was cached.
+    batch.add_bytes(max(decoded_bytes, outcome_size(outcome)))
+    return outcome
+
+
+def _without_skipped(
+    calls: Calls, outcomes: Outcomes, first_position: int, skipped: Container[int]
+) -> tuple[list[int], Outcomes]:
+    """Return the sequence numbers and the outcomes of those ``calls`` that have run for this log entry.
+
+    Args:
+        outcomes: The outcomes of ``calls`` so far, by position.
+        first_position: The first call of this entry. A long list of calls is spread over several entries.
+        skipped: The positions of the calls that did not run, such as retries that got a stored outcome.
+    """
+    # Calls without a session have no sequence numbers, so the first list is then empty.
+    if not skipped:
+        return calls.sequences[first_position : len(outcomes)], outcomes[first_position:]
+    positions = [position for position in range(first_position, len(outcomes)) if position not in skipped]
+    sequences = [calls.sequences[position] for position in positions] if calls.session else []
+    return sequences, [outcomes[position] for position in positions]
+
+
+def _why_rejected(
+    progress: Progress, options: Options, definition: Definition, function: Function | None
+) -> Failure | None:
+    """Return why the only call of a request may not run with its ``options``; None if it may.
+
+    Args:
+        function: The method that is called; None if the class ``definition`` lacks it.
+    """
+    method = progress.request.groups[0].method
+    if function is None:
+        return unknown_method(definition, method)
+    if options.serializable and not function.is_query:
+        return Failure(Status.INVALID_ARGUMENT, f"{method} is a command: only a query can be serializable")
+    if function.is_query and (options.held or options.idempotency_key):
+        text = f"{method} is a query: only a command takes a lock or an idempotency key"
+        return Failure(Status.INVALID_ARGUMENT, text)
+    if progress.has_lost_lock:
+        return NOT_HELD
+    return None

@@ -1,0 +1,105 @@
+"""Run the background conversion of old values (``rewrite``), one batch of values per log entry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from ...world import Interrupted
+from ..attempts import Attempts, Decision
+from ..call_log import UserCodeJob
+from ..definition import Definition
+from ..rewrite import RewriteBatch, Rewriter
+from ..transaction import Outcome
+from .batch import Batch
+from .entry import EntryBuilder
+from .suspects import CRASH_REPORT_POLL_SECONDS, run_if_allowed
+
+__all__ = ["RewriteRunner"]
+
+#: A batch of values that has failed, or that needs space in a full database, is retried after this many
+#: seconds.
+_RETRY_SECONDS: Final = 1.0  # Fixed: only a pause between attempts.
+
+
+class RewriteRunner:
+    """Runs the calls that each state machine's ``Rewriter`` prepares.
+
+    Args:
+        clock: Returns monotonic seconds, for metrics.
+        awaiting_attempt: The evaluator's set of that name, to which this adds state machines.
+    """
+
+    def __init__(
+        self, entry: EntryBuilder, attempts: Attempts, clock: Callable[[], float], awaiting_attempt: set[str]
+    ) -> None:
+        self._entry = entry
+        self._attempts = attempts
+        self._clock = clock
+        self._awaiting_attempt = awaiting_attempt
+
+    def continue_rewrite(self, batch: Batch, definition: Definition, rewriter: Rewriter) -> UserCodeJob:
+        """Convert some of the values that an earlier class has stored, if the next conversion is due.
+
+        The conversions run as one call. This yields that call to the runner of user code, and receives its
+        outcome.
+        """
+        now = self._entry.time.elapsed
+        due = rewriter.next_due()
+        if due is None or due > now or batch.is_closed:
+            return
+
+        # ``suspect`` is None unless the call may have crashed an earlier leader. Such a call may have to
+        # wait, and ``run_if_allowed`` then returns a ``Decision`` in place of an outcome.
+        call, suspect = rewriter.next_batch(self._entry.scope(definition), self._attempts)
+        started_at = self._clock()
+        outcome = yield from run_if_allowed(call, suspect, self._attempts, self._entry.time.elapsed)
+        if not isinstance(outcome, Decision):
+            self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
+            return
+
+        if outcome is Decision.GIVE_UP:  # it has crashed too many leaders
+            error = rewriter.give_up(call)
+            batch.log.record_error(call.name, error)
+        elif outcome is Decision.AWAIT_MEMBER:  # the earlier leader has yet to report whether it crashed
+            rewriter.paused_until = now + CRASH_REPORT_POLL_SECONDS
+        else:  # the log must first record that this leader is about to run the call
+            self._awaiting_attempt.add(definition.name)
+
+    def _finish_rewrite_batch(
+        self,
+        batch: Batch,
+        rewriter: Rewriter,
+        call: RewriteBatch,
+        outcome: Outcome | Interrupted,
+        started_at: float,
+    ) -> None:
+        """Add the values that ``call`` has converted to the entry, and schedule the rest of the rewrite.
+
+        If a conversion hangs, the whole call times out, and it is unknown which value was at fault. The
+        rewrite then continues with one value per call. When such a call fails too, its value is skipped.
+        """
+        has_single_value = call.values_max == 1
+        has_found_faulty_value = has_single_value and _has_run_and_failed(outcome)
+        if has_found_faulty_value:
+            failure = batch.log.log_and_return_failure(call, outcome)
+            assert failure is not None
+            # Replace the failure by a successful outcome that leaves the value unconverted and moves on.
+            outcome = call.skip_value(failure.message)
+
+        failure = self._entry.add_call(batch, call, outcome)
+        if failure is not None:  # the call has failed, or the database is full; nothing was written
+            rewriter.retry_with_one_value(at=self._entry.time.elapsed + _RETRY_SECONDS)
+            return
+        assert isinstance(outcome, Outcome)
+        # A conversion that only raises does not fail the call. Such errors are reported after the last value.
+        conversion_error = rewriter.record_success(call, outcome, seconds=self._clock() - started_at)
+        if conversion_error:
+            batch.log.record_error(call.name, conversion_error)
+
+
+def _has_run_and_failed(outcome: Outcome | Interrupted) -> bool:
+    """Return whether user code has started and then raised an exception or was interrupted."""
+    if isinstance(outcome, Interrupted):
+        return outcome.has_run
+    return outcome.failure is not None
