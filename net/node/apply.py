@@ -33,6 +33,7 @@ V2Subscriber: TypeAlias = Callable[[Sequence[V2Event], bool], None]
 
 _PUT: Final = bytes([Command.PUT])
 _NORMAL: Final = EntryKind.NORMAL
+#: Up to ``_PUTS_PER_STEP`` consecutive puts of at most this size are timed together, as one step.
 _SMALL_BYTES: Final = 4096
 _PUTS_PER_STEP: Final = 16
 #: A chunk frees at most this many events of an earlier one. Freeing 500,000 at once takes 50 ms.
@@ -42,13 +43,20 @@ _FREED_EVENTS: Final = 20_000
 class Applier:
     """Applies entries in order. ``applied_index`` is the last applied index, initially 0.
 
-    Entries up to ``replayed`` were in the log at startup and are excluded from the MVCC counters.
+    Args:
+        replayed: The last index of the log at startup. The MVCC counters exclude the entries up to it.
     """
 
     def __init__(
-        self, machine: Machine, member_id: int, pending: PendingProposals, budget: WorkBudget,
-        replayed: int = 0, observer: ApplyObserver | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        machine: Machine,
+        member_id: int,
+        pending: PendingProposals,
+        budget: WorkBudget,
+        replayed: int = 0,
+        observer: ApplyObserver | None = None,
+    ) -> None:
+        """Continue after the last entry that ``machine`` has applied."""
         self.machine = machine
         self.applied_index = machine.applied_index
         self.subscribers: list[Subscriber] = []
@@ -60,7 +68,7 @@ class Applier:
         self._budget = budget
         self._observer = observer
         self._entry_started = 0.0  # when the first queued entry began to be applied
-        self._replayed = replayed  # 0 once the replay is complete
+        self._replay_end_index = replayed  # 0 once the replay is complete
         self._queue: deque[Entry] = deque()
         self._remaining_steps: Steps[ApplyResult] | None = None  # remaining steps of the first queued entry
         self._published: list[Any] = []  # events that only wait to be freed
@@ -98,93 +106,112 @@ class Applier:
         """
         self.machine = machine
         self.applied_index = machine.applied_index
-        self._replayed = 0
+        self._replay_end_index = 0
 
     def apply_chunk(self) -> int:
-        """Apply entries within the budget, run their callbacks, notify subscribers; return the count."""
+        """Apply queued entries until the budget is spent, and return how many have finished.
+
+        A proposal completes as soon as its entry is applied. Subscribers receive all events at the end.
+        """
+        entries_max = self._chunk_entries_max()
+        # The loop runs for every write, so it uses local names.
         queue = self._queue
         budget = self._budget
-        count = len(queue)
-        if self._replayed:
-            count = min(count, self._replayed - self.applied_index)
-        if self._remaining_steps is not None:
-            count = 1  # end between two entries, so that requests that wait for that moment can run
-        begin = self.machine.begin
-        pending = self._pending
-        member_id = self._member_id
-        events: list[Any] = []
-        unpublished = self.machine.v2.unpublished
-        counters = self.machine.counters
+        machine = self.machine
+        v2_events = machine.v2.unpublished
+        counters = machine.counters
         observer = self._observer
-        proposal_observer = self.proposal_observer
+        events: list[Any] = []
+        revision = 0  # of the last of those events
+        applied_count = 0
+        untimed_puts = 0
         last_put: Entry | None = None
-        revision = applied = puts = 0
+
         del self._published[-_FREED_EVENTS:]
         budget.renew()
-        while applied < count and not budget.is_spent and len(unpublished) < UNPUBLISHED_MAX // 2:
+        while applied_count < entries_max and not budget.is_spent and len(v2_events) < UNPUBLISHED_MAX // 2:
             if counters.unsaved_kept_bytes and not self._may_continue():
                 break
             entry = queue[0]
             is_small_put = (
                 entry.data[:1] == _PUT and len(entry.data) <= _SMALL_BYTES and entry.kind == _NORMAL
             )
-            if puts and (puts == _PUTS_PER_STEP or not is_small_put):
-                self._end_puts(puts, last_put)
-                puts = 0
-            if self._remaining_steps is None:
+            if untimed_puts and (untimed_puts == _PUTS_PER_STEP or not is_small_put):
+                self._end_puts(untimed_puts, last_put)
+                untimed_puts = 0
+
+            # Apply the entry, or the next step of an expensive one.
+            result: ApplyResult | Steps[ApplyResult] | None = self._remaining_steps
+            if result is None:
                 self._entry_started = budget.step_started
-            outcome = self._remaining_steps or begin(entry)
-            if not isinstance(outcome, ApplyResult):
-                finished = self._run_step(outcome)
-                if finished is None:
+                result = machine.begin(entry)
+            if not isinstance(result, ApplyResult):
+                result = self._run_step(result)
+                if result is None:
                     budget.end_step()
                     continue
-                outcome = finished
             queue.popleft()
-            applied += 1
+            applied_count += 1
             self.applied_index = entry.index
-            if is_small_put and outcome.error is None:
-                puts += 1
+
+            # Report its result.
+            is_timed_later = is_small_put and result.error is None
+            if is_timed_later:
+                untimed_puts += 1
                 last_put = entry
             elif observer is not None:
-                observer.on_applied(self.machine, entry, outcome, self._entry_started)
-            if outcome.events:
-                events += outcome.events
-                revision = outcome.revision
-            if outcome.error is not None and entry.kind == EntryKind.CONF_CHANGE:
+                observer.on_applied(machine, entry, result, self._entry_started)
+            if result.events:
+                events += result.events
+                revision = result.revision
+            if result.error is not None and entry.kind == EntryKind.CONF_CHANGE:
                 self.rejected.append(entry.index)
-            if outcome.member == member_id:
-                if proposal_observer is not None:
-                    proposal_observer.on_applied(entry, outcome)
-                pending.complete(outcome.sequence, outcome)
-            if not (is_small_put and outcome.error is None):
+            if result.member == self._member_id:
+                if self.proposal_observer is not None:
+                    self.proposal_observer.on_applied(entry, result)
+                self._pending.complete(result.sequence, result)
+            if not is_timed_later:
                 budget.end_step()
-        if puts:
-            self._end_puts(puts, last_put)
-        if unpublished:
-            self._notify_v2(unpublished)
-        if self._replayed and self.applied_index >= self._replayed:
-            self._replayed = 0
+        if untimed_puts:
+            self._end_puts(untimed_puts, last_put)
+        self._end_chunk(events, revision)
+        return applied_count
+
+    def _chunk_entries_max(self) -> int:
+        """Return how many of the queued entries the next chunk may finish."""
+        if self._remaining_steps is not None:
+            return 1  # end between two entries, so that requests that wait for that moment can run
+        if self._replay_end_index:  # a chunk is either replayed or new, never both
+            return min(len(self._queue), self._replay_end_index - self.applied_index)
+        return len(self._queue)
+
+    def _end_chunk(self, events: list[Any], revision: int) -> None:
+        """Pass a chunk's events, which end at ``revision``, to the subscribers. End a finished replay."""
+        if self.machine.v2.unpublished:
+            self._notify_v2(self.machine.v2.unpublished)
+        if self._replay_end_index and self.applied_index >= self._replay_end_index:
+            self._replay_end_index = 0
             self.machine.counters.clear()
         if events:
             for subscriber in self.subscribers:
                 subscriber(events, revision)
             if len(events) > _FREED_EVENTS:
-                self._published = events
-        return applied
+                self._published = events  # later chunks free them in parts
 
     def _end_puts(self, count: int, last: Entry | None) -> None:
-        """Time consecutive small puts together. Timing each would add a twentieth to its cost."""
+        """Time consecutive small puts together. Timing each would add 5% to its cost."""
         started = self._budget.step_started
         self._budget.end_step(count)
         if self._observer is not None and last is not None:
             self._observer.on_puts(count, self._budget.step_started - started, last)
 
     def _notify_v2(self, unpublished: deque[V2Event]) -> None:
+        """Move the events from the v2 store's queue to the subscribers."""
         events = tuple(unpublished)
         unpublished.clear()
+        is_replayed = self._replay_end_index > 0
         for subscriber in self.v2_subscribers:
-            subscriber(events, self._replayed > 0)
+            subscriber(events, is_replayed)
 
     def _run_step(self, steps: Steps[ApplyResult]) -> ApplyResult | None:
         """Run one step of the first entry. Return its result, or None if steps remain."""
@@ -192,7 +219,7 @@ class Applier:
             next(steps)
         except StopIteration as end:
             self._remaining_steps = None
-            outcome: ApplyResult = end.value
-            return outcome
+            result: ApplyResult = end.value
+            return result
         self._remaining_steps = steps
         return None

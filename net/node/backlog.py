@@ -39,6 +39,7 @@ class Backlog:
     """
 
     def __init__(self, state: RaftState, peer_timeout: float) -> None:
+        """Start with the entries that the recovered log has beyond the applied index."""
         #: Whether this member is too far behind with its own work to accept entries.
         self.is_full = False
         #: Whether a leader may append proposals.
@@ -96,6 +97,7 @@ class Backlog:
         """
         size = self.size_bytes + kept_bytes
         limit = UNSAVED_BYTES_MAX // 2 if self.is_full else UNSAVED_BYTES_MAX
+        # Durable entries that are not committed do not count, because no backend commit can remove them.
         self.is_full = size >= limit and size - self._uncommitted_bytes(state) >= limit
         self.has_room = size < UNSAVED_BYTES_MAX and not self.is_full
 
@@ -112,8 +114,14 @@ class Backlog:
         A leader with a full backlog stops the writes of all members, whereas a follower stops only its own.
         """
         seconds = state.config.tick_ms / 1000
-        self._installing_seconds = 0.0 if state.installing is None else self._installing_seconds + seconds
-        self._full_seconds = self._full_seconds + seconds if self.is_full else 0.0
+        if state.installing is None:
+            self._installing_seconds = 0.0
+        else:
+            self._installing_seconds += seconds
+        if self.is_full:
+            self._full_seconds += seconds
+        else:
+            self._full_seconds = 0.0
         if self._full_seconds < self._stall_seconds or not _has_successor(state):
             return False
         self._full_seconds = 0.0

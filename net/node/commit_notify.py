@@ -35,22 +35,29 @@ class CommitNotifier:
         held = self._held
         outgoing: list[Message] = []
         for message in messages:
+            # A commit notification is a quiet heartbeat, one to which the follower does not respond.
             if type(message) is HeartbeatRequest and message.quiet and not message.lost:
                 if not held:
                     self._iterations = 0
                 held[message.to] = message
                 continue
             if held and type(message) is AppendRequest:
-                notice = held.get(message.to)
-                if notice is not None and notice.leader_commit <= message.leader_commit:
+                notification = held.get(message.to)
+                if notification is not None and notification.leader_commit <= message.leader_commit:
                     del held[message.to]
             outgoing.append(message)
         return outgoing
 
     def end_iteration(self, *, is_busy: bool) -> list[Message]:
-        """Count a loop iteration and return the notifications that are due: all, unless ``is_busy``."""
+        """Count a loop iteration, and remove and return the notifications that are due.
+
+        Args:
+            is_busy: Whether a proposal is in progress. If not, all notifications are due immediately.
+        """
         self._iterations += 1
-        return [] if is_busy and self._iterations < DELAY_ITERATIONS else self.release()
+        if is_busy and self._iterations < DELAY_ITERATIONS:
+            return []
+        return self.release()
 
     def release(self) -> list[Message]:
         """Remove and return all held notifications."""

@@ -14,7 +14,12 @@ T = TypeVar("T")
 
 
 def restarting(current: Callable[[], Machine], begin: Callable[[Machine], Steps[T]]) -> Steps[T]:
-    """Yield the steps of ``begin``, restarting whenever a snapshot replaces the state machine."""
+    """Run the steps of a computation, and restart it whenever a snapshot replaces the state machine.
+
+    Args:
+        current: Returns the member's state machine.
+        begin: Starts the computation on a state machine.
+    """
     machine = current()
     steps = begin(machine)
     try:

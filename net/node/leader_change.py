@@ -55,7 +55,7 @@ class LeaderChange:
             for listener in self.on_replaced:
                 listener(state.leader_id)
         if state.log.term_at(state.applied_index) != state.current_term:
-            return 0
+            return 0  # an inherited entry may still complete one of the proposals
         submitted = self._submitted
         self._submitted = []
         self.is_in_progress = False
@@ -63,4 +63,5 @@ class LeaderChange:
 
 
 def _has_live_leader(state: RaftState) -> bool:
+    """Return whether this member has received from a leader within half an election timeout."""
     return state.leader_id != 0 and state.election_elapsed <= state.config.election_ticks // 2

@@ -84,6 +84,10 @@ ROUNDING: Final = 1e-6
 UNCOMMITTED_LIMIT_RULE: Final = "propose/uncommitted-limit"
 #: The low bits of a proposal's or read's ID, which count requests. The bits above hold the incarnation.
 _SEQUENCE_BITS: Final = 40
+#: A limit on the size of proposals that even an empty one exceeds.
+_REJECT_ALL: Final = -1
+#: As the target of a leadership transfer: the most up-to-date voter.
+_BEST_VOTER: Final = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -126,10 +130,27 @@ class Node:
         limits: Limits,
         incarnation: int,
     ) -> None:
+        """Prepare a node for the recovered ``state`` and ``machine``. Nothing happens before ``run``."""
         self.member_id = member_id
         self.cluster_id = cluster_id
         self.machine = machine
         self.limits = limits
+        self._world = world
+        self._state = state  # of the Raft core
+        self._outbox = outbox
+        self._snapshots = snapshots
+        self._flush = flush
+        self._tick_seconds = state.config.tick_ms / 1000
+        self._serves_lease_reads = state.config.read_only_lease  # while it is the leader
+        self._warnings = NodeWarnings(world)
+        self._init_status(state)
+        self._init_listeners()
+        self._init_requests(first_request_id=incarnation << _SEQUENCE_BITS)
+        self._init_drivers(storage)
+        self._init_loop()
+
+    def _init_status(self, state: raft.RaftState) -> None:
+        """Set the attributes from which other components read the status of this member."""
         self.leader_id = 0  # 0: no leader is known
         self.role = Role.FOLLOWER
         self.term = state.current_term
@@ -146,16 +167,19 @@ class Node:
         self.removal_confirmed = trio.Event()
         #: An applied index that includes the latest membership change.
         self.members_index = 0
-        #: Called in the node's task after a membership change.
-        self.on_members: list[Callable[[], None]] = []
-        #: Called in the node's task after entries are applied.
-        self.on_applied: list[Callable[[], None]] = []
         #: The state machines that no voter can serve, with the causes that the leader has last reported.
         self.unavailable_machines: dict[str, str] = {}
         #: Returns the state machines whose state the classes of this member cannot read, with the causes.
         self.unreadable_machines: Callable[[], dict[str, str]] = dict
         #: Returns whether this member holds back writes because its backend is behind (``WriteQueue``).
-        self.holds_back_writes: Callable[[], bool] = bool
+        self.holds_back_writes: Callable[[], bool] = lambda: False
+
+    def _init_listeners(self) -> None:
+        """Create the lists to which other components append their callbacks."""
+        #: Called in the node's task after a membership change.
+        self.on_members: list[Callable[[], None]] = []
+        #: Called in the node's task after entries are applied.
+        self.on_applied: list[Callable[[], None]] = []
         #: Called in the node's task after the role, leader or term changes.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Called with the previous revision after a snapshot replaces the state machine.
@@ -163,53 +187,54 @@ class Node:
         #: Called once when ``run`` ends, after the pending requests have failed.
         self.on_stopped: list[Callable[[], None]] = []
 
-        self._world = world
-        self._state = state  # of the Raft core
-        self._outbox = outbox
-        self._snapshots = snapshots
-        self._flush = flush
-        self._tick_seconds = state.config.tick_ms / 1000
-        self._fast_start = True  # at startup, a sole voter skips the election timeout
-        self._members_version = -1  # of the membership that this node has last acted on; -1: none
-
-        # The drivers, which carry out the core's effects and complete the callers' requests.
-        first_request_id = incarnation << _SEQUENCE_BITS
+    def _init_requests(self, first_request_id: int) -> None:
+        """Create the queues of proposals and reads. Their IDs start after ``first_request_id``."""
+        limits = self.limits
         #: The proposals of this member's earlier incarnations have lower sequence numbers.
         self.first_sequence = first_request_id + 1
         self._pending = PendingProposals(first_request_id)
+        self._proposals = ProposalQueue(
+            self.member_id, self._pending, limits.propose_bytes, limits.peer_timeout
+        )
         self._proposal_observer: ProposalObserver | None = None
-        observer = ApplyObserver(world, machine, limits.slow_apply_seconds)
+        self._proposal_limit = limits.max_request_bytes  # in bytes, or ``_REJECT_ALL``
+        election_seconds = self._state.config.election_ticks * self._tick_seconds
+        self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
+        #: Ends the requests that a former leader has left without a response.
+        self.leader_change = LeaderChange(self._pending, self._proposals)
+
+    def _init_drivers(self, storage: LogStorage) -> None:
+        """Create the drivers that persist and apply entries, and the monitors of their progress."""
+        world = self._world
+        peer_timeout = self.limits.peer_timeout
+        observer = ApplyObserver(world, self.machine, self.limits.slow_apply_seconds)
         #: Called in the node's task with an entry that was slow to apply, and its seconds.
         self.on_slow_entry = observer.on_slow
         self._applier = Applier(
-            machine,
-            member_id,
+            self.machine,
+            self.member_id,
             self._pending,
             WorkBudget(world.clock.monotonic),
-            replayed=state.log.last_index,
+            replayed=self._state.log.last_index,
             observer=observer,
         )
-        election_seconds = state.config.election_ticks * self._tick_seconds
-        self._reads = ReadIndexQueue(first_request_id, retry_seconds=election_seconds / 2)
-        self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes, limits.peer_timeout)
-        #: Ends the requests that a former leader has left without a response.
-        self.leader_change = LeaderChange(self._pending, self._proposals)
         self._waker = world.new_waker()
         self._persister = Persister(storage, self._waker, self._on_durable)
-        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, limits.peer_timeout)
-        self.backlog = Backlog(state, limits.peer_timeout)
-        self.pace = PaceMonitor(state, limits.peer_timeout)
-        self._warnings = NodeWarnings(world)
         self._installer = SnapshotInstaller(world.clock, self._persister)
+        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds, peer_timeout)
+        self.backlog = Backlog(self._state, peer_timeout)
+        self.pace = PaceMonitor(self._state, peer_timeout)
 
-        self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock
-        self._default_deadline = self._now + limits.request_timeout  # deadline for requests that arrive now
-        self._proposal_limit = limits.max_request_bytes  # current proposal size limit; -1 rejects all
-        self._last_leader = 0  # most recent known leader, even if it was lost
-        self._leader_replaced_at = float("-inf")  # time of the last leader change
-        self._stopped = False  # ``run`` has ended
-        self._lease = state.config.read_only_lease  # whether a leader serves reads under its lease
+    def _init_loop(self) -> None:
+        """Set the state that the loop carries from one iteration to the next. Times are monotonic."""
+        self._now = self._world.clock.monotonic()  # as last read, so that a request need not read the clock
+        self._default_deadline = self._now + self.limits.request_timeout  # for requests that arrive now
         self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
+        self._last_leader_id = 0  # the most recent known leader, even if it was lost
+        self._leader_replaced_at = float("-inf")  # when one leader last followed another
+        self._members_version = -1  # of the membership that this node has last acted on; -1: none
+        self._fast_start = True  # at startup, a sole voter skips the election timeout
+        self._stopped = False  # ``run`` has ended
 
         # Queued inputs other than proposals and reads.
         self._tick_due = False
@@ -252,18 +277,18 @@ class Node:
 
     @property
     def pending_bytes(self) -> int:
-        """The total size of those proposals."""
+        """The total size of the local proposals that have no result yet."""
         return self._pending.total_bytes
 
     @property
     def slow_reads(self) -> int:
         """The number of ReadIndex rounds that were not confirmed in time, since startup."""
-        return self._reads.slow
+        return self._reads.overdue_rounds
 
     @property
     def failed_reads(self) -> int:
         """The number of linearizable reads that timed out, since startup."""
-        return self._reads.failed
+        return self._reads.timed_out_reads
 
     @property
     def is_leader(self) -> bool:
@@ -292,9 +317,14 @@ class Node:
     # Requests from services.
 
     def propose(
-        self, kind: int, payload: bytes, done: Done, deadline: float | None = None, client: object = None,
+        self,
+        kind: int,
+        payload: bytes,
+        done: Done,
+        deadline: float | None = None,
+        client: object = None,
         origin: object = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Replicate a command and call ``done`` exactly once, with its result or an error.
 
         Args:
@@ -308,13 +338,16 @@ class Node:
         """
         size = len(payload)
         pending = self._pending
-        if kind in INTRODUCED_IN and (error := self.machine.apply_version.rejection(kind)):
-            done(error)
-            return
+        if kind in INTRODUCED_IN:  # a newer command, which the cluster's apply version may lack
+            error = self.machine.apply_version.rejection(kind)
+            if error:
+                done(error)
+                return
         is_allowed = size <= self._proposal_limit or self._is_exempt_from_gap(size, client)
         if not (is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)):
             done(self._rejection(size))
             return
+        # The same steps as in ``_register``, without a further call for each write.
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
         sequence = pending.add(done, deadline, size, client)
@@ -344,9 +377,13 @@ class Node:
         return self.limits.learner_error if self.is_learner else rpc_errors.TOO_MANY_REQUESTS
 
     def propose_change(
-        self, command: MemberCommand, payload: bytes, done: Done, deadline: float | None = None,
+        self,
+        command: MemberCommand,
+        payload: bytes,
+        done: Done,
+        deadline: float | None = None,
         origin: object = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Replicate a membership change (ADD, REMOVE, PROMOTE); otherwise like ``propose``.
 
         A cluster processes one change at a time. Other changes wait until their deadline.
@@ -394,10 +431,12 @@ class Node:
 
     def propose_internal(self, kind: int, payload: bytes, done: Done) -> None:
         """Like ``propose``, without the limits on client requests. Also allowed on a learner."""
-        if error := rpc_errors.STOPPED if self._stopped else self.machine.apply_version.rejection(kind):
+        error = rpc_errors.STOPPED if self._stopped else self.machine.apply_version.rejection(kind)
+        if error:
             done(error)
             return
-        self._proposals.entries.append(self._register(kind, len(payload), done, None, None) + payload)
+        header = self._register(kind, len(payload), done, deadline=None, origin=None)
+        self._proposals.entries.append(header + payload)
         if self._waker.task is not None:
             self._waker.wake()
 
@@ -416,10 +455,12 @@ class Node:
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
         """Call ``subscriber(events, revision)`` for each batch of events; return an unsubscribe function."""
-        self._applier.subscribers = [*self._applier.subscribers, subscriber]
+        # Replace the list instead of changing it, because the applier may be iterating over it.
+        applier = self._applier
+        applier.subscribers = [*applier.subscribers, subscriber]
 
         def unsubscribe() -> None:
-            self._applier.subscribers = [s for s in self._applier.subscribers if s is not subscriber]
+            applier.subscribers = [other for other in applier.subscribers if other is not subscriber]
 
         return unsubscribe
 
@@ -468,7 +509,7 @@ class Node:
         had_room = self.backlog.has_room
         self.backlog.mark_saved(index)
         self._update_backlog()
-        if not had_room or self._applier.has_work:
+        if not had_room or self._applier.has_work:  # proposals or entries may have waited for this commit
             self._waker.wake()
 
     # Main loop.
@@ -476,9 +517,9 @@ class Node:
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Run until cancelled. Errors from the disk, core or state machine propagate."""
-        record = self._world.probe.step
-        if record is not None:  # a trace starts with the initial state
-            record(None, raft.NO_EFFECTS, self._state)
+        record_step = self._world.probe.step
+        if record_step is not None:  # a trace starts with the initial state
+            record_step(None, raft.NO_EFFECTS, self._state)
         self._on_members_changed()
         self._step(Tick())
         try:
@@ -489,7 +530,7 @@ class Node:
                 await self._waker.run(self._loop)
         finally:
             self._stopped = True
-            self._proposal_limit = -1
+            self._proposal_limit = _REJECT_ALL
             self._pending.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
             for listener in self.on_stopped:
@@ -497,14 +538,20 @@ class Node:
             self._flush()
 
     async def _loop(self) -> None:
+        """Run one iteration after another, and sleep between them while there is no work. Never returns."""
         while True:
-            if self._idle() and not (self._fast_start and self._campaign_if_sole_voter()):
+            is_idle = self._is_idle()
+            if is_idle and self._fast_start:
+                has_campaigned = self._campaign_if_sole_voter()
+                is_idle = not has_campaigned
+            if is_idle:
                 await self._waker.sleep()
             else:
                 await self._waker.checkpoint()
             self._iterate()
             if self._commit_notifier:
-                self._outbox.send(self._commit_notifier.end_iteration(is_busy=bool(self._pending)))
+                notifications = self._commit_notifier.end_iteration(is_busy=bool(self._pending))
+                self._outbox.send(notifications)
             if self._stall_seconds:
                 await self._stall(self._stall_seconds)
 
@@ -516,7 +563,10 @@ class Node:
                 await self._waker.sleep()
 
     def _campaign_if_sole_voter(self) -> bool:
-        """Campaign immediately if this member is the sole voter. Called once the log is replayed."""
+        """Skip the election timeout if this member is the sole voter. Return whether an election began.
+
+        The loop calls this once, when it has replayed the log and first has no work.
+        """
         self._fast_start = False
         state = self._state
         if state.leader_id or state.configuration.voters != (self.member_id,):
@@ -532,11 +582,12 @@ class Node:
         return False
 
     def _on_members_changed(self) -> None:
-        """Handle a possible membership change."""
+        """Update the learner and removal status from the applied membership, and notify ``on_members``."""
         members = self.machine.members
-        self._members_version, self.members_index = members.version, self.machine.applied_index
-        mine = members.get(self.member_id)
-        self.is_learner = mine is not None and mine.is_learner
+        self._members_version = members.version
+        self.members_index = self.machine.applied_index
+        this_member = members.get(self.member_id)
+        self.is_learner = this_member is not None and this_member.is_learner
         if self.member_id in members.removed and not self.removed.is_set():
             self.led_when_removed = self.role == Role.LEADER
             self.removed.set()
@@ -544,14 +595,15 @@ class Node:
         for listener in self.on_members:
             listener()
 
-    def _idle(self) -> bool:
+    def _is_idle(self) -> bool:
+        """Return whether an iteration would do nothing. Proposals and reads may be waiting for a leader."""
         return not (
             self._inbox
             or self._durable
             or self._tick_due
             or self._events
             or (self._proposals.ready and self._may_propose())
-            or (self._reads.has_waiting and self.leader_id)
+            or (self._reads.should_start_round and self.leader_id)
             or self._applier.has_work
             or self._commit_notifier
         )
@@ -561,7 +613,8 @@ class Node:
         return self.backlog.has_room if self.role == Role.LEADER else self.leader_id != 0
 
     def _iterate(self) -> None:
-        if self._lease and self.role == Role.LEADER:
+        """Step the core with all queued input, and then execute the effects of those steps together."""
+        if self._serves_lease_reads and self.role == Role.LEADER:
             self._tick_by_clock()
         elif self._tick_due:
             self._ticked_until = self._world.clock.monotonic()
@@ -574,30 +627,34 @@ class Node:
             inbox = self._inbox
             self._inbox = []
             for message in inbox:
-                if self.backlog.has_room or not self._hold_back(message):
+                if self.backlog.has_room:
                     self._step(Receive(message))
+                else:
+                    self._receive_without_room(message)
         if self._events:
             events = self._events
             self._events = []
             for event in events:
                 self._step(event)
-                if type(event) is Receive and not self._installer.pending:
-                    self._snapshots.forget()  # Raft ignored the snapshot
+                is_snapshot = type(event) is Receive  # all other messages go to the inbox
+                if is_snapshot and not self._installer.pending:
+                    self._snapshots.forget()  # Raft has ignored it
         if self._proposals.ready and self._may_propose():
             for event in self._proposals.take():
                 self._step(event)
-        if self._reads.has_waiting and self.leader_id:
-            self._step(ReadIndex(self._reads.start_round(self._now)))
+        if self._reads.should_start_round and self.leader_id:
+            context = self._reads.start_round(self._now)
+            self._step(ReadIndex(context))
         self._execute_effects()
 
-    def _hold_back(self, message: Message) -> bool:
-        """Discard or queue a message that would extend a backlog without room. Return False for any other."""
-        if type(message) is AppendRequest:
-            return self.backlog.is_full and bool(message.entries)
+    def _receive_without_room(self, message: Message) -> None:
+        """Pass a peer's message to the core, unless it would extend the backlog, which has no room."""
+        if type(message) is AppendRequest and self.backlog.is_full and message.entries:
+            return  # as if it were lost: the leader sends the entries again
         if type(message) is ProposeRequest and self.role == Role.LEADER:
-            self._proposals.defer(message, self._now)
-            return True
-        return False
+            self._proposals.defer(message, self._now)  # the follower has no copy
+            return
+        self._step(Receive(message))
 
     def _update_backlog(self) -> None:
         backlog = self.backlog
@@ -618,11 +675,11 @@ class Node:
         if self.machine.members.version != self._members_version:
             self._on_members_changed()
             self._notify_applied()
-        if self._send:
+        if self._send:  # the step for the applied entries can produce further messages
             self._send_now()
         # Check even if nothing was applied: the local disk may lag behind a quorum of other members.
-        behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
-        self._proposal_limit = -1 if behind or self.is_learner else self.limits.max_request_bytes
+        is_behind = self._state.commit_index > applier.applied_index + self.limits.apply_gap
+        self._proposal_limit = _REJECT_ALL if is_behind or self.is_learner else self.limits.max_request_bytes
         if self._soft_state is not None:
             self._notify_soft_state()
         if self.leader_change.is_in_progress:
@@ -631,43 +688,47 @@ class Node:
         self._flush()
 
     def _apply(self) -> None:
-        began = self._world.clock.monotonic()
-        entries = self._applier.apply_chunk()
+        """Apply one chunk of committed entries, and report the new applied index to the core."""
+        started = self._world.clock.monotonic()
+        entry_count = self._applier.apply_chunk()
         self._stall_seconds = self._world.probe.point("loop.applied")
-        took = self._world.clock.monotonic() - began
-        if took > self.limits.slow_apply_seconds:
-            self._warn_slow_apply(entries, took)
-        if self.machine.members.version == self._members_version:  # else notify removed members first
+        seconds = self._world.clock.monotonic() - started
+        if seconds > self.limits.slow_apply_seconds:
+            self._warn_slow_apply(entry_count, seconds)
+        # After a membership change, the caller first sends the commit index to the removed members.
+        if self.machine.members.version == self._members_version:
             self._notify_applied()
 
     def _notify_applied(self) -> None:
+        """Pass the applied index and the rejected membership changes to the core; call ``on_applied``."""
         applier = self._applier
-        refused = tuple(applier.rejected)
+        rejected_indexes = tuple(applier.rejected)
         applier.rejected = []
-        self._step(Applied(applier.applied_index, refused))
+        self._step(Applied(applier.applied_index, rejected_indexes))
         for listener in self.on_applied:
             listener()
 
-    def _warn_slow_apply(self, entries: int, took: float) -> None:
+    def _warn_slow_apply(self, entry_count: int, seconds: float) -> None:
         self._world.probe.count("etcd_server_slow_apply_total")
         self._world.probe.log(
-            "warn", "apply batch took too long", took=f"{took * 1000:.3f}ms", entries=entries,
+            "warn", "apply batch took too long", took=f"{seconds * 1000:.3f}ms", entries=entry_count,
             expected_duration=f"{self.limits.slow_apply_seconds * 1000:g}ms",
         )  # fmt: skip
 
     def _step(self, event: Event) -> None:
+        """Step the core, check its invariants, and collect the effects for the end of the iteration."""
         before = self._state
-        record = self._world.probe.step
+        record_step = self._world.probe.step
         try:
             transition = raft.step(before, event)
         except Exception as error:
-            if record is not None:  # or the trace would show the message that stops this member as lost
-                record(event, Raised.of(error), before)
+            if record_step is not None:  # or the trace would show the message that stops this member as lost
+                record_step(event, Raised.of(error), before)
             raise
         self._state = transition.state
         effects = transition.effects
-        if record is not None:
-            record(event, effects, transition.state)
+        if record_step is not None:
+            record_step(event, effects, transition.state)
         raft.check_transition(before, transition.state)  # before any effect leaves this member
         if effects is not raft.NO_EFFECTS:
             if transition.state.current_term != before.current_term:
@@ -675,6 +736,7 @@ class Node:
             self._collect_effects(effects)
 
     def _collect_effects(self, effects: Effects) -> None:
+        """Queue each effect of a step with the driver that executes it. This starts no I/O."""
         if effects.hard_state is not None or effects.entries:
             self._persister.enqueue(effects.hard_state, effects.entries, self._state.current_term)
             self.backlog.add(effects.entries)
@@ -711,13 +773,14 @@ class Node:
 
     def _send_now(self) -> None:
         """Send the collected messages; requeue proposals and reads that could not be forwarded."""
-        send = self._commit_notifier.hold(self._send)
+        messages = self._commit_notifier.hold(self._send)
         self._send = []
-        if any(type(message) is SnapshotRequest for message in send):
-            send = self._divert_snapshots(send)
+        if any(type(message) is SnapshotRequest for message in messages):
+            messages = self._divert_snapshots(messages)
         if self.backlog.is_paused:
-            send = mark_paused(send)
-        for message in self._outbox.send(send):
+            messages = mark_paused(messages)
+        unsent = self._outbox.send(messages)
+        for message in unsent:
             if isinstance(message, ProposeRequest):
                 changes = tuple(map(decode_conf_change, message.conf_changes))
                 self._proposals.requeue(message.entries, changes, self._now)
@@ -728,33 +791,35 @@ class Node:
         """Hand snapshot requests to the snapshot driver and return the other messages."""
         rest: list[Message] = []
         for message in messages:
-            if not isinstance(message, SnapshotRequest):
-                rest.append(message)
-            else:
+            if isinstance(message, SnapshotRequest):
                 self._snapshots.send(message)
+            else:
+                rest.append(message)
         return rest
 
     async def _install(self, meta: SnapshotMeta) -> None:
         """Replace the log and state machine with the received snapshot."""
         state = self._state
-        old = self.machine
-        before = old.revision
+        old_machine = self.machine
+        old_revision = old_machine.revision
         hard_state = HardState(state.current_term, state.voted_for, meta.index)
         self.machine = await self._snapshots.install(meta, hard_state)
         self._applier.replace(self.machine)
-        old.close()
+        old_machine.close()
         self._on_members_changed()
         for listener in self.on_installed:
-            listener(before)
+            listener(old_revision)
         self.post_event(SnapshotInstalled(meta.index))
 
     def _send_when_durable(self, messages: tuple[Message, ...]) -> None:
-        if not self._persister.after(messages):
+        is_held = self._persister.hold_until_durable(messages)
+        if not is_held:  # all earlier writes are durable already
             self._send += messages
 
     # Persistence.
 
     def _on_durable(self, batch: WalBatch) -> None:
+        """Queue a batch whose fsync has returned. Any task may call this, so it must not step the core."""
         if batch.hard_state is not None:
             self.durable_term = batch.hard_state.current_term
         self._durable.append(batch)
@@ -762,6 +827,7 @@ class Node:
             self._waker.wake()
 
     def _process_durable(self) -> None:
+        """Release the messages that waited for the synced batches, and report their entries to the core."""
         finished = self._durable
         self._durable = []
         for batch in finished:
@@ -773,31 +839,39 @@ class Node:
     # Timers and role changes.
 
     async def _ticks(self) -> None:
+        """Make a tick due once per heartbeat interval, and measure how late it is, until cancelled."""
         clock = self._world.clock
-        lag = histogram_of(self._world.probe, "tercet_event_loop_lag_seconds")
+        loop_lag = histogram_of(self._world.probe, "tercet_event_loop_lag_seconds")
         due = clock.monotonic() + self._tick_seconds
         while True:
             await clock.sleep(max(0.0, due - clock.monotonic()))
             now = clock.monotonic()
-            lag.observe(max(0.0, now - due))
-            if now - due > self._tick_seconds and self.role == Role.LEADER:
+            late_seconds = max(0.0, now - due)
+            loop_lag.observe(late_seconds)
+            if late_seconds > self._tick_seconds and self.role == Role.LEADER:
                 self._world.probe.count("etcd_server_heartbeat_send_failures_total")
                 if len(self._state.configuration.members) > 1:
-                    self._warnings.on_late_heartbeat(now - due, self._tick_seconds)
+                    self._warnings.on_late_heartbeat(late_seconds, self._tick_seconds)
             due += self._tick_seconds
             if due <= now:  # more than one tick late: drop the missed ticks
                 due = now + self._tick_seconds
             self._tick_due = True
-            self.pace.tick(self._state)
-            if self.disk_monitor.tick() and self.role == Role.LEADER:
-                self.post_event(TransferLeader(0))
-            if self.backlog.tick(self._state):
-                self._world.probe.log(
-                    "warn", "transferring leadership because the disk does not keep up with the writes",
-                    unsaved_bytes=self.backlog.size_bytes,
-                )  # fmt: skip
-                self.post_event(TransferLeader(0))
+            self._tick_monitors()
             self._waker.wake()
+
+    def _tick_monitors(self) -> None:
+        """Advance the monitors by one tick. A leader whose disk hangs or is too slow hands over."""
+        self.pace.tick(self._state)
+        is_disk_stalled = self.disk_monitor.tick()
+        if is_disk_stalled and self.role == Role.LEADER:
+            self.post_event(TransferLeader(_BEST_VOTER))
+        should_transfer = self.backlog.tick(self._state)
+        if should_transfer:
+            self._world.probe.log(
+                "warn", "transferring leadership because the disk does not keep up with the writes",
+                unsaved_bytes=self.backlog.size_bytes,
+            )  # fmt: skip
+            self.post_event(TransferLeader(_BEST_VOTER))
 
     def _tick_by_clock(self) -> None:
         """Deliver every elapsed tick before serving reads, because the leader lease is counted in ticks.
@@ -806,21 +880,25 @@ class Node:
         election timeout have no further effect. Followers still drop missed ticks, which is safe: it can only
         make them honor the lease for longer.
         """
-        passed = (self._world.clock.monotonic() - self._ticked_until) / self._tick_seconds
-        whole = int(passed + ROUNDING)
-        if whole:
-            self._ticked_until += whole * self._tick_seconds
-            for _ in range(min(whole, self._state.config.election_ticks)):
+        elapsed_ticks = (self._world.clock.monotonic() - self._ticked_until) / self._tick_seconds
+        whole_ticks = int(elapsed_ticks + ROUNDING)
+        if whole_ticks:
+            self._ticked_until += whole_ticks * self._tick_seconds
+            for _ in range(min(whole_ticks, self._state.config.election_ticks)):
                 self._step(Tick())
             self._sweep()
 
     def _sweep(self) -> None:
-        self._now = now = self._world.clock.monotonic()
+        """Read the clock, fail the requests that have timed out, and allow retries. Called after a tick."""
+        now = self._world.clock.monotonic()
+        self._now = now
         self._default_deadline = now + self.limits.request_timeout
-        has_waiters = bool(self._pending) or self._reads.readers > 0
-        error = self._timeout_error(now - self.limits.request_timeout) if has_waiters else rpc_errors.TIMEOUT
+        error: RpcError = rpc_errors.TIMEOUT
+        if self._pending or self._reads.pending_count:
+            error = self._timeout_error(began=now - self.limits.request_timeout)
         proposals = self._proposals
         if proposals.entries and not self._may_propose():
+            # No log has these, so their error is definite, unlike that of the other proposals.
             self.failed_proposals += self._pending.expire(
                 now, rpc_errors.NOT_PROPOSED, among=proposals.sequences()
             )
@@ -833,29 +911,31 @@ class Node:
         """Return etcd's timeout error for a request that started at ``began``."""
         if self._leader_replaced_at > began:
             return rpc_errors.TIMEOUT_LEADER_FAIL
-        if self.leader_id and not self._connected_since(began):
+        if self.leader_id and not self._has_been_connected_since(began):
             return rpc_errors.TIMEOUT_CONNECTION_LOST
         return rpc_errors.TIMEOUT
 
-    def _connected_since(self, moment: float) -> bool:
+    def _has_been_connected_since(self, moment: float) -> bool:
         """Return whether the leader (on a leader: a quorum) has been connected since ``moment``."""
 
-        def connected(member_id: int) -> bool:
+        def is_connected(member_id: int) -> bool:
             since = self._outbox.connected_since(member_id)
             return member_id == self.member_id or (since is not None and since <= moment)
 
         if self.role != Role.LEADER:
-            return connected(self.leader_id)
+            return is_connected(self.leader_id)
         configuration = self._state.configuration
-        return bool(reached(configuration, [connected(member) for member in configuration.members]))
+        return bool(reached(configuration, [is_connected(member) for member in configuration.members]))
 
     def _update_soft_state(self, soft_state: SoftState) -> None:
+        """Record a new role, leader or term. Listeners receive it at the end of the iteration."""
         if soft_state.leader_id != self.leader_id:
             if soft_state.leader_id:
-                if self._last_leader:
+                if self._last_leader_id:
                     self._leader_replaced_at = self._now
-                self._last_leader = soft_state.leader_id
+                self._last_leader_id = soft_state.leader_id
                 self.leader_changes += 1
+            # Retry now what was dropped or lost under the previous leader.
             self._reads.leader_changed()
             self._proposals.held = False
         # A leader steps down within its term for only two reasons: CheckQuorum, and its own removal.

@@ -50,12 +50,12 @@ class ApplyObserver:
     def on_applied(self, machine: Machine, entry: Entry, result: ApplyResult, started: float) -> None:
         """Record an entry that ``machine`` has just applied, beginning at the monotonic time ``started``."""
         data = command_of(entry) if entry.kind == _CONF_CHANGE else entry.data
-        if not data:
+        if not data:  # such as the no-op of a new leader
             return
         kind = data[0]
         success = result.error is None
         if kind == _AS_USER and len(data) > HEADER.size:
-            kind = data[HEADER.size]
+            kind = data[HEADER.size]  # report the command that it wraps
         durations = self._durations.get((kind, success)) or self._add_histogram(kind, success)
         seconds = self._now() - started
         durations.observe(seconds)
@@ -79,11 +79,13 @@ class ApplyObserver:
             listener(entry, seconds)
 
     def _add_histogram(self, kind: int, success: bool) -> Histogram:
-        found = self._durations[kind, success] = histogram_of(
+        """Create and cache the histogram of the durations of one command with one outcome."""
+        histogram = histogram_of(
             self._probe,
             "etcd_server_apply_duration_seconds",
             op=_OPERATIONS.get(kind, "unknown"),
             success=str(success).lower(),
             version="v2" if kind in (Command.V2_WRITE, Command.V2_EXPIRE) else "v3",
         )
-        return found
+        self._durations[kind, success] = histogram
+        return histogram

@@ -35,7 +35,7 @@ class PaceMonitor:
         self._waiting_ticks = 0  # on a leader: for which it has had entries to commit, and committed none
 
     def tick(self, state: RaftState) -> None:
-        """Advance one tick."""
+        """Sample the commit index. On a leader, count the ticks without a response and without a commit."""
         has_committed = state.commit_index != self._commits[-1]
         self._commits.append(state.commit_index)
         if state.leadership is None:
@@ -43,11 +43,15 @@ class PaceMonitor:
             self._waiting_ticks = 0
             return
         self._silent_ticks = {
-            peer.node_id: 0 if peer.active else self._silent_ticks.get(peer.node_id, self._timeout_ticks) + 1
+            peer.node_id: 0 if peer.active else self._silent_ticks_of(peer.node_id) + 1
             for peer in state.leadership.progress
         }
         is_waiting = not has_committed and state.commit_index < state.log.last_index
         self._waiting_ticks = self._waiting_ticks + 1 if is_waiting else 0
+
+    def _silent_ticks_of(self, member_id: int) -> int:
+        """Return the ticks since a member was last active. One that never was has already timed out."""
+        return self._silent_ticks.get(member_id, self._timeout_ticks)
 
     @property
     def due_index(self) -> int:
@@ -69,7 +73,7 @@ class PaceMonitor:
             for peer in state.leadership.progress
             if peer.node_id != state.config.node_id
             and not peer.active
-            and self._silent_ticks.get(peer.node_id, self._timeout_ticks) >= self._timeout_ticks
+            and self._silent_ticks_of(peer.node_id) >= self._timeout_ticks
         ]
 
     def lagging(self, state: RaftState) -> list[int]:

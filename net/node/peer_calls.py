@@ -60,6 +60,7 @@ class PeerCalls:
         raise rpc_errors.TIMEOUT_LEADER_FAIL.with_traceback(None)
 
     def _abandon_former_leaders(self, leader_id: int) -> None:
+        """Cancel the calls of ``forward`` that went to any member other than the new leader."""
         for scope, receiver in self._forwarded.items():
             if receiver != leader_id:
                 scope.cancel()

@@ -19,6 +19,8 @@ __all__ = ["Done", "PendingProposals", "ProposalObserver"]
 
 #: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
 Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
+#: The callback, the deadline, the size in bytes and the client. A plain tuple, because every write has one.
+_Proposal: TypeAlias = tuple[Done, float, int, object]
 
 
 class ProposalObserver(Protocol):
@@ -42,7 +44,7 @@ class PendingProposals:
     def __init__(self, last_sequence: int = 0) -> None:
         self.sizes = Shares()
         self._last_sequence = last_sequence
-        self._proposals: dict[int, tuple[Done, float, int, object]] = {}  # callback, deadline, size, client
+        self._proposals: dict[int, _Proposal] = {}
 
     def __len__(self) -> int:
         return len(self._proposals)
@@ -55,12 +57,13 @@ class PendingProposals:
 
     @property
     def total_bytes(self) -> int:
-        """The sum of their sizes."""
+        """The total size of the pending proposals."""
         return self.sizes.total
 
     def add(self, done: Done, deadline: float, size: int, client: object = None) -> int:
         """Register a proposal of ``size`` bytes and return its sequence number."""
-        self._last_sequence = sequence = self._last_sequence + 1
+        sequence = self._last_sequence + 1
+        self._last_sequence = sequence
         self._proposals[sequence] = (done, deadline, size, client)
         self.sizes.add(client, size)
         return sequence
@@ -70,14 +73,20 @@ class PendingProposals:
         proposal = self._proposals.pop(sequence, None)
         if proposal is None:
             return False
-        self.sizes.add(proposal[3], -proposal[2])
-        proposal[0](result)
+        done, _, size, client = proposal
+        self.sizes.add(client, -size)
+        done(result)
         return True
 
     def fail(self, sequences: Iterable[int], error: RpcError) -> int:
         """Fail these proposals and return how many were still pending."""
         # Copy first: ``sequences`` may iterate over a collection to which a callback adds a proposal.
-        return sum(self.complete(sequence, error) for sequence in list(sequences))
+        failed_count = 0
+        for sequence in list(sequences):
+            was_pending = self.complete(sequence, error)
+            if was_pending:
+                failed_count += 1
+        return failed_count
 
     def expire(self, now: float, error: RpcError, among: Iterable[int] | None = None) -> int:
         """Fail the proposals whose deadline has passed, and return the count.
@@ -86,10 +95,9 @@ class PendingProposals:
             among: The only sequence numbers to consider. None means all.
         """
         proposals = self._proposals
-        if among is None:
-            expired = [sequence for sequence, proposal in proposals.items() if proposal[1] <= now]
-        else:
-            expired = [one for one in among if one in proposals and proposals[one][1] <= now]
+        if among is not None:
+            proposals = {sequence: proposals[sequence] for sequence in among if sequence in proposals}
+        expired = [sequence for sequence, (_, deadline, _, _) in proposals.items() if deadline <= now]
         return self.fail(expired, error)
 
     def fail_all(self, error: RpcError) -> None:

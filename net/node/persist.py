@@ -1,11 +1,11 @@
 """Group commit: collect hard state and entries during one fsync, and write them as the next WAL record.
 
-The Raft task calls ``enqueue``, ``after`` and ``start`` without waiting. A disk thread writes one batch at a
-time, so batches grow with the load and a hung disk never blocks the event loop. Creating a WAL segment takes
-several disk operations, so a separate task writes the rare batch that needs one.
+The Raft task calls ``enqueue``, ``hold_until_durable`` and ``start`` without waiting. A disk thread writes
+one batch at a time, so batches grow with the load and a hung disk never blocks the event loop. Creating a WAL
+segment takes several disk operations, so a separate task writes the rare batch that needs one.
 
-Invariant: a message passed to ``after`` is sent only when everything queued before it is durable. A
-follower's AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
+Invariant: a held message is sent only when everything queued before it is durable. A follower's
+AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
 
 ``DiskMonitor`` detects a stalled write, and ``SnapshotInstaller`` pauses writes while the log is replaced.
 """
@@ -56,7 +56,8 @@ class WalBatch:
         """Append entries, replacing any existing entries from the first new index onward."""
         existing = self.entries
         if existing and entries[0].index <= existing[-1].index:
-            del existing[max(0, entries[0].index - existing[0].index) :]
+            kept_count = max(0, entries[0].index - existing[0].index)
+            del existing[kept_count:]
         assert not existing or existing[-1].index + 1 == entries[0].index, "gap in the entries to persist"
         existing.extend(entries)
 
@@ -84,14 +85,15 @@ class Persister:
         """Add hard state and entries to the next batch. ``term`` is the core's current term."""
         batch = self._next
         if batch is None:
-            batch = self._next = WalBatch()
+            batch = WalBatch()
+            self._next = batch
         batch.term = term
         if hard_state is not None:
             batch.hard_state = hard_state
         if entries:
             batch.add_entries(entries)
 
-    def after(self, messages: tuple[Message, ...]) -> bool:
+    def hold_until_durable(self, messages: tuple[Message, ...]) -> bool:
         """Hold messages until all queued writes are durable. Return False if they can be sent now."""
         batch = self._next or self.writing
         if batch is None:
@@ -106,7 +108,9 @@ class Persister:
             return
         self._next = None
         self.writing = batch
-        if not self._storage.start_append(self._waker, batch.hard_state, tuple(batch.entries), self._finish):
+        entries = tuple(batch.entries)
+        has_started = self._storage.start_append(self._waker, batch.hard_state, entries, self._finish)
+        if not has_started:
             self._needs_segment.set()
 
     async def run(self) -> None:
@@ -119,6 +123,7 @@ class Persister:
             self._finish()
 
     def _finish(self) -> None:
+        """Report that the batch in flight is durable, and allow the next write."""
         batch = self.writing
         assert batch is not None
         self.writing = None
@@ -145,7 +150,7 @@ class DiskMonitor:
         self._tick_seconds = tick_seconds
         self._stall_seconds = STALL_TIMEOUTS * peer_timeout
         self._write: WalBatch | None = None  # in flight at the last tick
-        self._due = self._stall_seconds
+        self._next_warning_seconds = self._stall_seconds
         #: Seconds for which the current write has been pending.
         self.stalled_seconds = 0.0
 
@@ -162,12 +167,12 @@ class DiskMonitor:
         if write is None or write is not self._write:
             self._write = write
             self.stalled_seconds = 0.0
-            self._due = self._stall_seconds
+            self._next_warning_seconds = self._stall_seconds
             return False
         self.stalled_seconds += self._tick_seconds
-        if self.stalled_seconds < self._due:
+        if self.stalled_seconds < self._next_warning_seconds:
             return False
-        self._due *= 2
+        self._next_warning_seconds *= 2
         self._probe.log("warn", self.stall_message)
         return True
 
@@ -187,7 +192,7 @@ class SnapshotInstaller:
         self._clock = clock
         self._persister = persister
         self._pending: SnapshotMeta | None = None
-        self._due = trio.Event()
+        self._scheduled = trio.Event()
 
     @property
     def pending(self) -> bool:
@@ -197,14 +202,14 @@ class SnapshotInstaller:
     def schedule(self, meta: SnapshotMeta) -> None:
         """Schedule the installation of the received snapshot."""
         self._pending = meta
-        self._due.set()
+        self._scheduled.set()
 
     async def run(self, install: Callable[[SnapshotMeta], Awaitable[None]]) -> None:
         """Call ``install`` for each scheduled snapshot with WAL writes paused, until cancelled."""
         persister = self._persister
         while True:
-            await self._due.wait()
-            self._due = trio.Event()
+            await self._scheduled.wait()
+            self._scheduled = trio.Event()
             meta = self._pending
             assert meta is not None
             while not persister.idle:

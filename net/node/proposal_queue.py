@@ -51,8 +51,10 @@ class ProposalQueue:
     @property
     def ready(self) -> bool:
         """Whether there are proposals to submit now, provided that a leader is known."""
-        others = self._forwarded
-        return not self.held and bool(self.entries or self.changes or others.proposals or others.changes)
+        forwarded = self._forwarded
+        if self.held:
+            return False
+        return bool(self.entries or self.changes or forwarded.proposals or forwarded.changes)
 
     def take(self) -> list[Event]:
         """Remove all proposals and return them as core events."""
@@ -70,6 +72,7 @@ class ProposalQueue:
         return events
 
     def _batches(self, entries: list[bytes]) -> Iterator[Propose]:
+        """Split entry data, in order, into events of at most ``batch_bytes`` or of one larger entry."""
         if sum(map(len, entries)) <= self._batch_bytes:
             yield Propose(tuple(entries))
             return
@@ -91,16 +94,16 @@ class ProposalQueue:
         member forwards them to the next leader.
         """
         self.held = True
-        self.entries = [data for data in entries if self._awaited(data)] + self.entries
-        self.changes = [change for change in changes if self._awaited(change.context)] + self.changes
+        self.entries = [data for data in entries if self._is_awaited(data)] + self.entries
+        self.changes = [change for change in changes if self._is_awaited(change.context)] + self.changes
         self._forwarded.keep(entries, changes, now)
 
     def defer(self, request: ProposeRequest, now: float) -> None:
         """Queue a follower's request that the core has not received. ``now`` is in monotonic seconds."""
         changes = [decode_conf_change(data) for data in request.conf_changes]
         # A former leader may return this member's own proposals.
-        self.entries += filter(self._awaited, request.entries)
-        self.changes += [change for change in changes if self._awaited(change.context)]
+        self.entries += filter(self._is_awaited, request.entries)
+        self.changes += [change for change in changes if self._is_awaited(change.context)]
         self._forwarded.keep(request.entries, changes, now)
 
     def reject(self, entries: Sequence[bytes], error: RpcError) -> int:
@@ -113,9 +116,9 @@ class ProposalQueue:
     def drop_completed(self) -> None:
         """Remove the queued proposals whose clients already have a response."""
         if self.entries:
-            self.entries = [data for data in self.entries if self._awaited(data)]
+            self.entries = [data for data in self.entries if self._is_awaited(data)]
         if self.changes:
-            self.changes = [change for change in self.changes if self._awaited(change.context)]
+            self.changes = [change for change in self.changes if self._is_awaited(change.context)]
 
     def sweep(self, now: float) -> None:
         """Allow a retry and remove expired proposals. Called every tick."""
@@ -131,21 +134,17 @@ class ProposalQueue:
         """Return the sequence numbers of the queued writes and membership changes."""
         return {*self.sequences(), *(self.sequence_of(change.context) for change in self.changes)}
 
-    def _awaited(self, data: bytes) -> bool:
+    def _is_awaited(self, data: bytes) -> bool:
+        """Return whether this is a local proposal whose caller has no result yet."""
         return self.sequence_of(data) in self._pending
 
     def sequence_of(self, data: bytes) -> int:
         """Return the sequence number of a local proposal, or 0 for another member's."""
-        member, sequence = proposer_of(data)
-        return sequence if member == self._member_id else 0
+        member_id, sequence = proposer_of(data)
+        return sequence if member_id == self._member_id else 0
 
 
-# Hold proposals that followers forwarded to this leader during a leadership transfer, or while its backlog
-# has no room.
-#
-# The followers keep no copy, so only this member can pass the proposals on to the next leader. Retention is
-# bounded in time, count and size; a proposal that is dropped times out on its originating member.
-
+# The limits of ``ForwardedProposals``.
 RETENTION_TIMEOUTS: Final = 5  # peer timeouts
 PROPOSALS_MAX: Final = 10_000
 #: The last proposal may exceed this.
@@ -161,7 +160,12 @@ def proposer_of(data: bytes) -> tuple[int, int]:
 
 
 class ForwardedProposals:
-    """The proposals that member ``member_id`` holds for other members."""
+    """The proposals that followers forwarded to member ``member_id``, and that it could not append yet.
+
+    That happens during a leadership transfer, or while the backlog has no room. The followers keep no copy,
+    so only this member can pass the proposals on to the next leader. Retention is bounded in time, count and
+    size; a proposal that is dropped times out on its originating member.
+    """
 
     def __init__(self, member_id: int, retention_seconds: float) -> None:
         self._member_id = member_id
@@ -169,7 +173,7 @@ class ForwardedProposals:
         self.proposals: list[bytes] = []
         self.changes: list[ConfChange] = []
         self._size_bytes = 0  # of ``proposals``
-        self._until = 0.0
+        self._expires_at = 0.0
 
     def __bool__(self) -> bool:
         return bool(self.proposals or self.changes)
@@ -177,27 +181,32 @@ class ForwardedProposals:
     def keep(self, proposals: Iterable[bytes], changes: Iterable[ConfChange], now: float) -> None:
         """Store the proposals that came from other members. ``now`` is in monotonic seconds."""
         if not self:
-            self._until = now + self._retention_seconds
-        mine = (self._member_id, 0)  # 0: proposed by Raft itself
+            self._expires_at = now + self._retention_seconds
         for data in proposals:
             has_room = len(self.proposals) < PROPOSALS_MAX and self._size_bytes < FORWARDED_BYTES_MAX
-            if has_room and proposer_of(data)[0] not in mine:
+            if has_room and self._is_foreign(data):
                 self.proposals.append(data)
                 self._size_bytes += len(data)
-        foreign_changes = [change for change in changes if proposer_of(change.context)[0] not in mine]
+        foreign_changes = [change for change in changes if self._is_foreign(change.context)]
         self.changes += foreign_changes[: PROPOSALS_MAX - len(self.changes)]
+
+    def _is_foreign(self, data: bytes) -> bool:
+        """Return whether another member has proposed a command, rather than this one or Raft itself."""
+        member_id, _ = proposer_of(data)
+        return member_id not in (self._member_id, 0)
 
     def sweep(self, now: float) -> None:
         """Discard the proposals if they have expired."""
-        if self and now > self._until:
+        if self and now > self._expires_at:
             self.take()
 
     def take(self) -> list[Event]:
         """Remove all proposals and return them as core events. Call this once a leader is known."""
-        proposals = self.proposals
+        events: list[Event] = []
+        if self.proposals:
+            events.append(Propose(tuple(self.proposals)))
+        events += map(ProposeConfChange, self.changes)
         self.proposals = []
-        changes = self.changes
         self.changes = []
         self._size_bytes = 0
-        events: list[Event] = [ProposeConfChange(change) for change in changes]
-        return [Propose(tuple(proposals)), *events] if proposals else events
+        return events

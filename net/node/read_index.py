@@ -25,7 +25,8 @@ __all__ = ["ReadIndexQueue"]
 
 ROUNDS_IN_FLIGHT: Final = 2
 
-Done = Callable[[RpcError | None], None]
+#: Receives None when the read is safe, or the error with which it has failed.
+Done: TypeAlias = Callable[[RpcError | None], None]
 #: The callback of a read, and its deadline in monotonic seconds.
 _Reader: TypeAlias = tuple[Done, float]
 
@@ -39,6 +40,7 @@ class ReadIndexQueue:
     """
 
     def __init__(self, first_context: int, retry_seconds: float) -> None:
+        """Start without reads. The first round gets the context ``first_context + 1``."""
         self._retry_seconds = retry_seconds
         self._context = first_context  # of the latest round
         self._rounds: dict[int, float] = {}  # the start times of the rounds in flight, by ascending context
@@ -47,13 +49,14 @@ class ReadIndexQueue:
         self._requested: dict[int, list[_Reader]] = {}  # by the context of their first round, ascending
         self._confirmed: list[tuple[int, list[_Reader]]] = []  # with the read index that they wait for
         self._confirmed_context = 0  # of the latest confirmed round
-        self._unconfirmed: deque[tuple[int, Done]] = deque()  # see ``enqueue_confirmation``
+        # The callbacks of ``enqueue_confirmation``, each with the latest context when it arrived.
+        self._unconfirmed: deque[tuple[int, Done]] = deque()
         self._held = False  # after a dropped round: wait for the next tick or leader change
-        self.slow = 0  # rounds that were not confirmed in time
-        self.failed = 0  # reads that timed out
+        self.overdue_rounds = 0  # since startup
+        self.timed_out_reads = 0  # since startup
 
     @property
-    def has_waiting(self) -> bool:
+    def should_start_round(self) -> bool:
         """Whether a read needs a round, and one may start."""
         if self._waiting:
             return len(self._rounds) < ROUNDS_IN_FLIGHT and not self._held
@@ -62,28 +65,28 @@ class ReadIndexQueue:
         return bool(self._requested) and not self._rounds and not self._held
 
     @property
-    def readers(self) -> int:
+    def pending_count(self) -> int:
         """The number of pending reads."""
         requested = sum(map(len, self._requested.values()))
         confirmed = sum([len(readers) for _, readers in self._confirmed])
         return len(self._waiting) + requested + confirmed
 
     def enqueue(self, done: Done, deadline: float) -> None:
-        """Queue a read: call ``done(None)`` when it is safe, or ``done(error)``. ``deadline`` is
-        monotonic.
-        """
+        """Call ``done(None)`` when a read is safe, or ``done(error)`` after the monotonic ``deadline``."""
         self._waiting.append((done, deadline))
 
     def enqueue_confirmation(self, done: Done, deadline: float) -> None:
         """Like ``enqueue``, but call ``done(None)`` once the round is confirmed, without waiting to apply."""
-        pending = [done]
+        has_completed = False
 
-        def once(error: RpcError | None) -> None:
-            if pending:
-                pending.pop()(error)
+        def complete_once(error: RpcError | None) -> None:
+            nonlocal has_completed
+            if not has_completed:
+                has_completed = True
+                done(error)
 
-        self._unconfirmed.append((self._context, once))
-        self.enqueue(once, deadline)
+        self._unconfirmed.append((self._context, complete_once))
+        self.enqueue(complete_once, deadline)  # the ordinary read starts a round and enforces the deadline
 
     def start_round(self, now: float) -> int:
         """Start a round for all unconfirmed reads and return its context. ``now`` is monotonic."""
@@ -112,16 +115,25 @@ class ReadIndexQueue:
         """Complete the confirmed reads whose index is applied. Return whether there were any."""
         if not self._confirmed:
             return False
-        while self._unconfirmed and self._unconfirmed[0][0] < self._confirmed_context:
-            self._unconfirmed.popleft()[1](None)
+        if self._unconfirmed:
+            self._release_confirmations()
         ready = [readers for index, readers in self._confirmed if index <= applied_index]
         if not ready:
             return False
-        self._confirmed = [row for row in self._confirmed if row[0] > applied_index]
+        self._confirmed = [(index, readers) for index, readers in self._confirmed if index > applied_index]
         for readers in ready:
             for done, _ in readers:
                 done(None)
         return True
+
+    def _release_confirmations(self) -> None:
+        """Complete the calls of ``enqueue_confirmation`` that arrived before a confirmed round began."""
+        while self._unconfirmed:
+            context_at_arrival, done = self._unconfirmed[0]
+            if context_at_arrival >= self._confirmed_context:
+                return
+            self._unconfirmed.popleft()
+            done(None)
 
     def drop(self, contexts: tuple[int, ...]) -> None:
         """Retry, at the next tick, the rounds that the core or the transport has dropped."""
@@ -140,9 +152,9 @@ class ReadIndexQueue:
         for context, started_at in list(self._rounds.items()):
             if started_at + self._retry_seconds <= now:
                 del self._rounds[context]
-                self.slow += 1
+                self.overdue_rounds += 1
         expired = self._take_expired(now)
-        self.failed += len(expired)
+        self.timed_out_reads += len(expired)
         for done in expired:
             done(error)
 

@@ -37,7 +37,7 @@ class StartupGate:
     """Decides when a member may serve client data. Once open, it stays open.
 
     Args:
-        node: must not have run yet, so that its log is the recovered one.
+        node: Must not have run yet, so that its log is the recovered one.
     """
 
     def __init__(self, clock: Clock, node: Node) -> None:
@@ -70,6 +70,7 @@ class StartupGate:
             self._opened.set()
 
     def _has_caught_up(self) -> bool:
+        """Return whether this member has applied its own addition, and all that it may have exposed."""
         machine = self._node.machine
         is_member = machine.members.get(self._node.member_id) is not None
         return is_member and (machine.applied_term, machine.applied_index) >= self._log_end

@@ -13,6 +13,7 @@ class NodeWarnings:
     """The rate-limited warnings of one node."""
 
     def __init__(self, world: World) -> None:
+        """Give each warning its own rate limit, so that a frequent one does not hide the others."""
         self._world = world
         self._late_heartbeat = RepeatedWarning(
             "leader failed to send out heartbeat on time; check whether its host is short of CPU time"
@@ -42,11 +43,10 @@ class NodeWarnings:
 
     def check_reads(self, reads: ReadIndexQueue, leader_id: int) -> None:
         """Report the rounds and the reads that have timed out since the last check."""
-        if reads.slow > self._slow_rounds:
-            self._slow_rounds = reads.slow
+        if reads.overdue_rounds > self._slow_rounds:
+            self._slow_rounds = reads.overdue_rounds
             self._slow_read.log(self._world, leader=f"{leader_id:x}")
-        if reads.failed > self._failed_reads:
-            self._failed_read.log(
-                self._world, leader=f"{leader_id:x}", reads=reads.failed - self._failed_reads
-            )
-            self._failed_reads = reads.failed
+        if reads.timed_out_reads > self._failed_reads:
+            new_count = reads.timed_out_reads - self._failed_reads
+            self._failed_read.log(self._world, leader=f"{leader_id:x}", reads=new_count)
+            self._failed_reads = reads.timed_out_reads

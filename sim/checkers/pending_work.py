@@ -235,7 +235,7 @@ class _Member:
                 yield _in_component(Component.REPLICATION, "Node sleeps although it has input")
             if node.leader_id and can_propose:
                 yield _in_component(Component.PROPOSALS, "Node sleeps although a proposal is ready")
-            if node.leader_id and node._reads.has_waiting:
+            if node.leader_id and node._reads.should_start_round:
                 yield _in_component(Component.READS, "Node sleeps although a read waits for its read index")
             persister = node._persister
             if persister._next is not None and persister.writing is None and not persister.paused:

@@ -149,13 +149,13 @@ def test_messages_wait_for_newest_pending_wal_batch() -> None:
         reply = HeartbeatReply(sender=1, to=2, term=1)
 
         async def loop() -> None:
-            assert not persister.after((reply,))
+            assert not persister.hold_until_durable((reply,))
             storage.hold()
             persister.enqueue(HardState(1, 2, 0), (), 1)
             persister.start()
-            assert persister.after((reply,))
+            assert persister.hold_until_durable((reply,))
             persister.enqueue(None, (Entry(1, 1),), 1)
-            assert persister.after((reply, reply))
+            assert persister.hold_until_durable((reply, reply))
             storage.gate.set()
             while not persister.idle:
                 persister.start()

@@ -60,7 +60,7 @@ def test_read_times_out_while_its_round_is_in_flight() -> None:
     reads.queue.sweep(0.1, rpc_errors.TIMEOUT)
     assert reads.results == {"read": rpc_errors.TIMEOUT}
     reads.queue.sweep(RETRY_SECONDS, rpc_errors.TIMEOUT)
-    assert not reads.queue.has_waiting
+    assert not reads.queue.should_start_round
 
 
 ACTIONS = st.sampled_from(["read", "start", "start", "respond", "drop", "tick", "leader"])
@@ -79,7 +79,7 @@ def test_read_completes_exactly_when_a_later_round_is_confirmed(steps: list[tupl
         if action == "read":
             reads.enqueue(len(latest_context_at_arrival))
             latest_context_at_arrival.append(contexts[-1])
-        elif action == "start" and queue.has_waiting:
+        elif action == "start" and queue.should_start_round:
             contexts.append(queue.start_round(now))
         elif action == "respond":
             reads.respond(context)
@@ -95,7 +95,9 @@ def test_read_completes_exactly_when_a_later_round_is_confirmed(steps: list[tupl
             read for read, latest in enumerate(latest_context_at_arrival) if latest < highest_confirmed
         }
         assert reads.results.keys() == expected
-        assert queue.readers == len(latest_context_at_arrival) - len(expected)
+        assert queue.pending_count == len(latest_context_at_arrival) - len(expected)
         assert len(queue._rounds) <= ROUNDS_IN_FLIGHT
     queue.sweep(now + RETRY_SECONDS, rpc_errors.TIMEOUT)
-    assert queue.has_waiting == (queue.readers > 0), "a read without a response gets another round"
+    assert queue.should_start_round == (queue.pending_count > 0), (
+        "a read without a response gets another round"
+    )

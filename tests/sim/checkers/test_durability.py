@@ -79,7 +79,7 @@ def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _send_before_persist(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Persister, "after", lambda self, messages: False)
+    monkeypatch.setattr(Persister, "hold_until_durable", lambda self, messages: False)
 
 
 def _skip_wal_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
