@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from struct import Struct as Layout
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import google_crc32c
 import lmdb
@@ -49,8 +49,11 @@ _DEFRAGMENT_MARGIN_BYTES = 4 << 20
 _DEFRAGMENT_STEP_BYTES = 4 << 20
 #: There, a row counts as at least this many bytes, which limits the duration of a step of small rows.
 _ROW_BYTES_MIN = 1 << 10
+#: Separates the bucket name from the key. A name followed by ``_AFTER_NAME_END`` sorts after all its keys.
 _NAME_END = b"\0"
 _AFTER_NAME_END = b"\1"
+#: The pages at the start of the file that hold the two alternating roots.
+_ROOT_PAGES = 2
 #: Called with the bucket and key of a corrupt row.
 OnDamage: TypeAlias = Callable[[str, bytes], object]
 
@@ -74,11 +77,12 @@ def _translated(path: str) -> Iterator[None]:
     ) as error:
         raise Corruption(f"the database {path} is damaged: {error}") from error
     except lmdb.Error as error:
+        # LMDB reports the error number only as text.
         for number in (errno.EMFILE, errno.ENFILE):
             if os.strerror(number) in str(error):
                 raise OSError(number, os.strerror(number), path) from error
-        full = os.strerror(errno.ENOSPC) in str(error) or _is_full(path)
-        raise OSError(errno.ENOSPC if full else errno.EIO, str(error), path) from error
+        is_full = os.strerror(errno.ENOSPC) in str(error) or _is_full(path)
+        raise OSError(errno.ENOSPC if is_full else errno.EIO, str(error), path) from error
 
 
 def _no_address_space(problem: str, path: str) -> OSError:
@@ -111,7 +115,9 @@ def map_bytes(path: str, quota_bytes: int = 0, expected_bytes: int = 0) -> int:
         )
         raise OSError(errno.ENOMEM, problem, path)
     # Take more if there is room, because a leader with a larger quota can fill this member's backend too.
-    return max(needed, min(_MAP_BYTES, (limit - _HEAP_BYTES) // 4)) >> 20 << 20
+    affordable = min(_MAP_BYTES, (limit - _HEAP_BYTES) // 4)
+    size_mib = max(needed, affordable) >> 20
+    return size_mib << 20
 
 
 def _is_full(path: str) -> bool:
@@ -120,6 +126,11 @@ def _is_full(path: str) -> bool:
         return shutil.disk_usage(os.path.dirname(path) or ".").free < _FREE_BYTES_MIN
     except OSError:
         return False
+
+
+class _Sizes(NamedTuple):
+    file_bytes: int
+    used_bytes: int  # the rest of the file is free pages
 
 
 class _Environment:
@@ -146,13 +157,13 @@ class _Environment:
         try:
             return verify_checksum(key, stored)
         except ChecksumError:
-            bucket, _, rest = key.partition(_NAME_END)
+            bucket, _, key_in_bucket = key.partition(_NAME_END)
             if self._on_damage is not None:
-                self._on_damage(bucket.decode(errors="replace"), rest)
+                self._on_damage(bucket.decode(errors="replace"), key_in_bucket)
                 return stored[CHECKSUM_BYTES:]
             raise Corruption(
                 f"the database {self.path} is damaged: a row of {bucket.decode(errors='replace')!r} "
-                f"({rest.hex()}) does not match its checksum"
+                f"({key_in_bucket.hex()}) does not match its checksum"
             ) from None
 
     def release(self) -> None:
@@ -168,19 +179,23 @@ class _Environment:
             self.handle.reader_check()
             with self.handle.begin(write=True) as transaction:
                 for bucket, key, value in changes:
+                    full_key = _full_key(bucket, key)
                     if value is None:
-                        transaction.delete(_full_key(bucket, key))
+                        transaction.delete(full_key)
                     else:
-                        transaction.put(full := _full_key(bucket, key), add_checksum(full, value))
+                        transaction.put(full_key, add_checksum(full_key, value))
 
-    def measure(self) -> tuple[int, int]:
-        """Return the file size and the size in use, in bytes."""
+    def row_count(self) -> int:
+        return int(self.handle.stat()["entries"])
+
+    def measure(self) -> _Sizes:
+        """Return the sizes of the file as of its last commit."""
         with _translated(self.path), self.handle.begin():
-            last = int(self.handle.info()["last_pgno"])
+            file_pages = int(self.handle.info()["last_pgno"]) + 1
             tree = self.handle.stat()
-        page = int(tree["psize"])
-        pages = 2 + int(tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"])
-        return (last + 1) * page, min(last + 1, pages) * page
+        page_bytes = int(tree["psize"])
+        used_pages = _ROOT_PAGES + int(tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"])
+        return _Sizes(file_bytes=file_pages * page_bytes, used_bytes=min(file_pages, used_pages) * page_bytes)
 
 
 class _View:
@@ -201,56 +216,62 @@ class _View:
             self._transaction = self._environment.handle.begin(buffers=True)
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
-        self._check()
-        full = _full_key(bucket, key)
+        """Return the verified value in the map, or None. It is valid until ``renew`` or ``close``."""
+        self._check_open()
+        full_key = _full_key(bucket, key)
         try:
-            found: memoryview | None = self._transaction.get(full)
+            stored: memoryview | None = self._transaction.get(full_key)
         except lmdb.Error:
             with _translated(self._path):  # entered only on failure, because this is the hot path
                 raise
-        return None if found is None or self._environment is None else self._environment.value(full, found)
+        if stored is None or self._environment is None:
+            return None
+        return self._environment.value(full_key, stored)
 
     def borrow_unverified(self, bucket: str, key: bytes) -> memoryview | None:
-        self._check()
+        """Like ``borrow``, without checking the checksum."""
+        self._check_open()
         try:
-            found: memoryview | None = self._transaction.get(_full_key(bucket, key))
+            stored: memoryview | None = self._transaction.get(_full_key(bucket, key))
         except lmdb.Error:
             with _translated(self._path):
                 raise
-        return None if found is None else found[CHECKSUM_BYTES:]
+        return None if stored is None else stored[CHECKSUM_BYTES:]
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        found = self.borrow(bucket, key)
-        return None if found is None else bytes(found)
+        value = self.borrow(bucket, key)
+        return None if value is None else bytes(value)
 
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        self._check()
+        """Yield copies of the keys and verified values in [start, end). A ``limit`` of 0 means all."""
+        self._check_open()
         assert self._environment is not None
         name = bucket.encode()
-        value = self._environment.value
-        last = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
+        verified_value = self._environment.value
+        end_key = name + _AFTER_NAME_END if end is None else name + _NAME_END + end
         with _translated(self._path), self._transaction.cursor() as cursor:
-            found = cursor.set_range(_full_key(bucket, start))
+            has_row = cursor.set_range(_full_key(bucket, start))
             count = 0
-            while found and not (limit and count >= limit):
+            while has_row and not (limit and count >= limit):
                 key = bytes(cursor.key())
-                if key >= last:
+                if key >= end_key:
                     return
-                yield key[len(name) + 1 :], bytes(value(key, cursor.value()))
+                yield key[len(name) + 1 :], bytes(verified_value(key, cursor.value()))
                 count += 1
-                found = cursor.next()
+                has_row = cursor.next()
 
     def buckets(self) -> tuple[str, ...]:
-        self._check()
+        """Return the sorted names of the buckets that have rows, reading one row of each."""
+        self._check_open()
         names: list[str] = []
         with _translated(self._path), self._transaction.cursor() as cursor:
-            found = cursor.first()
-            while found:
+            has_row = cursor.first()
+            while has_row:
                 name = bytes(cursor.key()).partition(_NAME_END)[0]
                 names.append(name.decode())
-                found = cursor.set_range(name + _AFTER_NAME_END)
+                has_row = cursor.set_range(name + _AFTER_NAME_END)
         return tuple(sorted(names))
 
     def close(self) -> None:
@@ -263,7 +284,7 @@ class _View:
             del self._transaction
             environment.release()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._environment is None:
             raise OSError(errno.EBADF, "the backend was closed")
 
@@ -313,30 +334,28 @@ class _Copy:
                     target.put(key, stored)
             self._stale_keys.clear()
             is_complete = self._append_rows(source, target)
-        if (
-            is_complete
-            and self.environment.handle.stat()["entries"] != self._original.handle.stat()["entries"]
-        ):
-            raise self._disorder()
+        if is_complete and self.environment.row_count() != self._original.row_count():
+            raise self._order_error()
         return is_complete
 
     def _append_rows(self, source: lmdb.Transaction, target: lmdb.Transaction) -> bool:
         """Append the rows of one step with their stored checksums. Return whether no row is left."""
         # Without the added bytes, a copy might never reach the end of a file that takes large commits.
-        budget = _DEFRAGMENT_STEP_BYTES + self._added_bytes
+        budget_bytes = _DEFRAGMENT_STEP_BYTES + self._added_bytes
         self._added_bytes = 0
         with source.cursor() as cursor:
-            has_row = cursor.set_range(self._last_key + b"\0")
-            while has_row and budget > 0:
+            has_row = cursor.set_range(self._last_key + b"\0")  # the first key after it
+            while has_row and budget_bytes > 0:
                 self._last_key = bytes(cursor.key())
                 stored = cursor.value()
-                if not target.put(self._last_key, stored, append=True):
-                    raise self._disorder()
-                budget -= max(len(stored), _ROW_BYTES_MIN)
+                is_in_order = target.put(self._last_key, stored, append=True)
+                if not is_in_order:
+                    raise self._order_error()
+                budget_bytes -= max(len(stored), _ROW_BYTES_MIN)
                 has_row = cursor.next()
         return not has_row
 
-    def _disorder(self) -> Corruption:
+    def _order_error(self) -> Corruption:
         """Return the error for a damaged key, after which the copy would silently lack rows."""
         return Corruption(f"the database {self._original.path} is damaged: its keys are out of order")
 
@@ -354,6 +373,7 @@ class RealBackend:
     def __init__(
         self, path: str, threads: DiskThreads, on_damage: OnDamage | None = None, *, quota_bytes: int = 0
     ) -> None:
+        """Open the file, or create it. Raises ``Corruption`` and ``OSError`` as in ``Disk.open_backend``."""
         portable.require_unix("a data directory")
         self._path = path
         self._threads = threads
@@ -369,11 +389,11 @@ class RealBackend:
         self._copy: _Copy | None = None  # of the defragmentation in progress
 
     async def commit(self, changes: Iterable[Change]) -> None:
-        await self._job(partial(self._write, changes))
+        await self._run_in_thread(partial(self._write, changes))
         self._refresh()
 
     def commit_now(self, changes: Iterable[Change]) -> None:
-        self._check()
+        self._check_open()
         self._write(changes)
         self._refresh()
 
@@ -396,14 +416,14 @@ class RealBackend:
         return self._current.scan(bucket, start, end, limit)
 
     def view(self) -> _View:
-        self._check()
+        self._check_open()
         return _View(self._environment)
 
     def size(self) -> int:
-        return self._sizes[0]
+        return self._sizes.file_bytes
 
     def size_in_use(self) -> int:
-        return self._sizes[1]
+        return self._sizes.used_bytes
 
     def size_limit(self) -> int:
         return max(self._quota_bytes, self._environment.size_limit)
@@ -412,11 +432,12 @@ class RealBackend:
         return self._environment.users - 1  # exclude the backend's own reference
 
     async def defragment(self, *, spare_bytes: int = 0, guard: StepGuard = nullcontext) -> None:
+        """Copy the file in steps, and switch to the copy. Open views keep reading the replaced file."""
         old = self._environment
         try:
             while self._environment is old:
                 async with guard():
-                    replacement = await self._job(partial(self._copy_step, spare_bytes))
+                    replacement = await self._run_in_thread(partial(self._copy_step, spare_bytes))
                     if replacement is not None:
                         self._environment = replacement
                         self._current.close()
@@ -449,7 +470,7 @@ class RealBackend:
     def _require_space(self, spare_bytes: int) -> None:
         """Raise ENOSPC unless the rest of the copy fits on the disk."""
         # A copy that fills the disk would make the next write to the log fail, which stops the member.
-        copied_bytes = 0 if self._copy is None else self._copy.environment.measure()[1]
+        copied_bytes = 0 if self._copy is None else self._copy.environment.measure().used_bytes
         # A small copy ends before the log has grown much, and may be the only way to free a full disk.
         margin_bytes = min(_DEFRAGMENT_MARGIN_BYTES, self.size_in_use())
         needed = max(0, self.size_in_use() - copied_bytes) + margin_bytes + spare_bytes
@@ -459,6 +480,7 @@ class RealBackend:
             raise OSError(errno.ENOSPC, text, self._path)
 
     def _begin_copy(self) -> _Copy:
+        """Create an empty file for a defragmentation. After a failure, none remains."""
         path = f"{self._path}.defrag"
         _remove_copy(self._path)
         try:
@@ -503,15 +525,16 @@ class RealBackend:
             self._environment.release()
 
     def _refresh(self) -> None:
+        """Make the last commit visible to the reads and the sizes of this object."""
         self._current.renew()
         self._sizes = self._environment.measure()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed", self._path)
 
-    async def _job(self, work: Callable[[], T]) -> T:
-        self._check()
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+        self._check_open()
         return await self._threads.run(work)
 
 
@@ -542,6 +565,7 @@ def _full_key(bucket: str, key: bytes) -> bytes:
 
 
 def _open(path: str, size: int) -> lmdb.Environment:
+    """Open an LMDB file with a map of ``size`` bytes, or a smaller one if the processor requires it."""
     while True:
         try:
             with _translated(path):
@@ -581,6 +605,7 @@ def verify_checksum(key: bytes, stored: memoryview) -> memoryview:
     if len(stored) < _HEAD.size or stored[0] != _MARK:
         raise ChecksumError
     value = stored[_HEAD.size :]
-    if google_crc32c.extend(google_crc32c.value(key), value) != _HEAD.unpack_from(stored)[1]:
+    _, checksum = _HEAD.unpack_from(stored)
+    if google_crc32c.extend(google_crc32c.value(key), value) != checksum:
         raise ChecksumError
     return value

@@ -23,21 +23,22 @@ def bind_error(problem: OSError, address: str, port: int) -> OSError:
     """Return the error for a failed TCP bind, with etcd's message and advice in a note."""
     number = problem.errno or 0
     error = OSError(number, f"listen tcp {address}: bind: {os.strerror(number).lower()}")
-    found = port_owner(port) if number == errno.EADDRINUSE else ""
-    if found == _THIS_PROCESS:
+    holder = port_owner(port) if number == errno.EADDRINUSE else ""
+    if holder == _THIS_PROCESS:
         error.add_note(
             "This process is already listening on this address: each listener needs a different port."
         )
     elif number in _ADVICE:
-        error.add_note(_ADVICE[number].format(holder=found or "Another process"))
+        error.add_note(_ADVICE[number].format(holder=holder or "Another process"))
     return error
 
 
 def lock_error(path: str) -> BlockingIOError:
     """Return the error for a file that is already locked. Close the file before calling this."""
     error = BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN), path)
-    if found := _process_holding({os.path.realpath(path)}):
-        error.add_note(f"{found} holds the lock. Stop it or use another directory.")
+    holder = _process_holding({os.path.realpath(path)})
+    if holder:
+        error.add_note(f"{holder} holds the lock. Stop it or use another directory.")
     return error
 
 
@@ -48,7 +49,8 @@ def port_owner(port: int) -> str:
 
 def _process_holding(wanted: set[str]) -> str:
     """Name a process that has one of these files open. Linux only; other users' processes require root."""
-    found = portable.process_holding(wanted)
-    if found is None:
+    process = portable.process_holding(wanted)
+    if process is None:
         return ""
-    return _THIS_PROCESS if found[0] == os.getpid() else f"Process {found[0]} ({found[1]})"
+    pid, name = process
+    return _THIS_PROCESS if pid == os.getpid() else f"Process {pid} ({name})"

@@ -41,6 +41,7 @@ def client_world(name: str) -> World:
 
 @cache
 def _world_of(name: str, pid: int) -> World:
+    """Create a client world. ``pid`` only keys the cache, so that a forked child gets its own."""
     return World(
         name=name,
         clock=RealClock(),

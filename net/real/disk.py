@@ -42,15 +42,16 @@ class RealFile:
         self._close_later = False
 
     def size(self) -> int:
-        return os.fstat(self._open()).st_size
+        return os.fstat(self._checked_descriptor()).st_size
 
     def write_at(self, offset: int, data: bytes) -> None:
-        _write_fully(self._open(), offset, data)
+        _write_fully(self._checked_descriptor(), offset, data)
 
     def read_at(self, offset: int, length: int) -> bytes:
+        """Return ``length`` bytes from ``offset``, or fewer if the file ends before."""
         parts: list[bytes] = []
         while length > 0:
-            part = portable.read_at(self._open(), min(length, 1 << 30), offset)
+            part = portable.read_at(self._checked_descriptor(), min(length, 1 << 30), offset)
             if not part:
                 break
             parts.append(part)
@@ -59,16 +60,16 @@ class RealFile:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def truncate(self, size: int) -> None:
-        os.ftruncate(self._open(), size)
+        os.ftruncate(self._checked_descriptor(), size)
 
     def allocate(self, size: int) -> None:
-        portable.allocate(self._open(), size)
+        portable.allocate(self._checked_descriptor(), size)
 
     async def sync(self) -> None:
-        await self._job(partial(portable.sync_data, self._open()))
+        await self._job(partial(portable.sync_data, self._checked_descriptor()))
 
     async def persist(self, offset: int, data: bytes) -> float:
-        self._open()
+        self._check_open()
         return await self._job(partial(self._write_and_sync, offset, data))
 
     def start_persist(
@@ -86,9 +87,10 @@ class RealFile:
             self.close()
 
     def _write_and_sync(self, offset: int, data: bytes) -> float:
-        took = self._timed_write(offset, data)
+        """Write durably, in a disk thread. Return the seconds of the write without the sync."""
+        write_seconds = self._timed_write(offset, data)
         portable.sync_data(self._descriptor)
-        return took
+        return write_seconds
 
     def _timed_write(self, offset: int, data: bytes) -> float:
         started = time.monotonic()
@@ -96,6 +98,7 @@ class RealFile:
         return time.monotonic() - started
 
     def close(self) -> None:
+        """Close the file, or let ``end_job`` close it if a thread still uses the descriptor."""
         if self._descriptor < 0:
             return
         if self._jobs:
@@ -104,9 +107,12 @@ class RealFile:
         os.close(self._descriptor)
         self._descriptor = -1
 
-    def _open(self) -> int:
+    def _check_open(self) -> None:
         if self._descriptor < 0 or self._close_later:
             raise OSError(errno.EBADF, "the file was closed", self._path)
+
+    def _checked_descriptor(self) -> int:
+        self._check_open()
         return self._descriptor
 
     async def _job(self, work: Callable[[], T]) -> T:
@@ -119,21 +125,19 @@ class RealFile:
 
 
 class _NoFsyncFile(RealFile):
-    """A file that skips syncs, for ``--unsafe-no-fsync``. Writes survive a process crash but not a power
-    cut.
-    """
+    """A file for ``--unsafe-no-fsync``. Its writes survive a process crash, but not a power cut."""
 
     __slots__ = ()
 
     async def sync(self) -> None:
-        self._open()
+        self._check_open()
         await trio.lowlevel.checkpoint()
 
     async def persist(self, offset: int, data: bytes) -> float:
-        self._open()
-        took = self._timed_write(offset, data)
+        self._check_open()
+        write_seconds = self._timed_write(offset, data)
         await trio.lowlevel.checkpoint()
-        return took
+        return write_seconds
 
     def start_persist(
         self, offset: int, data: bytes, deliver: Callable[[outcome.Outcome[float]], None]
@@ -143,6 +147,7 @@ class _NoFsyncFile(RealFile):
 
 
 def _write_fully(descriptor: int, offset: int, data: bytes) -> None:
+    """Write all of ``data`` at ``offset``, continuing after short writes."""
     written = portable.write_at(descriptor, data, offset)
     if written == len(data):
         return
@@ -195,9 +200,11 @@ class RealDisk:
         return sorted(os.listdir(self._resolve(path)))
 
     def make_dirs(self, path: str) -> None:
+        """Create a directory and its missing parents with mode 0700, and make its path durable."""
         # os.makedirs applies its mode only to the last directory.
         missing: list[str] = []
-        path = directory = self._resolve(path)
+        path = self._resolve(path)
+        directory = path
         while directory and not os.path.isdir(directory):
             missing.append(directory)
             directory = os.path.dirname(directory)
@@ -215,6 +222,7 @@ class RealDisk:
             return file.read()
 
     def write_atomic(self, path: str, data: bytes) -> None:
+        """Replace a file durably through ``<path>.tmp``. A crash leaves the old or the new content."""
         path = self._resolve(path)
         temporary = f"{path}.tmp"
         descriptor = portable.open_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -245,6 +253,7 @@ class RealDisk:
         portable.sync_directory(self._resolve(path))
 
     def lock(self, path: str) -> RealLock:
+        """Lock a file, creating it if needed. ``BlockingIOError`` names the holder in a note, if known."""
         descriptor = portable.open_file(self._resolve(path), os.O_RDWR | os.O_CREAT)
         try:
             portable.lock_file(descriptor)

@@ -18,13 +18,16 @@ __all__ = ["exec_check", "may_be_check"]
 #: The wait for the end of the output after the exit. A daemon that the command started may keep it open.
 OUTPUT_SECONDS: Final = 0.1  # Fixed: a wait for a process or thread on this host.
 
-#: The process ID of each running check; 0 while it is being started.
+#: Stands for the process ID of a check that is being started.
+_STARTING: Final = 0
+#: The process ID of each running check.
 _running: Final[dict[object, int]] = {}
 
 
 def may_be_check(pid: int) -> bool:
     """Return whether a child process may be a check. Reaping one would turn its exit status into 0."""
-    return not {0, pid}.isdisjoint(_running.values())
+    pids = _running.values()
+    return pid in pids or _STARTING in pids
 
 
 def exec_check(command: str, on_output: Callable[[bytes], object]) -> Callable[[], Awaitable[None]]:
@@ -42,8 +45,9 @@ def exec_check(command: str, on_output: Callable[[bytes], object]) -> Callable[[
 
 
 async def _check(arguments: str | list[str], on_output: Callable[[bytes], object]) -> None:
+    """Run the command once. Raises ``OSError`` if it cannot start, fails or is killed."""
     key = object()
-    _running[key] = 0
+    _running[key] = _STARTING
     try:
         process = await trio.lowlevel.open_process(
             arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -58,20 +62,21 @@ async def _check(arguments: str | list[str], on_output: Callable[[bytes], object
 
 
 async def _wait(process: trio.Process, on_output: Callable[[bytes], object]) -> int:
+    """Pass on the output of a process and return its exit status. If cancelled, kill its group."""
     stdout = process.stdout
-    ended = trio.Event()
+    output_ended = trio.Event()
     assert stdout is not None
 
     async def read() -> None:
         async for data in stdout:
             on_output(bytes(data))
-        ended.set()
+        output_ended.set()
 
     try:
         async with in_background(read):
             status = await process.wait()
             with trio.move_on_after(OUTPUT_SECONDS):
-                await ended.wait()
+                await output_ended.wait()
         return status
     finally:
         with trio.CancelScope(shield=True):

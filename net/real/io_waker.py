@@ -37,6 +37,7 @@ class EpollIoWaker:
     """See ``net.world.IoWaker``. It has descriptors only while ``run`` is running."""
 
     def __init__(self) -> None:
+        """Open nothing yet, so that a waker that never runs needs no cleanup."""
         #: The task that is in ``sleep`` and has not been woken.
         self.task: trio.lowlevel.Task | None = None
         # Whether that task waits for the epoll set, rather than running a callback.
@@ -45,16 +46,17 @@ class EpollIoWaker:
         self._epoll: Any = None
         self._handlers: dict[int, Callable[[], None]] = {}
         # The eventfds for ``wake`` and for the disk thread.
-        self._woken = -1
-        self._written = -1
+        self._wake_eventfd = -1
+        self._write_eventfd = -1
         # The file and the callback of the write in flight.
         self._write: tuple[RealFile, OnPersisted] | None = None
-        # The result of that write. The disk thread sets it before it signals ``_written``.
+        # The result of that write. The disk thread sets it before it signals ``_write_eventfd``.
         self._result: outcome.Outcome[float] | None = None
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
-        self._written = portable.new_eventfd()
+        """Call ``loop`` with the epoll set open. Then wait for a write in flight, even if cancelled."""
+        self._write_eventfd = portable.new_eventfd()
         try:
             with ExitStack() as resources:
                 self._open(resources)
@@ -63,18 +65,19 @@ class EpollIoWaker:
             # The pollers are given back by now, so a hung disk does not block the other users of this run.
             if self._write is not None:
                 with trio.CancelScope(shield=True):
-                    await trio.lowlevel.wait_readable(self._written)
+                    await trio.lowlevel.wait_readable(self._write_eventfd)
             try:
                 if self._write is not None:
                     self._on_written()
             finally:
-                os.close(self._written)
+                os.close(self._write_eventfd)
 
     def _open(self, resources: ExitStack) -> None:
+        """Create the epoll set with both eventfds, and with the pollers that no other member has."""
         self._epoll = resources.enter_context(closing(portable.new_epoll()))
-        self._woken = portable.new_eventfd()
-        resources.callback(os.close, self._woken)
-        self._handlers = {self._woken: self._on_woken, self._written: self._on_written}
+        self._wake_eventfd = portable.new_eventfd()
+        resources.callback(os.close, self._wake_eventfd)
+        self._handlers = {self._wake_eventfd: self._on_woken, self._write_eventfd: self._on_written}
         resources.callback(self._handlers.clear)
         for urgent in (True, False):
             poller = resources.enter_context(borrow(urgent=urgent))
@@ -85,12 +88,14 @@ class EpollIoWaker:
 
     @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
+        """End ``sleep``. A callback that runs within it needs no system call for that."""
         if self.task is not None:
             self.task = None
             if self._is_blocked:
-                os.write(self._woken, _SIGNAL)
+                os.write(self._wake_eventfd, _SIGNAL)
 
     async def sleep(self) -> None:
+        """Serve the sockets and the disk until a callback or another task calls ``wake``."""
         self.task = trio.lowlevel.current_task()
         try:
             while self.task is not None:
@@ -106,11 +111,12 @@ class EpollIoWaker:
         self._serve()
 
     def _serve(self) -> None:
+        """Call the handler of each descriptor that is readable now, without waiting."""
         for descriptor, _ in self._epoll.poll(0, len(self._handlers)):
             self._handlers[descriptor]()
 
     def _on_woken(self) -> None:
-        os.read(self._woken, len(_SIGNAL))
+        os.read(self._wake_eventfd, len(_SIGNAL))
 
     def start_persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
         assert self._write is None, "writes must not overlap"
@@ -121,10 +127,11 @@ class EpollIoWaker:
     def _deliver(self, result: outcome.Outcome[float]) -> None:
         """Pass the result of a write to the Raft task. Called in the disk thread."""
         self._result = result
-        os.write(self._written, _SIGNAL)
+        os.write(self._write_eventfd, _SIGNAL)
 
     def _on_written(self) -> None:
-        os.read(self._written, len(_SIGNAL))
+        """Pass the seconds or the ``OSError`` of the finished write to its callback."""
+        os.read(self._write_eventfd, len(_SIGNAL))
         assert self._write is not None and self._result is not None
         file, done = self._write
         self._write = None

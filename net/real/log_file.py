@@ -24,7 +24,7 @@ class RealLogFile:
             reason = os.strerror(problem.errno or errno.EIO).lower()
             raise OSError(problem.errno, f"cannot open {path}: {reason}; check --audit-log") from None
         self._file.prepare_existing()
-        # Its own, so that a hung write takes no thread from an embedding program.
+        # A separate limiter, so that a hung write takes no thread from an embedding program.
         self._limiter = trio.CapacityLimiter(1)
         self._writing = threading.Lock()
 

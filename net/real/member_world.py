@@ -58,9 +58,10 @@ def member_world(
     if config.enable_distributed_tracing:
         world = _with_spans(world, config, owns_process=owns_process)
     if config.machines:
-        seconds = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
-        attempts = directory / config.data_dir / "attempts"
-        world = replace(world, user_code=ThreadedUserCode(attempts, Watchdog(seconds, exits=owns_process)))
+        blocked_seconds_max = max(_BLOCKED_SECONDS_MIN, WALL_FACTOR * config.machine_call_timeout)
+        attempts_directory = directory / config.data_dir / "attempts"
+        watchdog = Watchdog(blocked_seconds_max, exits=owns_process)
+        world = replace(world, user_code=ThreadedUserCode(attempts_directory, watchdog))
     metrics = getattr(world.probe, "metrics", None)
     if isinstance(metrics, Metrics):
         ProcessCollector(registry=metrics.registry)
@@ -71,6 +72,7 @@ def member_world(
 
 
 def _with_spans(world: World, config: MemberConfig, *, owns_process: bool) -> World:
+    """Return the world with an exporter of spans. Raises ``OSError`` without OpenTelemetry."""
     try:
         from . import spans  # lazy: an optional extra
     except ImportError as problem:

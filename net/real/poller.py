@@ -4,7 +4,7 @@ This avoids one task wake-up per request and lets requests that arrive together 
 queue work for the Raft task. Peer connections are urgent: they have a separate poller, so that a heartbeat
 does not wait behind thousands of clients.
 
-The polling task runs in a nursery that one of the callers of ``receive_each`` opens. When that caller
+The polling task runs in a nursery that one of the callers of ``receive_each``, the *host*, opens. When it
 returns, the longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
 
 While a member runs, its Raft task borrows both pollers and the polling tasks rest (``net.real.io_waker``).
@@ -64,15 +64,16 @@ class Poller:
     """An epoll set and its readers, by descriptor. Closed when it has no reader and is not lent."""
 
     def __init__(self, spin_polls: int) -> None:
+        """Create the epoll set. ``spin_polls`` is ``SPIN_POLLS``, or 0 for no extra polls."""
         self.closed = False
         #: Whether a borrower calls ``serve`` instead of the polling task.
         self.is_lent = False
         self._spin_polls = spin_polls
-        self._served = 0  # receives in the previous batch
+        self._previous_batch_size = 0
         self._epoll = portable.new_epoll()
         self._ready: deque[tuple[int, int]] = deque()  # epoll events that were not served yet
         self._readers: dict[int, _Reader] = {}
-        self._host: _Reader | None = None  # its caller has the nursery of the polling task
+        self._host: _Reader | None = None
         self._returned = Waker()  # where the polling task waits while the poller is lent
 
     def fileno(self) -> int:
@@ -99,12 +100,13 @@ class Poller:
         if not ready:
             ready.extend(self._epoll.poll(0, BATCH_SIZE))
         while ready and elapsed <= YIELD_SECONDS:
-            self._receive(ready.popleft()[0])
+            descriptor, _ = ready.popleft()
+            self._receive(descriptor)
             served += 1
             elapsed = time.monotonic() - started
             if not ready and elapsed < LINGER_SECONDS:
                 ready.extend(self._poll_again(served))
-        self._served = served
+        self._previous_batch_size = served
 
     def give_back(self) -> None:
         """Let the polling task serve the sockets again."""
@@ -115,7 +117,7 @@ class Poller:
     def _poll_again(self, served: int) -> list[tuple[int, int]]:
         """Return the readable sockets; poll a few more times if the previous batch was larger."""
         ready: list[tuple[int, int]] = self._epoll.poll(0, BATCH_SIZE)
-        spin_polls = self._spin_polls if served < self._served else 0
+        spin_polls = self._spin_polls if served < self._previous_batch_size else 0
         while spin_polls and not ready:
             spin_polls -= 1
             ready = self._epoll.poll(0, BATCH_SIZE)
@@ -123,6 +125,10 @@ class Poller:
 
     @trio.lowlevel.enable_ki_protection
     async def receive_each(self, sock: socket.socket, on_data: ReceiveCallback) -> None:
+        """Pass the data of ``sock`` to ``on_data``, as in ``Connection.receive_each``.
+
+        The caller only waits, but it runs the polling task for all sockets while it is the host.
+        """
         descriptor = sock.fileno()
         reader = _Reader(sock, on_data)
         if descriptor in self._readers:
@@ -137,14 +143,14 @@ class Poller:
             self._readers[descriptor] = reader
             if self._host is not reader:
                 await self._wait(descriptor, reader)
-            if reader.result is None:
+            if reader.result is None:  # the call is not over, so this reader is the host
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._poll)
                     await self._wait(descriptor, reader)
                     nursery.cancel_scope.cancel()
         finally:
             if self._readers.get(descriptor) is reader:
-                self._leave(descriptor)
+                self._unregister(descriptor)
             if self._host is reader:
                 self._hand_over()
         assert reader.result is not None
@@ -158,7 +164,7 @@ class Poller:
 
         def abort(_: Any) -> trio.lowlevel.Abort:
             reader.task = None
-            self._leave(descriptor)
+            self._unregister(descriptor)
             return trio.lowlevel.Abort.SUCCEEDED
 
         reader.task = trio.lowlevel.current_task()
@@ -178,6 +184,7 @@ class Poller:
             self._epoll.close()
 
     def _receive(self, descriptor: int) -> None:
+        """Read a socket once and call its callback. End its reader at EOF, on an error or on request."""
         reader = self._readers.get(descriptor)
         if reader is None:
             return  # removed since the last poll
@@ -189,22 +196,23 @@ class Poller:
             self.end(descriptor, outcome.Error(trio.BrokenResourceError(str(problem))))
             return
         try:
-            if reader.on_data(data) and data:
+            wants_more = reader.on_data(data)
+            if wants_more and data:
                 return
-            end: outcome.Outcome[None] = outcome.Value(None)
+            result: outcome.Outcome[None] = outcome.Value(None)
         except BaseException as problem:  # raised in the caller of ``receive_each``, not in the polling task
-            end = outcome.Error(problem)
-        if self._readers.get(descriptor) is reader:
-            self.end(descriptor, end)
+            result = outcome.Error(problem)
+        if self._readers.get(descriptor) is reader:  # the callback may have closed the connection
+            self.end(descriptor, result)
 
     def end(self, descriptor: int, result: outcome.Outcome[None]) -> None:
         """Finish the call of ``receive_each`` for this socket with ``result``, if there is one."""
         if descriptor in self._readers:
-            reader = self._leave(descriptor)
+            reader = self._unregister(descriptor)
             reader.result = result
             reader.wake()
 
-    def _leave(self, descriptor: int) -> _Reader:
+    def _unregister(self, descriptor: int) -> _Reader:
         self._epoll.unregister(descriptor)
         return self._readers.pop(descriptor)
 

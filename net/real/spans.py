@@ -33,6 +33,7 @@ class OtlpSpans:
     """Exports one member's spans. It does not touch the global tracer of an embedding program."""
 
     def __init__(self, config: MemberConfig) -> None:
+        """Start a tracer that samples as the parent span says, and otherwise at the configured rate."""
         self._ratio = min(config.distributed_tracing_sampling_rate, _MILLION) / _MILLION
         attributes = {"service.name": config.distributed_tracing_service_name}
         if config.distributed_tracing_instance_id:
@@ -46,11 +47,11 @@ class OtlpSpans:
         self._propagator = TraceContextTextMapPropagator()
 
     def may_sample(self, metadata: Mapping[str, str]) -> bool:
-        """As in ``SpanExporter``."""
+        """Return False if no span is sampled without a parent, and the request names none."""
         return self._ratio > 0 or "traceparent" in metadata
 
     def export(self, metadata: Mapping[str, str], span: Span) -> None:
-        """As in ``SpanExporter``."""
+        """Queue a span, as a child of the one that ``metadata`` names, if it is sampled."""
         # An empty context, because the current one belongs to whichever task completes the request.
         parent = self._propagator.extract(metadata, Context())
         exported = self._tracer.start_span(
@@ -63,7 +64,7 @@ class OtlpSpans:
             exported.end(int(span.ended * 1e9))
 
     async def close(self, seconds: float) -> None:
-        """As in ``SpanExporter``."""
+        """Send the queued spans for at most ``seconds``, even if cancelled."""
         with trio.move_on_after(seconds, shield=True) as waiting, suppress(RuntimeError):  # no thread
             await trio.to_thread.run_sync(self._provider.shutdown, abandon_on_cancel=True)
         if waiting.cancelled_caught:

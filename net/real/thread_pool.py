@@ -28,7 +28,7 @@ _IDLE_SECONDS: Final = 10.0  # Fixed: it ends only unused threads.
 
 
 class DiskThreads:
-    """Runs up to ``most`` jobs concurrently in threads and queues the rest. Bound to one Trio run."""
+    """Runs up to ``max_threads`` jobs concurrently in threads and queues the rest. Bound to one Trio run."""
 
     def __init__(self, max_threads: int) -> None:
         self._max_threads = max_threads
@@ -44,9 +44,8 @@ class DiskThreads:
             self._waiting.append(trio.lowlevel.current_task())
             await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         self._busy += 1
-        self.start(
-            job, partial(_reschedule, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
-        )
+        resume_caller = partial(_reschedule, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
+        self.start(job, resume_caller)
         try:
             result: T = await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         finally:
@@ -67,6 +66,7 @@ class DiskThreads:
 def _reschedule(
     token: trio.lowlevel.TrioToken, task: trio.lowlevel.Task, result: outcome.Outcome[Any]
 ) -> None:
+    """From another thread, resume ``task`` with ``result``, unless its Trio run has ended."""
     with suppress(trio.RunFinishedError):
         token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
@@ -84,6 +84,7 @@ class _Worker:
         threading.Thread(target=self._work, name="disk", daemon=True).start()
 
     def _work(self) -> None:
+        """Run jobs and deliver their outcomes, until none has arrived for ``_IDLE_SECONDS``."""
         while True:
             try:
                 job, deliver = self.jobs.get(timeout=_IDLE_SECONDS)

@@ -25,6 +25,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from types import FrameType
 from typing import Final
 
 import trio
@@ -76,6 +77,7 @@ class _Run:
         self.job = job
         self.seconds = seconds
         self.error: BaseException | None = None  # of the job itself
+        # Released when the job has ended. It serves as an event that is cheaper to wait for.
         self.finished = threading.Lock()
         self.finished.acquire()
 
@@ -84,22 +86,26 @@ class _Worker(threading.Thread):
     """Runs jobs until it is idle or abandoned."""
 
     def __init__(self, owner: ThreadedUserCode) -> None:
+        """Create a daemon thread, so that a call that never ends does not keep the process alive."""
         super().__init__(name="state machine calls", daemon=True)
         self.inbox: SimpleQueue[tuple[_Run, Interrupted | None]] = SimpleQueue()
         #: Holds the call that is running. The thread that pops it decides the outcome of that call.
         self.running: list[UserCall] = []
         self.interrupts = 0
-        self.is_abandoned = self.is_done = False
+        self.is_abandoned = False
+        self.is_done = False
         self._owner = owner
         self._clock: Callable[[], float] = time.process_time  # ``run`` sets the clock of the thread
         self._released = threading.Event()  # no further interrupt will be sent
 
     def run(self) -> None:
+        """Serve jobs, and then stay alive until no further interrupt can be sent to this thread."""
         pid = os.getpid()
         self._clock = thread_cpu_clock()
         try:
-            while self._serve():
-                pass
+            should_continue = True
+            while should_continue:
+                should_continue = self._serve()
         finally:
             if os.getpid() != pid:
                 os._exit(0)  # a call has forked, and this child holds the member's sockets and locks
@@ -122,15 +128,19 @@ class _Worker(threading.Thread):
         try:
             while True:
                 call = run.job.send(outcome)
-                if not ((call.attempt or owner.abandoned) and (outcome := owner.begin(call))):
-                    running.append(call)
-                    outcome = call.run()
-                    try:
-                        running.pop()
-                    except IndexError:
-                        return False
-                    if call.attempt:
-                        owner.end(call)
+                if call.attempt or owner.abandoned:  # other calls need no preparation
+                    rejection = owner.begin(call)
+                    if rejection is not None:
+                        outcome = rejection
+                        continue
+                running.append(call)
+                outcome = call.run()
+                try:
+                    running.pop()
+                except IndexError:  # the call was abandoned, and another worker continues the job
+                    return False
+                if call.attempt:
+                    owner.end(call)
         except StopIteration:
             pass
         except BaseException as error:
@@ -145,6 +155,19 @@ class _Worker(threading.Thread):
         """Return the CPU time of this thread, which has not ended; on macOS, that of the process."""
         return self._clock()
 
+    def current_call(self) -> UserCall | None:
+        """Return the call that is running, or None. Any thread may call this."""
+        calls = self.running.copy()  # the worker may remove the call at any time
+        return calls[0] if calls else None
+
+    def frames(self) -> list[tuple[FrameType, int]]:
+        """Return the frames of this thread with their current line numbers, innermost first."""
+        innermost = sys._current_frames().get(self.ident or 0)
+        # A running frame has no line number at some jump instructions.
+        return [
+            (frame, line or frame.f_code.co_firstlineno) for frame, line in traceback.walk_stack(innermost)
+        ]
+
     def interrupt(self) -> None:
         """Interrupt the abandoned call until it has ended or is suspended."""
         while self.is_alive() and not self.is_done and self.interrupts <= _INTERRUPTS_MAX:
@@ -153,9 +176,17 @@ class _Worker(threading.Thread):
         self._released.set()
 
 
+def _format_stack(frames: list[tuple[FrameType, int]]) -> str:
+    """Format the innermost of ``_Worker.frames`` like a traceback, without reading source files."""
+    stack = traceback.StackSummary.extract(iter(frames), limit=_STACK_FRAMES, lookup_lines=False)
+    lines = [f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}' for frame in reversed(stack)]
+    return "\n".join(lines)
+
+
 def _abandon_in_child() -> None:
     """Make the child of a call that forks exit when the call returns."""
-    if isinstance(worker := threading.current_thread(), _Worker):
+    worker = threading.current_thread()
+    if isinstance(worker, _Worker):
         worker.running.clear()
 
 
@@ -180,21 +211,25 @@ class ThreadedUserCode:
         self.abandoned: list[tuple[str, _Worker]] = []  # with the name of the call
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
-        """As in ``UserCode``."""
+        """Run a job in a worker, as in ``UserCode``. The event loop blocks for up to ``BLOCK_SECONDS``."""
         run = _Run(job, seconds)
         self._watchdog.enter()
         worker = self._start(run, None)
         try:
             if not run.finished.acquire(timeout=BLOCK_SECONDS):
                 close()
-                while worker is not None and (interrupted := await self._watch(run, worker)):
+                while worker is not None:
+                    interrupted = await self._watch(run, worker)
+                    if interrupted is None:
+                        break
                     close()
                     worker = self._start(run, interrupted)
         except BaseException:  # the member is stopping
             close()
             # If this job has ended, its worker may be running another one, which would then never end.
             while worker is not None and not run.finished.acquire(timeout=_POLL_SECONDS):
-                if self._abandon(worker):
+                was_in_call = self._abandon(worker)
+                if was_in_call:
                     break
             raise
         finally:
@@ -204,46 +239,38 @@ class ThreadedUserCode:
 
     async def _watch(self, run: _Run, worker: _Worker) -> Interrupted | None:
         """Return None when the job has ended, or abandon the worker if a call exceeds its limit."""
-        watched: list[UserCall] = []
-        cpu_before = 0.0
-        wall = 0.0
-        polled = time.monotonic()
+        watched_call: UserCall | None = None
+        # The worker's CPU time when a poll first saw that call, and the wall time since then.
+        cpu_at_start = 0.0
+        wall_seconds = 0.0
+        polled_at = time.monotonic()
         while True:
             await trio.sleep(_POLL_SECONDS)
             if run.finished.acquire(blocking=False):
                 return None
-            current = worker.running[:1]
-            before = polled
-            polled = time.monotonic()
+            call = worker.current_call()
+            previous_poll_at = polled_at
+            polled_at = time.monotonic()
             try:
-                cpu = worker.cpu_seconds() if current else 0.0
+                cpu_now = 0.0 if call is None else worker.cpu_seconds()
             except OSError:  # the process was paused, and the worker has ended its job and exited since
                 continue
-            if not (current and watched and current[0] is watched[0]):
-                watched = current
-                cpu_before = cpu
-                wall = 0.0
+            if call is None or call is not watched_call:
+                watched_call = call
+                cpu_at_start = cpu_now
+                wall_seconds = 0.0
                 continue
-            wall += min(polled - before, _CHARGE_SECONDS_MAX)
-            is_busy = cpu - cpu_before >= run.seconds
-            if is_busy or wall >= WALL_FACTOR * run.seconds:
-                frame = sys._current_frames().get(worker.ident or 0)
-                # A running frame has no line number at some jump instructions.
-                lines = [
-                    (one, line or one.f_code.co_firstlineno) for one, line in traceback.walk_stack(frame)
-                ]
-                if self._abandon(worker):
-                    stack = traceback.StackSummary.extract(
-                        iter(lines), limit=_STACK_FRAMES, lookup_lines=False
-                    )
-                    spent = (
-                        f"{run.seconds:g} s of CPU time (" if is_busy else f"{wall:.1f} s ({WALL_FACTOR} x "
-                    )
-                    reason = f"was interrupted after {spent}--machine-call-timeout)"
-                    places = (
-                        f'  File "{one.filename}", line {one.lineno}, in {one.name}' for one in stack[::-1]
-                    )
-                    return Interrupted(reason, "\n".join(places))
+            wall_seconds += min(polled_at - previous_poll_at, _CHARGE_SECONDS_MAX)
+            if cpu_now - cpu_at_start >= run.seconds:
+                limit = f"{run.seconds:g} s of CPU time (--machine-call-timeout)"
+            elif wall_seconds >= WALL_FACTOR * run.seconds:
+                limit = f"{wall_seconds:.1f} s ({WALL_FACTOR} x --machine-call-timeout)"
+            else:
+                continue
+            frames = worker.frames()  # before the interrupt unwinds them
+            was_in_call = self._abandon(worker)
+            if was_in_call:
+                return Interrupted(f"was interrupted after {limit}", _format_stack(frames))
 
     def _abandon(self, worker: _Worker) -> bool:
         """Take the running call from a worker. Return False if it runs none."""
@@ -257,12 +284,15 @@ class ThreadedUserCode:
         self.abandoned.append((call.name, worker))
         try:
             threading.Thread(target=worker.interrupt, name="interrupt a call", daemon=True).start()
-        except RuntimeError:
+        except RuntimeError:  # no thread is available to repeat the interrupt
             raise_in_thread(worker.ident or 0, TimeLimitExceeded)
         return True
 
     def _start(self, run: _Run, outcome: Interrupted | None) -> _Worker | None:
-        """Pass a job to a worker. If there is no thread for one, reject its calls and return None."""
+        """Pass a job to a worker. If there is no thread for one, reject its calls and return None.
+
+        ``outcome`` is that of the job's abandoned call, or None for a new job.
+        """
         try:
             worker = self.idle.pop()
         except IndexError:
@@ -280,16 +310,17 @@ class ThreadedUserCode:
         return worker
 
     def has_stopped_in(self, attempt: str) -> bool | None:
-        """As in ``UserCode``."""
+        """Return whether a process has left the file of this attempt behind; None while it runs here."""
         if attempt == self._attempt:
             return None
         return attempt.isalnum() and os.path.exists(self._directory / attempt)
 
     def begin(self, call: UserCall) -> Interrupted | None:
         """Prepare for a call, in the worker. Return why it must not run; None if it may."""
-        for one in [one for one in self.abandoned if not one[1].is_alive()]:
-            with suppress(ValueError):
-                self.abandoned.remove(one)
+        for name, worker in self.abandoned.copy():
+            if not worker.is_alive():
+                with suppress(ValueError):  # another worker has just removed it
+                    self.abandoned.remove((name, worker))
         if sum(name == call.name for name, _ in self.abandoned) >= ABANDONED_MAX:
             reason = f"was not run, because {ABANDONED_MAX} interrupted calls of it have not ended"
             return Interrupted(reason, has_run=False)
@@ -297,8 +328,9 @@ class ThreadedUserCode:
             self._attempt = call.attempt
             try:
                 self._directory.mkdir(exist_ok=True)
-                for old in sorted(self._directory.iterdir(), key=os.path.getmtime)[:-_ATTEMPT_FILES_MAX]:
-                    old.unlink()
+                oldest_first = sorted(self._directory.iterdir(), key=os.path.getmtime)
+                for path in oldest_first[:-_ATTEMPT_FILES_MAX]:
+                    path.unlink()
                 (self._directory / call.attempt).touch()
             except OSError as problem:
                 self._attempt = ""

@@ -71,28 +71,31 @@ class Watchdog:
         self._jobs -= 1
 
     def _arm(self) -> None:
+        """Set a timer, and start the thread that keeps postponing it, unless that is already done."""
         with self._lock:
             if self._is_armed:
                 return
             self._is_armed = True
-            if (timer := _Timer.create(self._exits)) is None:
-                return  # for good: this system has no such timer
+            timer = _Timer.create(exits=self._exits)
+            if timer is None:
+                return  # this system has no such timer; ``_is_armed`` stays set, so no later job tries again
             timer.set(self._seconds)
             try:
                 threading.Thread(target=self._beat, args=(timer,), name="watchdog", daemon=True).start()
-            except RuntimeError:
+            except RuntimeError:  # the process cannot start another thread; the next job tries again
                 timer.delete()
                 self._is_armed = False
 
     def _beat(self, timer: _Timer) -> None:
-        beat = time.monotonic()
+        """Postpone the timer at each beat, in a thread. Delete it after a whole beat without a job."""
+        beat_at = time.monotonic()
         extra_beats = 0
         while True:
             time.sleep(_BEAT_SECONDS)
-            before = beat
-            beat = time.monotonic()
+            previous_beat_at = beat_at
+            beat_at = time.monotonic()
             timer.set(self._seconds)
-            if time.monotonic() - before >= self._seconds / 2:
+            if time.monotonic() - previous_beat_at >= self._seconds / 2:
                 # After a pause, the thread that starts the alarm may run later than this one.
                 extra_beats = round(CONFIRM_SECONDS / _BEAT_SECONDS)
             if extra_beats:
@@ -117,21 +120,27 @@ class _Timer:
         self._id = ctypes.c_void_p()
 
     @classmethod
-    def create(cls, exits: bool) -> _Timer | None:
-        """Return a timer that is not set; None if the system does not provide one."""
+    def create(cls, *, exits: bool) -> _Timer | None:
+        """Return a timer that is not set; None if the system does not provide one.
+
+        When it expires, all stacks are printed. With ``exits``, that happens only after ``CONFIRM_SECONDS``
+        more, and ends the process.
+        """
         if sys.platform != "linux" or not signals_named("RT"):
             return None
         libc = ctypes.PyDLL(None)
         if not hasattr(libc, "timer_create"):
             libc = ctypes.PyDLL("librt.so.1")  # before glibc 2.34
         if exits:
+            # The timer calls alarm(CONFIRM_SECONDS). On SIGALRM, faulthandler prints and calls _exit.
             alarm = ctypes.cast(libc.alarm, ctypes.c_void_p)
             event = _SignalEvent(value=CONFIRM_SECONDS, notify=_SIGEV_THREAD, function=alarm)
             faulthandler.unregister(signal.SIGALRM)
             libc.signal(signal.SIGALRM.value, libc._exit)
             faulthandler.register(signal.SIGALRM, _STDERR, chain=True)
         else:
-            event = _SignalEvent(signal=max(signals_named("RT")) - 2, notify=_SIGEV_SIGNAL)
+            real_time_signal = max(signals_named("RT")) - 2
+            event = _SignalEvent(signal=real_time_signal, notify=_SIGEV_SIGNAL)
             faulthandler.register(event.signal, _STDERR)
         timer = cls(libc, exits)
         failed = libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer._id))
@@ -140,9 +149,9 @@ class _Timer:
     def set(self, seconds: float) -> None:
         """Make the timer expire once after ``seconds``, and cancel an alarm that it has started."""
         whole, fraction = divmod(min(seconds, 1e9), 1)
-        self._libc.timer_settime(
-            self._id, 0, (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9)), None
-        )
+        # A struct itimerspec: no interval, and then the delay, each in seconds and nanoseconds.
+        setting = (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9))
+        self._libc.timer_settime(self._id, 0, setting, None)
         self._cancel_alarm()
 
     def delete(self) -> None:

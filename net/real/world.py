@@ -92,9 +92,7 @@ class RealConnection:
     __slots__ = ("_awaited", "_closed", "_descriptor", "_polled", "_remote", "_socket")
 
     def __init__(self, sock: socket.socket, remote: object = None) -> None:
-        """Wrap a socket. Pass ``remote`` for an accepted socket, which has inherited its listener's
-        options.
-        """
+        """Wrap a socket. Pass ``remote`` for an accepted one, which has inherited its listener's options."""
         sock.setblocking(False)
         if remote is None and sock.family in (socket.AF_INET, socket.AF_INET6):
             for level, option, value in portable.TCP_OPTIONS:
@@ -103,7 +101,7 @@ class RealConnection:
         self._descriptor = sock.fileno()
         self._closed = False
         self._awaited = False  # the socket has been registered with Trio
-        self._polled = False
+        self._polled = False  # a call of ``receive_each`` has registered it with a poller
         try:
             self._remote = _format_address(sock.getpeername() if remote is None else remote)
         except OSError:  # already reset; the first use reports the error
@@ -122,20 +120,23 @@ class RealConnection:
             return 0
 
     async def send_all(self, data: bytes) -> None:
+        """Send everything, waiting while the buffer is full. A checkpoint even if it never waits."""
         await trio.lowlevel.checkpoint_if_cancelled()
         rest = memoryview(data)
-        waited = False
+        has_waited = False
         while rest:
-            taken = self.try_send(rest)
-            rest = rest[taken:]
+            sent_bytes = self.try_send(rest)
+            rest = rest[sent_bytes:]
             if rest:
-                self._awaited = waited = True
+                self._awaited = True
+                has_waited = True
                 with trio.move_on_after(_SEND_RETRY_SECONDS):
                     await trio.lowlevel.wait_writable(self._descriptor)
-        if not waited:
+        if not has_waited:
             await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def receive(self, max_bytes: int) -> bytes:
+        """Return 1 to ``max_bytes`` bytes, or b"" at EOF. A cancelled call has consumed nothing."""
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -155,6 +156,7 @@ class RealConnection:
                 continue
 
     async def receive_each(self, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
+        """Pass received data to ``on_data``, as in ``Connection``, from the poller if there is epoll."""
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
         if not portable.HAS_EPOLL:  # one task per connection, on Trio's kqueue or IOCP loop
@@ -173,6 +175,7 @@ class RealConnection:
             self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
+        """Close the socket, and fail the calls that wait for it with ``trio.ClosedResourceError``."""
         if not self._closed:
             self._closed = True
             if self._polled:
@@ -251,19 +254,20 @@ class RealNetwork:
         self._local_address = local_address
 
     async def listen(self, host: str, port: int, *, backlog: int = 4096) -> RealListener:
-        found = await _resolve(host, port, listening=True)
-        family, address = found[0]
+        """Listen on the first address of ``host``. The ``OSError`` of a failed bind has advice in a note."""
+        addresses = await _resolve(host, port, listening=True)
+        family, address = addresses[0]
         # As in Go, either wildcard address accepts both IPv4 and IPv6.
-        dual_stack = address[0] in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
-        sock = socket.socket(socket.AF_INET6 if dual_stack else family, socket.SOCK_STREAM)
+        is_dual_stack = address[0] in ("0.0.0.0", "::") and socket.has_dualstack_ipv6()
+        sock = socket.socket(socket.AF_INET6 if is_dual_stack else family, socket.SOCK_STREAM)
         try:
-            if dual_stack:
+            if is_dual_stack:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             sock.setblocking(False)
             portable.reuse_address(sock, share_port=self._reuse_port)
             for level, option, value in portable.TCP_OPTIONS:
                 sock.setsockopt(level, option, value)
-            sock.bind(("::", port) if dual_stack else address)
+            sock.bind(("::", port) if is_dual_stack else address)
             sock.listen(backlog)
         except OSError as problem:
             sock.close()
@@ -271,12 +275,16 @@ class RealNetwork:
         except BaseException:
             sock.close()
             raise
-        return RealListener(sock, _format_address((address[0], sock.getsockname()[1])))
+        bound_port = sock.getsockname()[1]  # the kernel chooses it if ``port`` is 0
+        return RealListener(sock, _format_address((address[0], bound_port)))
 
     async def listen_udp(self, host: str, port: int) -> RealDatagramSocket:
-        return RealDatagramSocket(*(await _resolve(host, port, listening=True))[0])
+        addresses = await _resolve(host, port, listening=True)
+        family, address = addresses[0]
+        return RealDatagramSocket(family, address)
 
     async def listen_unix(self, path: str) -> RealListener:
+        """Listen on a Unix socket. A socket file on which no process listens is replaced."""
         with contextlib.suppress(FileNotFoundError):
             if stat.S_ISSOCK(os.stat(path).st_mode) and not _has_listener(path):
                 os.unlink(path)
@@ -289,9 +297,10 @@ class RealNetwork:
             sock.close()
             reason = os.strerror(problem.errno or 0).lower() if problem.errno else str(problem)
             raise OSError(problem.errno, f"listen unix {path}: bind: {reason}") from None
-        return RealListener(sock, path, path)
+        return RealListener(sock, address=path, path=path)
 
     async def connect_unix(self, path: str) -> RealConnection:
+        """Connect to a Unix socket. Raises ``OSError``, with Go's message, if that fails."""
         sock = socket.socket(portable.unix_family(), socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
@@ -306,7 +315,9 @@ class RealNetwork:
         return RealConnection(sock)
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(address[0] for _, address in await _resolve(host, 0, listening=False)))
+        addresses = await _resolve(host, 0, listening=False)
+        numeric_hosts = [address[0] for _, address in addresses]
+        return tuple(dict.fromkeys(numeric_hosts))  # without duplicates, in order
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
         return await trio.to_thread.run_sync(lookup_address, address, abandon_on_cancel=True)
@@ -317,25 +328,33 @@ class RealNetwork:
     async def connect(
         self, host: str, port: int, *, first_address: int = 0, timeout: float = math.inf
     ) -> RealConnection:
-        found = await _resolve(host, port, listening=False)
-        first = first_address % len(found)
+        addresses = await _resolve(host, port, listening=False)
+        first = first_address % len(addresses)
+        rotated = addresses[first:] + addresses[:first]
         with trio.move_on_after(timeout):
-            return RealConnection(await _connect_any(found[first:] + found[:first], self._local_address))
+            return RealConnection(await _connect_any(rotated, self._local_address))
         raise TimeoutError(errno.ETIMEDOUT, "timed out")
 
 
 async def _connect_any(addresses: list[_Address], local_address: str) -> socket.socket:
-    """Happy Eyeballs (RFC 8305): also try the next address when an attempt fails or has taken 250 ms."""
+    """Return the first socket that connects, or raise the first error if none does.
+
+    Happy Eyeballs (RFC 8305): also try the next address when an attempt fails or has taken 250 ms.
+    """
     sockets: list[socket.socket] = []
     connected: list[socket.socket] = []
     problems: list[OSError] = []
 
     async def attempt(target: _Address, failed: trio.Event) -> None:
+        """Connect to one address. A success cancels the other attempts."""
+        family, address = target
+        local_family = socket.AF_INET6 if ":" in local_address else socket.AF_INET
         try:
-            sockets.append(sock := socket.socket(target[0], socket.SOCK_STREAM))
-            if local_address and (":" in local_address) == (target[0] == socket.AF_INET6):
+            sock = socket.socket(family, socket.SOCK_STREAM)
+            sockets.append(sock)
+            if local_address and local_family == family:
                 sock.bind((local_address, 0))
-            await _connect(sock, target[1])
+            await _connect(sock, address)
         except OSError as problem:
             problems.append(problem)
             failed.set()
@@ -346,12 +365,13 @@ async def _connect_any(addresses: list[_Address], local_address: str) -> socket.
     try:
         async with trio.open_nursery() as nursery:
             for target in addresses:
-                nursery.start_soon(attempt, target, failed := trio.Event())
+                failed = trio.Event()
+                nursery.start_soon(attempt, target, failed)
                 with trio.move_on_after(0.25):  # Fixed: the earlier attempts continue.
                     await failed.wait()
         if not connected:
             raise problems[0]
-        sockets.remove(connected[0])
+        sockets.remove(connected[0])  # the others are closed below
         return connected[0]
     except BaseExceptionGroup as group:
         raise only_leaf(group) from None  # a cancellation or KeyboardInterrupt
@@ -362,6 +382,7 @@ async def _connect_any(addresses: list[_Address], local_address: str) -> socket.
 
 
 async def _connect(sock: socket.socket, address: tuple[Any, ...]) -> None:
+    """Connect a socket without blocking the event loop. Raises ``OSError`` if that fails."""
     sock.setblocking(False)
     try:
         sock.connect(address)
@@ -393,8 +414,8 @@ async def _resolve(host: str, port: int, *, listening: bool) -> list[_Address]:
         raise OSError(errno.EINVAL, f"not a host name: {host!r}") from problem
     except RuntimeError as problem:  # the process cannot start another thread
         raise OSError(errno.EAGAIN, f"lookup {host}: {problem}") from problem
-    found: list[_Address] = [(row[0], row[4]) for row in rows]
-    return sorted(found, key=lambda pair: pair[0] != socket.AF_INET)
+    addresses: list[_Address] = [(family, address) for family, _, _, _, address in rows]
+    return sorted(addresses, key=lambda target: target[0] != socket.AF_INET)
 
 
 def _format_address(address: object) -> str:
@@ -429,10 +450,9 @@ class RealRng:
     def stream(self, purpose: str) -> random.Random:
         if self._secrets is not None and purpose.startswith("secret/"):
             return self._secrets
-        found = self._streams.get(purpose)
-        if found is None:
-            found = self._streams[purpose] = random.Random(f"{self.seed}/{purpose}")
-        return found
+        if purpose not in self._streams:
+            self._streams[purpose] = random.Random(f"{self.seed}/{purpose}")
+        return self._streams[purpose]
 
 
 class RealCompute:
@@ -465,8 +485,9 @@ class RealProbe:
 
     def log(self, level: str, message: str, /, **fields: object) -> None:
         if self._log.enabled(level):
-            frame = sys._getframe(1)
-            self._log.log(level, message, fields, f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}")
+            caller = sys._getframe(1)
+            location = f"{caller.f_globals.get('__name__', '')}:{caller.f_lineno}"
+            self._log.log(level, message, fields, location)
 
     def set_log_level(self, level: str) -> None:
         """Set the minimum log level to one of ``log.LEVELS``."""
@@ -578,8 +599,11 @@ def lookup_services(
         OSError: There are no records, or no name server responded.
     """
     records = _query(name, "SRV", nameservers, port)
-    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in records)
-    return tuple((target, number) for _, _, target, number in rows)
+    rows = sorted(
+        (record.priority, -record.weight, record.target.to_text(omit_final_dot=True), record.port)
+        for record in records
+    )
+    return tuple((host, service_port) for _, _, host, service_port in rows)
 
 
 def lookup_address(
@@ -591,7 +615,8 @@ def lookup_address(
     resolver, this returns all of either. It leaves only other sources, such as mDNS, to the C library.
     """
     ip = ipaddress.ip_address(address.partition("%")[0])
-    if names := _names_in_hosts_file(hosts_file, ip):
+    names = _names_in_hosts_file(hosts_file, ip)
+    if names:
         return names
     try:
         records = _query(f"{ip.reverse_pointer}.", "PTR", nameservers, port)
@@ -602,6 +627,7 @@ def lookup_address(
 
 
 def _names_in_hosts_file(path: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> tuple[str, ...]:
+    """Return the names on all lines for ``ip``. An unreadable file or a malformed line has none."""
     names: list[str] = []
     with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
         for line in file:
