@@ -230,12 +230,13 @@ net/storage/committer.py:
   Committer.install: A snapshot follows a commit, so it has a meta row.
   Committer.commit: A commit must fail while a defragmentation waits to commit, which is rare.
   Committer.defragment: A defragmentation must overlap a large or blocked compaction, which is rare.
-  Committer._next_base: The newest commit always ends the search.
+  Committer._tail_base_index: The newest commit always ends the search.
   gc_paused: The simulator has already disabled the garbage collector.
   Committer._commit_while: A defragmentation must overlap a large or blocked compaction, which is rare.
 net/storage/record_chunks.py:
   ValueReader.fetch: Every stored record is in a chunk.
   ValueReader._scan: Rows are lost only on copies of a disk, which are read but do not serve or commit.
+  ValueReader._read_live: Rows are lost only on copies of a disk, which are read but do not serve or commit.
   ChunkCommit._live_records: Rows are lost only on copies of a disk, which are read but do not serve or commit.
   ChunkCommit._remove: Rows are lost only on copies of a disk, which are read but do not serve or commit.
 net/storage/views.py:

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -98,6 +98,13 @@ class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
     quota_bytes: int = 0  # as in ``Quota``; limits the space that views may retain
 
 
+class _WalMark(NamedTuple):
+    """The backend's index and the WAL's ``written_bytes`` when a commit began."""
+
+    applied_index: int
+    written_bytes: int
+
+
 class Committer:
     """Owns one member's backend and keeps it up to date.
 
@@ -123,7 +130,7 @@ class Committer:
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._failure: Exception | None = None  # of a write to the backend, after which changes are lost
         self._discarded = False  # that file is closed, and ``run`` has yet to delete it
-        self._progress: deque[tuple[int, int]] = deque()  # (index, WAL bytes written) per commit
+        self._progress: deque[_WalMark] = deque()  # of the commits since the log base, oldest first
         quota_bytes = limits.quota_bytes or DEFAULT_QUOTA_BYTES
         #: The free space on the disks. ``SpaceAlarm`` keeps it up to date.
         self.space = SpaceMonitor(world, self._directory, storage.directory, self.sizes, quota_bytes)
@@ -139,7 +146,7 @@ class Committer:
         self._retention = LogRetention(world.clock)
         self._saved_wal_bytes = 0  # ``written_bytes`` of the WAL when the last finished commit began
         self._repack_file_bytes = 0  # the file size when the last defragmentation began to copy
-        self._announced = 0  # the last log base reported to Raft and the WAL
+        self._announced_base_index = 0  # the last one reported to Raft and the WAL
         self._loaded_index = 0  # the backend's index at startup, or that of the last installed snapshot
         self.meta: Meta  # of the last commit
         self._remove_leftovers()
@@ -200,35 +207,35 @@ class Committer:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Commit periodically until cancelled. A disk error is raised and must stop the node."""
+        """Commit periodically and run the steps of compactions, until cancelled.
+
+        A disk error is raised and must stop the node.
+        """
         clock = self._world.clock
         node = self._node
         assert node is not None
-        due = clock.monotonic() + COMMIT_SECONDS
+        commit_at = clock.monotonic() + COMMIT_SECONDS
         while True:
             if self._is_idle(node.machine):
                 await self._waker.sleep()
-                due = clock.monotonic() + self._interval()
-            if self._is_quiet():
+                commit_at = clock.monotonic() + self._interval()
+            if self._is_quiet():  # collect more entries first
                 with clock.timeout(QUIET_COMMIT_SECONDS):
                     await self._quiet_waker.sleep()
             if self._discarded:
                 await self._delete_discarded()
-            pause = max(0.0, due - clock.monotonic())
+            pause_seconds = max(0.0, commit_at - clock.monotonic())
             if node.machine.purging:
                 await self._compaction.step(node.machine)
-                pause = min(pause, self._limits.purge_seconds)
+                pause_seconds = min(pause_seconds, self._limits.purge_seconds)
             elif self._compaction_waiters and self._has_compacted(node.machine):
-                waiting = self._compaction_waiters
-                self._compaction_waiters = []
-                for done in waiting:
-                    done(None)
-            await clock.sleep(pause)
-            if clock.monotonic() >= due:
+                self._notify_compacted()
+            await clock.sleep(pause_seconds)
+            if clock.monotonic() >= commit_at:
                 self._commit_began = clock.monotonic()
                 await self.commit()
                 self._commit_began = None
-                due = clock.monotonic() + self._interval()
+                commit_at = clock.monotonic() + self._interval()
 
     def _wake(self) -> None:
         """Let ``run`` continue after a change to its work, unless that work can still wait."""
@@ -256,7 +263,9 @@ class Committer:
 
     def _is_idle(self, machine: Machine) -> bool:
         """Return whether there is no work until the next entry is applied or a snapshot is installed."""
-        return not (machine.purging or self._compaction_waiters or self._discarded or self._is_due(machine))
+        return not (
+            machine.purging or self._compaction_waiters or self._discarded or self._needs_commit(machine)
+        )
 
     async def commit(self) -> None:
         """Commit pending changes. Do nothing if there are none or the WAL is behind the applied state.
@@ -267,7 +276,7 @@ class Committer:
         """
         node = self._node
         assert node is not None
-        if not self._is_due(node.machine):
+        if not self._needs_commit(node.machine):
             return  # avoid the lock's checkpoint when idle
         async with self._busy:
             # ``run`` and a defragmentation both commit. If one fails, the other can get the lock before the
@@ -275,7 +284,10 @@ class Committer:
             if self._failure is not None:
                 raise self._failure
             index = node.machine.applied_index
-            if self._is_due(node.machine) and node.state.persisted_index >= index == node.state.applied_index:
+            # The meta row takes its configuration from the core, which must have applied the same entries.
+            is_core_in_step = node.state.applied_index == index
+            is_in_wal = node.state.persisted_index >= index
+            if self._needs_commit(node.machine) and is_core_in_step and is_in_wal:
                 try:
                     await self._commit(node)
                 except Exception as error:
@@ -294,13 +306,13 @@ class Committer:
         machine = self.machine
         changes = machine.take_rows()
         meta = _meta_of(machine, configuration, self.meta.base_index, self.meta.base_term)
-        records = ChunkCommit(self.backend, self._chunks, machine.store)
-        finish(records.prepare(clean=False))
-        await self._write(records, changes, meta)
+        chunk_commit = ChunkCommit(self.backend, self._chunks, machine.store)
+        finish(chunk_commit.prepare(clean=False))
+        await self._write(chunk_commit, changes, meta)
         self.meta = meta
         self._loaded_index = meta.index
         machine.counters.unsaved_kept_bytes = 0
-        machine.store.mark_persisted(records.records)
+        machine.store.mark_persisted(chunk_commit.records)
 
     async def defragment(self, *, spare_bytes: int = 0) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.
@@ -330,8 +342,9 @@ class Committer:
 
         def is_cleaning() -> bool:
             """Ignore later compactions and installed snapshots, which could prolong the wait forever."""
-            unfinished = chunks.purged < purged or (chunks.purged == purged and chunks.has_dirty)
-            return unfinished and self._chunks is chunks
+            if self._chunks is not chunks:
+                return False
+            return chunks.purged < purged or (chunks.purged == purged and chunks.has_dirty)
 
         await self._commit_while(is_cleaning)
         self._repack_file_bytes = self.backend.size()
@@ -360,10 +373,11 @@ class Committer:
     async def _commit_while(self, condition: Callable[[], bool]) -> None:
         """Commit without pauses until ``condition`` is false or nothing is left to commit."""
         assert self._node is not None
-        while condition() and self._is_due(self._node.machine):
+        while condition() and self._needs_commit(self._node.machine):
             before = self.meta
             await self.commit()
-            if self.meta is before or self._node.machine.purging:  # a commit cannot make progress yet
+            was_skipped = self.meta is before
+            if was_skipped or self._node.machine.purging:  # a commit cannot make progress yet
                 await self._world.clock.sleep(COMMIT_SECONDS)
 
     async def _copy_backend(self, spare_bytes: int) -> None:
@@ -408,7 +422,14 @@ class Committer:
             self._compaction_waiters.append(done)
             self._wake()
 
+    def _notify_compacted(self) -> None:
+        waiters = self._compaction_waiters
+        self._compaction_waiters = []
+        for done in waiters:
+            done(None)
+
     def _has_compacted(self, machine: Machine) -> bool:
+        """Return whether the callbacks of ``when_compacted`` are due."""
         if machine.purging:
             return False
         # The operator disarms the alarm next. If the space were still in use, a write would raise it again.
@@ -506,7 +527,7 @@ class Committer:
 
     # ---- commits
 
-    def _is_due(self, machine: Machine) -> bool:
+    def _needs_commit(self, machine: Machine) -> bool:
         return machine.applied_index != self.meta.index or self._has_storage_work(machine)
 
     def _has_storage_work(self, machine: Machine) -> bool:
@@ -520,41 +541,49 @@ class Committer:
         )
 
     async def _commit(self, node: Node) -> None:
+        """Save the applied state in one transaction, and then release the memory and the log behind it.
+
+        The caller holds ``_busy``. Further entries may be applied meanwhile, so everything that belongs to
+        this commit is taken before the first checkpoint.
+        """
         machine = node.machine
         state = node.state
         changes = machine.take_rows()
         wal_bytes = self._storage.written_bytes
         kept_bytes = machine.counters.unsaved_kept_bytes
         meta = self._next_meta(machine, state)
-        records = ChunkCommit(self.backend, self._chunks, machine.store)
+        chunk_commit = ChunkCommit(self.backend, self._chunks, machine.store)
         should_clean = not self._compaction.is_midway(machine)
         # A rewritten chunk may extend the file, because the pages of the old one are not reusable yet.
         clean_bytes = max(_REPACK_BYTES_MIN, self.space.free_bytes() / _REPACK_DIVISOR)
         await _run_in_steps(
-            records.prepare(clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes)
+            chunk_commit.prepare(
+                clean=should_clean, repack_bytes=self._repack_bytes(), clean_bytes=clean_bytes
+            )
         )
         clock = self._world.clock
         started = clock.monotonic()
         await stall(self._world, self._world.probe.point("committer.commit.before"))
-        await self._write(records, changes, meta)
+        await self._write(chunk_commit, changes, meta)
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
         self.meta = meta
         self._saved_wal_bytes = wal_bytes
         machine.counters.unsaved_kept_bytes -= kept_bytes
-        for first in range(0, len(records.records), _SETTLE_BATCH):
-            if first:
+        records = chunk_commit.records
+        for start in range(0, len(records), _SETTLE_BATCH):
+            if start > 0:
                 await trio.lowlevel.checkpoint()
-            machine.store.mark_persisted(records.records[first : first + _SETTLE_BATCH])
+            machine.store.mark_persisted(records[start : start + _SETTLE_BATCH])
         node.mark_saved(meta.index)
         await self._truncate_log(node)
         self._notify_commit()
 
-    async def _write(self, records: ChunkCommit, changes: Iterable[Change], meta: Meta) -> None:
+    async def _write(self, chunk_commit: ChunkCommit, changes: Iterable[Change], meta: Meta) -> None:
         """Write prepared records, the other changed rows and ``meta`` in one transaction."""
 
         def rows() -> Iterator[Change]:
-            yield from records.rows()
+            yield from chunk_commit.rows()
             yield from changes
             yield META_BUCKET, META_KEY, encode_meta(meta)
 
@@ -562,54 +591,78 @@ class Committer:
             await self.backend.commit(rows())
         except OSError as problem:
             raise failure("write", self._path, problem) from problem
-        records.done()
+        chunk_commit.done()
 
     # ---- log truncation
 
     def _next_meta(self, machine: Machine, state: RaftState) -> Meta:
+        """Return the meta row of the commit that begins now. Call this once per commit."""
+        self._progress.append(_WalMark(self.meta.index, self._storage.written_bytes))
+        self._retention.note_paused(state)
         base_index, base_term = self._next_base(state)
         return _meta_of(machine, state.configuration, base_index, base_term)
 
     def _next_base(self, state: RaftState) -> tuple[int, int]:
-        """Return the next log base (index, term): the backend's index minus the retained tail."""
+        """Return the index and term after which the log will start. They change only if it is too long."""
         meta = self.meta
         limits = self._limits
-        progress = self._progress
-        written = self._storage.written_bytes
-        progress.append((meta.index, written))
-        self._retention.note_paused(state)
-        passed = meta.index - meta.base_index
-        scale = self._log_scale()
-        is_disk_full = self.space.room() < 0
-        large = is_disk_full or written - progress[0][1] >= RELEASE_BYTES * scale
-        if passed <= 0 or (passed < limits.snapshot_count and not large):
-            return meta.base_index, meta.base_term
-        # A snapshot count below the tail length would otherwise truncate, and log it, on every commit.
-        step = 1 if large or limits.snapshot_count >= limits.catchup_entries else limits.catchup_entries
-        base = meta.index - limits.catchup_entries
-        if is_disk_full:
-            # ``progress`` lacks the entries from before a restart, and the alarm stops the writes that would
+        current_base = (meta.base_index, meta.base_term)
+        saved_entries = meta.index - meta.base_index  # that both the log and the backend have
+        is_large = self._is_disk_full() or self._log_bytes() >= RELEASE_BYTES * self._log_scale()
+        if saved_entries <= 0 or (saved_entries < limits.snapshot_count and not is_large):
+            return current_base
+        base_index = self._retain_for_followers(state, self._tail_base_index())
+        entries_min = 1
+        if not is_large and limits.snapshot_count < limits.catchup_entries:
+            # Otherwise every commit would truncate the log by a few entries, and report that.
+            entries_min = limits.catchup_entries
+        if base_index < meta.base_index + entries_min or base_index <= state.log.base_index:
+            return current_base
+        while self._progress and self._progress[0].applied_index < base_index:
+            self._progress.popleft()
+        return base_index, state.log.term_at(base_index)
+
+    def _tail_base_index(self) -> int:
+        """Return the index after which the log is a tail of ``catchup_entries``, or of ``TAIL_BYTES``."""
+        base_index = self.meta.index - self._limits.catchup_entries
+        if self._is_disk_full():
+            # ``_progress`` lacks the entries from before a restart, and the alarm stops the writes that would
             # displace them.
-            base = max(base, self._loaded_index)
-        for index, before in progress:
-            if written - before <= TAIL_BYTES * scale:
+            base_index = max(base_index, self._loaded_index)
+        tail_bytes_max = TAIL_BYTES * self._log_scale()
+        for mark in self._progress:
+            if self._storage.written_bytes - mark.written_bytes <= tail_bytes_max:
                 break
-            base = max(base, index)
-        log_bytes = written - progress[0][1]
+            base_index = max(base_index, mark.applied_index)
+        return base_index
+
+    def _retain_for_followers(self, state: RaftState, tail_index: int) -> int:
+        """Return ``tail_index``, or a lower log base if a follower needs one and the log has room for it."""
+        meta = self.meta
+        log_bytes = self._log_bytes()
+        scale = self._log_scale()
+        is_disk_full = self._is_disk_full()
+        base_index = tail_index
+
         if log_bytes <= SNAPSHOT_RETENTION_BYTES * scale and not is_disk_full:
             self._retention.extend_for_responsive(state)
-        after_snapshot = self._retention.needed_from(state, meta.base_index, base)
-        after_pause = self._retention.needed_after_pause(state, meta.base_index, base)
+        after_snapshot = self._retention.needed_from(state, meta.base_index, tail_index)
         if after_snapshot is not None and log_bytes <= SNAPSHOT_RETENTION_BYTES:
-            base = min(base, after_snapshot)
-        has_room = log_bytes + passed * ENTRY_OVERHEAD_BYTES <= PAUSE_RETENTION_BYTES * scale
+            base_index = min(base_index, after_snapshot)
+
+        after_pause = self._retention.needed_after_pause(state, meta.base_index, tail_index)
+        overhead_bytes = (meta.index - meta.base_index) * ENTRY_OVERHEAD_BYTES
+        has_room = log_bytes + overhead_bytes <= PAUSE_RETENTION_BYTES * scale
         if after_pause is not None and has_room and not is_disk_full:
-            base = min(base, after_pause)
-        if base < max(meta.base_index + step, state.log.base_index + 1):
-            return meta.base_index, meta.base_term
-        while progress and progress[0][0] < base:
-            progress.popleft()
-        return base, state.log.term_at(base)
+            base_index = min(base_index, after_pause)
+        return base_index
+
+    def _log_bytes(self) -> int:
+        """Estimate the size of the log from what the WAL has written since the first commit in it."""
+        return self._storage.written_bytes - self._progress[0].written_bytes
+
+    def _is_disk_full(self) -> bool:
+        return self.space.room() < 0
 
     def _log_scale(self) -> float:
         """Return the factor, at most 1, for the log's limits in bytes. No deletion frees the log's space."""
@@ -619,9 +672,10 @@ class Committer:
         return min(1.0, space.total_bytes / _LOG_DISK_DIVISOR / RELEASE_BYTES)
 
     async def _truncate_log(self, node: Node) -> None:
+        """If the last commit has moved the log base, let Raft and then the WAL drop the older entries."""
         meta = self.meta
-        if meta.base_index > self._announced:
-            self._announced = meta.base_index
+        if meta.base_index > self._announced_base_index:
+            self._announced_base_index = meta.base_index
             node.post_event(SnapshotReady(meta.configuration, meta.base_index))
             self._world.probe.log("info", "saved snapshot", snapshot_index=meta.index)
             self._world.probe.log(
@@ -637,10 +691,11 @@ class Committer:
         return self._world.disk.open_backend(path, quota_bytes=quota_bytes)
 
     def _adopt(self, loaded: LoadedState) -> None:
+        """Switch to a state that was loaded from ``backend``, from which its store then reads values."""
         self.machine = loaded.machine
         self._chunks = loaded.chunks
-        self.meta = loaded.meta or Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
-        self._announced = self.meta.base_index
+        self.meta = loaded.meta or _empty_meta()
+        self._announced_base_index = self.meta.base_index
         self._loaded_index = self.meta.index
         self._progress.clear()
         cache = self.machine.store.value_cache
@@ -660,18 +715,23 @@ class Committer:
             self._world.disk.remove(path)
 
 
+def _empty_meta() -> Meta:
+    """Return the meta row of a backend that has no commit yet."""
+    return Meta(index=0, term=0, revision=1, compacted=-1, configuration=SnapshotMeta(0, 0, ()))
+
+
 def _meta_of(machine: Machine, configuration: Configuration, base_index: int, base_term: int) -> Meta:
     """Return the meta row for the applied state, with a log that starts after ``base_index``."""
     index = machine.applied_index
     term = machine.applied_term
     return Meta(
-        index,
-        term,
-        machine.store.revision,
-        machine.store.compacted,
-        meta_of(configuration, index, term),
-        base_index,
-        base_term,
+        index=index,
+        term=term,
+        revision=machine.store.revision,
+        compacted=machine.store.compacted,
+        configuration=meta_of(configuration, index, term),
+        base_index=base_index,
+        base_term=base_term,
     )
 
 
@@ -707,8 +767,8 @@ class CompactionRunner:
         Cleaning does not wait for a slow reader or for a second compaction, which could delay it forever.
         """
         store = machine.store
-        started = machine.purging and self._began is not None
-        return started and store.compacted == self._revision and not store.compaction_blocked
+        has_started = machine.purging and self._began is not None
+        return has_started and store.compacted == self._revision and not store.compaction_blocked
 
     async def step(self, machine: Machine) -> None:
         """Run one step of ``machine.purge``. Call it only while ``machine.purging``."""
@@ -720,24 +780,24 @@ class CompactionRunner:
             self._began = started
             self._revision = store.compacted
             self._dropped = 0
-        before = len(store.dropped)
+        dropped_before = len(store.dropped)
         machine.purge(self._records)
         now = clock.monotonic()
-        dropped = len(store.dropped) - before
+        dropped = len(store.dropped) - dropped_before
         self._dropped += dropped
         probe.count(f"{_COMPACTION_METRICS}_keys_total", dropped)
         probe.observe(f"{_COMPACTION_METRICS}_pause_duration_milliseconds", (now - started) * 1000)
-        seconds = probe.point("committer.purge.step" if machine.purging else "committer.purge.done")
-        await stall(self._world, seconds)
+        stall_seconds = probe.point("committer.purge.step" if machine.purging else "committer.purge.done")
+        await stall(self._world, stall_seconds)
         if machine.purging:
             return
-        took = now - self._began
+        total_seconds = now - self._began
         self._began = None
-        probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", took * 1000)
+        probe.observe(f"{_COMPACTION_METRICS}_total_duration_milliseconds", total_seconds * 1000)
         probe.gauge(f"{_COMPACTION_METRICS}_last", float(int(clock.wall())))
         probe.log(
             "info", "finished scheduled compaction", compact_revision=store.compacted,
-            took=f"{took * 1000:.3f}ms", dropped=self._dropped,
+            took=f"{total_seconds * 1000:.3f}ms", dropped=self._dropped,
         )  # fmt: skip
 
 
@@ -850,7 +910,7 @@ class _TrackedView:
         self._view = view
         self._clock = clock
         self.index = index
-        self.until = float("inf")
+        self.until = float("inf")  # a monotonic time; infinite until the view is closed
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         return self._view.get(bucket, key)

@@ -13,7 +13,7 @@ from ..world import Disk
 __all__ = ["check_directory", "mark_directory"]
 
 
-def _path(data_dir: str) -> str:
+def _format_path(data_dir: str) -> str:
     return posixpath.join(data_dir, "member", "format")
 
 
@@ -29,11 +29,13 @@ def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
         UnsupportedFormat: This build cannot read the directory.
         OSError: A file cannot be read.
     """
-    if disk.exists(_path(data_dir)):
-        check_format(disk.read(_path(data_dir)), f"the data directory {data_dir}")
+    if disk.exists(_format_path(data_dir)):
+        check_format(disk.read(_format_path(data_dir)), f"the data directory {data_dir}")
     elif disk.exists(posixpath.join(data_dir, "member", "backend")):
         check_format(None, f"the data directory {data_dir} (member/format is missing)")
-    for name in disk.list(wal_dir) if wal_dir and disk.exists(wal_dir) else ():
+    if not wal_dir or not disk.exists(wal_dir):
+        return
+    for name in disk.list(wal_dir):
         if name.endswith(".wal"):
             path = posixpath.join(wal_dir, name)
             file = disk.open(path)
@@ -45,5 +47,5 @@ def check_directory(disk: Disk, data_dir: str, wal_dir: str = "") -> None:
 
 def mark_directory(disk: Disk, data_dir: str) -> None:
     """Durably record this build's format in a directory that has none. Call it before creating a backend."""
-    if not disk.exists(_path(data_dir)):
-        disk.write_atomic(_path(data_dir), b"%d\n" % DATA_FORMAT)
+    if not disk.exists(_format_path(data_dir)):
+        disk.write_atomic(_format_path(data_dir), b"%d\n" % DATA_FORMAT)

@@ -83,6 +83,7 @@ class DefragSchedule:
         self.due = None
 
     def _is_worthwhile(self) -> bool:
+        """Return whether enough of the file is reclaimable, both in bytes and as a share."""
         if not self._is_enabled:
             return False
         reclaimable = self._committer.reclaimable_bytes()

@@ -98,6 +98,7 @@ class DefragTurns:
             return None
 
     async def _serve_survey(self, payload: bytes) -> bytes:
+        """Query all members, and return an encoded ``_Survey``. Raises ``RpcError`` unless this one leads."""
         node = self._node
         request = node.commit_index.to_bytes(8, "big")
         states: dict[int, bytes] = {}
@@ -112,6 +113,7 @@ class DefragTurns:
         await wait_for(node.confirm_leadership)
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
+        # By ID, with the leader last.
         order = sorted(states, key=lambda member_id: (member_id == node.member_id, member_id))
         survey = _Survey(
             busy=[member_id for member_id in order if states[member_id] == _BUSY],
@@ -134,9 +136,11 @@ class DefragTurns:
         return _IDLE if state is None else state
 
     async def _serve_state(self, payload: bytes) -> bytes:
+        """Return this member's state. ``payload`` is the leader's commit index."""
         # A member that still lags after its pause does so for another reason, which may last forever.
         is_recovering = self._schedule.is_paused() and not self._is_busy
-        if is_recovering and not await self._catches_up(int.from_bytes(payload, "big")):
+        commit_index = int.from_bytes(payload, "big")
+        if is_recovering and not await self._catches_up(commit_index):
             return _BUSY
         if self._is_busy:
             return _BUSY

@@ -56,6 +56,7 @@ def disk_room(space: DiskSpace, file_bytes: int, used_bytes: int, quota_bytes: i
 
 
 def _reserve(space: DiskSpace) -> int:
+    """Return the bytes that a member keeps free on a disk."""
     return min(_RESERVE_BYTES, space.total_bytes // _RESERVE_DIVISOR)
 
 
@@ -77,6 +78,7 @@ class SpaceMonitor:
         sizes: Callable[[], tuple[int, int]],
         quota_bytes: int,
     ) -> None:
+        """Start without a measurement. The two directories may be on one disk."""
         self._world = world
         self._backend_directory = backend_directory
         self._wal_directory = wal_directory
@@ -94,7 +96,7 @@ class SpaceMonitor:
     async def measure(self) -> None:
         """Measure both disks. After an error, keep the previous result; a write will report a failed disk."""
         had_temporary_files = bool(self.temporary_files)
-        file_bytes = self._sizes()[0]  # a commit during the measurement then makes the result too low
+        file_bytes, _ = self._sizes()  # a commit during the measurement then makes the result too low
         try:
             backend_space = await self._world.disk.space(self._backend_directory)
             wal_space = await self._world.disk.space(self._wal_directory)
@@ -114,7 +116,8 @@ class SpaceMonitor:
 
     def free_bytes(self) -> float:
         """Return the free space on the backend's disk, including that of the temporary files."""
-        return self._available_bytes - self._sizes()[0]
+        file_bytes, _ = self._sizes()
+        return self._available_bytes - file_bytes
 
     def room(self) -> float:
         """Return the bytes that the member may still store. A negative result calls for the alarm."""
@@ -158,6 +161,7 @@ class SpaceMonitor:
                 yield Sample("tercet_disk_free_bytes", float(space.free_bytes), (("directory", directory),))
 
     def _backend_room(self) -> float:
+        """Return ``disk_room`` for the backend's current sizes; infinity if its disk is not measured."""
         if self.backend_space is None or self._available_bytes == inf:
             return inf
         file_bytes, used_bytes = self._sizes()
@@ -191,7 +195,7 @@ class SpaceAlarm:
         """Measure periodically until cancelled."""
         while True:
             await self._monitor.measure()
-            if self._is_due():
+            if self._needs_alarm():
                 self._raise_alarm()
             self._is_near_full = self._monitor.room() < _NEAR_FULL_BYTES
             with self._world.clock.timeout(_NEAR_FULL_POLL_SECONDS if self._is_near_full else _POLL_SECONDS):
@@ -199,22 +203,23 @@ class SpaceAlarm:
 
     def _on_applied(self) -> None:
         # Measure first: the operator may have freed space just before this entry disarmed the alarm.
-        if self._is_near_full and self._is_due():
+        if self._is_near_full and self._needs_alarm():
             self._waker.wake()
 
-    def _is_due(self) -> bool:
+    def _needs_alarm(self) -> bool:
         if self._is_proposing or self._alarm in self._node.alarms:
             return False
         return self._monitor.room() < self._unsaved_bytes()
 
     def _raise_alarm(self) -> None:
+        """Log the free space and propose this member's alarm, without waiting for the result."""
         backend_space = self._monitor.backend_space
         wal_space = self._monitor.wal_space
         self._world.probe.log(
             "warn", "the disk is nearly full; raising the NOSPACE alarm. Free disk space, or delete keys, "
             "compact and defragment; then disarm the alarm",
-            data_free_bytes=backend_space and backend_space.free_bytes,
-            wal_free_bytes=wal_space and wal_space.free_bytes,
+            data_free_bytes=None if backend_space is None else backend_space.free_bytes,
+            wal_free_bytes=None if wal_space is None else wal_space.free_bytes,
         )  # fmt: skip
         request = rpc.AlarmRequest(
             action=rpc.AlarmRequest.ACTIVATE, memberID=self._node.member_id, alarm=rpc.NOSPACE

@@ -53,6 +53,7 @@ class Quota:
         limit: int,
         file_room: Callable[[], float] = lambda: inf,
     ) -> None:
+        """Start from the current size of the backend."""
         self._database_size = database_size
         self._file_room = file_room
         self._member = member
@@ -78,14 +79,15 @@ class Quota:
     def _counted_bytes(self) -> float:
         """Return the committed bytes that count toward the limit."""
         # Free pages can fill the disk or a limited memory map, which would stop the member.
-        return max(self._database_size()[1], self.limit - self._file_room())
+        _, used_bytes = self._database_size()
+        return max(used_bytes, self.limit - self._file_room())
 
     def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
         """Return whether the request exceeds the quota; if so, call ``on_rejected`` once the alarm is raised.
 
         Requests with zero cost always pass, so that space can be freed.
         """
-        if not (self.near_limit and cost) or cost < self.room():
+        if not self.near_limit or cost == 0 or cost < self.room():
             self._admitted_bytes += cost
             return False
         self.raise_alarm(lambda: on_rejected(rpc_errors.NO_SPACE))
@@ -120,7 +122,7 @@ class Quota:
         if self.has_alarm():
             return False
         cost = _RECORD_COST + 2 * size  # the node and its event
-        committed_bytes = self._database_size()[1]
+        _, committed_bytes = self._database_size()
         limit = committed_bytes + self._file_room()
         if self.limit >= 0:
             limit = min(limit, self.limit)
@@ -137,14 +139,16 @@ def put_cost(request: rpc.PutRequest) -> int:
 
 def txn_cost(request: rpc.TxnRequest, pace: Pace) -> Steps[int]:
     """Return the estimated cost of a transaction's more expensive branch in bytes."""
-    costs = [0, 0]
-    for branch, operations in enumerate((request.success, request.failure)):
+    cost_max = 0
+    for operations in (request.success, request.failure):
+        cost = 0
         for operation in operations[:]:
             kind = operation.WhichOneof("request")
             if kind == "request_put":
-                costs[branch] += put_cost(operation.request_put)
+                cost += put_cost(operation.request_put)
             elif kind == "request_txn":
-                costs[branch] += yield from txn_cost(operation.request_txn, pace)
+                cost += yield from txn_cost(operation.request_txn, pace)
             if pace.add():
                 yield
-    return max(costs)
+        cost_max = max(cost_max, cost)
+    return cost_max

@@ -2,6 +2,9 @@
 
 Records are stored in chunks (``core.mvcc.chunks``). A commit writes new chunks for the records added since
 the last one, and cleans a bounded number of chunks that have obsolete records (``core.mvcc.chunk_map``).
+
+A chunk is identified by the position of its first record, here called ``first``. Loops over many records
+compute ``position_of`` inline, as ``mod_revision << 32 | sub``.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from itertools import compress
 from math import inf
 from typing import Final
 
+from tercet.core.errors import Corruption
 from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.core.mvcc.chunks import (
     DATA_BUCKET,
@@ -60,7 +64,7 @@ class ValueReader:
         self._chunks = chunks
 
     def fetch(self, mod_revision: int, sub: int) -> bytes:
-        """See ``core.mvcc.value_cache.Fetch``."""
+        """Return the encoded value of one record. Raises ``Corruption`` if it is missing or damaged."""
         first = self._chunks.chunk_of(mod_revision << 32 | sub)
         if first is None:
             raise missing_value(mod_revision, sub)
@@ -73,61 +77,76 @@ class ValueReader:
         return data
 
     def fetch_all(self, records: Sequence[Record]) -> list[bytes]:
-        """See ``core.mvcc.value_cache.FetchAll``."""
+        """Return the encoded values of ``records``, in their order. Raises like ``fetch``."""
         requested = [record.mod_revision << 32 | record.sub for record in records]
         positions = sorted(requested)
         if not self._share_chunks(positions):
             return [self.fetch(record.mod_revision, record.sub) for record in records]
-        found: list[bytes] = []
+        values: list[bytes] = []
         begin = 0
         while begin < len(positions):
             first, end = self._chunks.run_of(positions, begin)
             row = None if first is None else self._backend.borrow(DATA_BUCKET, chunk_key(first))
             if row is None:
-                raise missing_value(*_parts(positions[begin]))
-            find_all(row, positions[begin:end], found)
+                raise _missing_at(positions[begin])
+            find_all(row, positions[begin:end], values)
             begin = end
         if positions == requested:
-            return found
-        by_position = dict(zip(positions, found, strict=True))
+            return values
+        by_position = dict(zip(positions, values, strict=True))
         return [by_position[position] for position in requested]
 
     def scan(self, compacted: int, omitted: Collection[RecordPosition]) -> Iterator[Values] | None:
-        """See ``core.mvcc.value_cache.Scan``."""
-        return self._scan(compacted + 1 << 32, omitted) if self._chunks.purged == compacted else None
+        """See ``core.mvcc.value_cache.Scan``. None: the last commit does not reflect this compaction."""
+        if self._chunks.purged != compacted:
+            return None
+        return self._scan((compacted + 1) << 32, omitted)
 
     def _scan(self, end: RecordPosition, omitted: Collection[RecordPosition]) -> Iterator[Values]:
+        """Yield the live records before ``end`` that are not ``omitted``, one chunk at a time."""
         chunks = self._chunks
-        start = chunks.chunk_after(-1)
+        start = chunks.chunk_after(-1)  # the oldest chunk
         while start is not None and start < end:
             # A commit since the previous chunk may have moved the records at ``start`` to another chunk.
             first = chunks.chunk_of(start)
             following = chunks.chunk_after(start)
             if first is not None:
-                row = self._backend.borrow(DATA_BUCKET, chunk_key(first))
-                if row is None:
-                    raise missing_value(*_parts(first))
-                revisions, subs, values = values_in(row)
-                gone = set(chunks[first].gone or ())
-                wanted = [
-                    start <= (position := revision << 32 | sub) < end
-                    and position not in gone
-                    and position not in omitted
-                    for revision, sub in zip(revisions, subs, strict=True)
-                ]
-                if not all(wanted):
-                    revisions = list(compress(revisions, wanted))
-                    subs = list(compress(subs, wanted))
-                    values = list(compress(values, wanted))
-                yield revisions, subs, values
+                yield self._read_live(first, start, end, omitted)
             start = following
+
+    def _read_live(
+        self,
+        first: RecordPosition,
+        start: RecordPosition,
+        end: RecordPosition,
+        omitted: Collection[RecordPosition],
+    ) -> Values:
+        """Return the live records of one chunk whose positions are in [start, end) and not ``omitted``."""
+        row = self._backend.borrow(DATA_BUCKET, chunk_key(first))
+        if row is None:
+            raise _missing_at(first)
+        revisions, subs, values = values_in(row)
+        positions = [revision << 32 | sub for revision, sub in zip(revisions, subs, strict=True)]
+        gone = set(self._chunks[first].gone or ())
+        is_wanted = [
+            start <= position < end and position not in gone and position not in omitted
+            for position in positions
+        ]
+        if all(is_wanted):
+            return revisions, subs, values
+        return (
+            list(compress(revisions, is_wanted)),
+            list(compress(subs, is_wanted)),
+            list(compress(values, is_wanted)),
+        )
 
     def _share_chunks(self, positions: Sequence[RecordPosition]) -> bool:
         """Estimate from the middle of sorted positions whether it pays to verify and scan whole chunks."""
         if len(positions) < _SHARED_RECORDS:
             return False
         middle = (len(positions) - _SHARED_RECORDS) // 2
-        return self._chunks.run_of(positions, middle)[1] - middle >= _SHARED_RECORDS
+        _, end_of_chunk = self._chunks.run_of(positions, middle)
+        return end_of_chunk - middle >= _SHARED_RECORDS
 
 
 class ChunkCommit:
@@ -138,19 +157,20 @@ class ChunkCommit:
     """
 
     def __init__(self, backend: Backend, chunks: ChunkMap, store: Store) -> None:
+        """Take from ``store`` the records that it has added and dropped since the last commit."""
         self._backend = backend
         self._chunks = chunks
         self._purged = store.purged
-        fresh, self._dropped = store.take_fresh()
-        self._fresh = self.records = fresh
+        self._fresh, self._dropped = store.take_fresh()
+        self.records = self._fresh
         # Records that were dropped before their first commit are written too. One of them may be the
         # tombstone that hides a put in a chunk that this commit does not clean.
-        self._late: list[RecordPosition] = []
+        self._dropped_fresh: list[RecordPosition] = []
         self._runs: list[list[Record]] = []  # the live records of consecutive removed chunks
         self._run_end: RecordPosition | None = None  # the last chunk of the last run
         self._removed: list[RecordPosition] = []
         self._gone_rows: dict[RecordPosition, bytes | None] = {}  # None deletes the row
-        self._added: list[tuple[RecordPosition, list[int]]] = []
+        self._added: list[tuple[RecordPosition, list[int]]] = []  # new chunks, with the sizes of their values
 
     def prepare(
         self, *, clean: bool = True, repack_bytes: float = inf, clean_bytes: float = inf
@@ -165,9 +185,11 @@ class ChunkCommit:
             Corruption: A chunk is missing or malformed.
         """
         yield from self._enter_dropped()
-        budget = _REWRITES * _DELETES_PER_REWRITE
+        if not clean:
+            return
+        budget = _REWRITES * _DELETES_PER_REWRITE  # in deletions of chunks
         pace = Pace()
-        while clean and budget > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
+        while budget > 0 and repack_bytes > 0 and clean_bytes > 0 and self._chunks.has_dirty:
             first = self._chunks.take_dirty()
             info = self._chunks[first]
             if info.live_count:
@@ -193,7 +215,7 @@ class ChunkCommit:
         for records in (*self._runs, self._fresh):
             for chunk in split_into_chunks(records):
                 first = position_of(chunk[0])
-                self._added.append((first, [len(one.data or b"") for one in chunk]))
+                self._added.append((first, [len(record.data or b"") for record in chunk]))
                 key = chunk_key(first)
                 yield INDEX_BUCKET, key, encode_index(chunk)
                 yield DATA_BUCKET, key, encode_data(chunk)
@@ -204,51 +226,57 @@ class ChunkCommit:
             self._chunks.remove(first)
         for first, sizes in self._added:
             self._chunks.add(first, sizes)
-        self._chunks.drop(self._late)
+        self._chunks.drop(self._dropped_fresh)
         self._chunks.purged = self._purged
 
     def _enter_dropped(self) -> Steps[None]:
-        first_new = position_of(self._fresh[0]) if self._fresh else None
+        """Mark the dropped records as obsolete in their chunks. ``done`` marks those without one yet."""
+        first_fresh = position_of(self._fresh[0]) if self._fresh else None
         for begin in range(0, len(self._dropped), PAGE_KEYS):
             if begin:
                 yield
-            positions = [one.mod_revision << 32 | one.sub for one in self._dropped[begin : begin + PAGE_KEYS]]
-            if first_new is not None and max(positions) >= first_new:
-                self._late += [position for position in positions if position >= first_new]
-                positions = [position for position in positions if position < first_new]
+            page = self._dropped[begin : begin + PAGE_KEYS]
+            positions = [record.mod_revision << 32 | record.sub for record in page]
+            if first_fresh is not None and max(positions) >= first_fresh:
+                self._dropped_fresh += [position for position in positions if position >= first_fresh]
+                positions = [position for position in positions if position < first_fresh]
             self._chunks.drop(positions)
-        if self._late:
-            late = set(self._late)
-            self.records = [record for record in self._fresh if position_of(record) not in late]
+        if self._dropped_fresh:
+            obsolete = set(self._dropped_fresh)
+            self.records = [record for record in self._fresh if position_of(record) not in obsolete]
 
     def _clean(self, first: RecordPosition) -> None:
         """Rewrite a chunk that is less than half live or awaits repacking; else list its obsolete records."""
         info = self._chunks[first]
         gone = info.gone or []
-        half = _stored_bytes(info.count, info.size) / 2
+        half_bytes = _stored_bytes(info.count, info.size) / 2
         # The index row is read only if the obsolete records could be large enough.
-        if not info.repack and _stored_bytes(len(gone), len(gone) * info.largest) <= half:
+        gone_bytes_max = _stored_bytes(len(gone), len(gone) * info.largest)
+        if not info.repack and gone_bytes_max <= half_bytes:
             self._gone_rows[first] = encode_gone(gone)
             return
-        live, size = self._live_records(first)
-        if not info.repack and _stored_bytes(len(live), size) >= half:
+        live, live_bytes = self._live_records(first)
+        if not info.repack and _stored_bytes(len(live), live_bytes) >= half_bytes:
             self._gone_rows[first] = encode_gone(gone)
             return
+        # Merge a small predecessor into the new chunk, unless this commit already removes it.
         previous = self._chunks.chunk_of(first - 1)
         if previous is not None and previous != self._run_end:
-            other = self._chunks[previous]
-            if fits_in_chunk((other.count + len(live)) * _MERGE_FACTOR, (other.size + size) * _MERGE_FACTOR):
-                self._remove(previous, self._live_records(previous)[0])
+            merged_count = self._chunks[previous].count + len(live)
+            merged_bytes = self._chunks[previous].size + live_bytes
+            if fits_in_chunk(merged_count * _MERGE_FACTOR, merged_bytes * _MERGE_FACTOR):
+                previous_live, _ = self._live_records(previous)
+                self._remove(previous, previous_live)
         self._remove(first, live)
 
     def _live_records(self, first: RecordPosition) -> tuple[Chunk, int]:
         """Return a chunk's live records without their values, and the size of those values."""
         index = self._backend.get(INDEX_BUCKET, chunk_key(first))
         if index is None:
-            raise missing_value(*_parts(first))
+            raise _missing_at(first)
         records, sizes = decode_index_with_sizes(index)
         gone = set(self._chunks[first].gone or ())
-        is_live = [one.mod_revision << 32 | one.sub not in gone for one in records]
+        is_live = [record.mod_revision << 32 | record.sub not in gone for record in records]
         return list(compress(records, is_live)), sum(compress(sizes, is_live))
 
     def _remove(self, first: RecordPosition, live: Chunk) -> None:
@@ -263,17 +291,19 @@ class ChunkCommit:
             return
         row = self._backend.borrow(DATA_BUCKET, chunk_key(first))
         if row is None:
-            raise missing_value(*_parts(first))
+            raise _missing_at(first)
         values: list[bytes] = []
-        find_all(row, [one.mod_revision << 32 | one.sub for one in live], values)
+        find_all(row, [record.mod_revision << 32 | record.sub for record in live], values)
         for record, data in zip(live, values, strict=True):
             restore_data(record, data)
         self._runs[-1] += live
 
 
 def _stored_bytes(count: int, size: int) -> int:
+    """Estimate the bytes on disk of ``count`` records whose values have ``size`` bytes in total."""
     return size + count * _RECORD_BYTES
 
 
-def _parts(position: RecordPosition) -> tuple[int, int]:
-    return position >> 32, position & 0xFFFFFFFF
+def _missing_at(position: RecordPosition) -> Corruption:
+    """Return the error for a record that the backend lacks."""
+    return missing_value(position >> 32, position & 0xFFFFFFFF)

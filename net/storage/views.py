@@ -66,7 +66,8 @@ class OpenViews:
             return
         size, in_use = self._sizes()
         if not self._disk_has_room():
-            for view in [view for view in self._limits if size > view.file_bytes]:
+            extending_views = [view for view in self._limits if size > view.file_bytes]
+            for view in extending_views:
                 view.revoke()
                 self._probe.log(
                     "warn", "ended a slow snapshot to keep free space on the disk",
@@ -74,7 +75,8 @@ class OpenViews:
                 )  # fmt: skip
         if size <= self._halfway(in_use):  # the data has grown, so closing a view would free little
             return
-        for view in [view for view, limit in self._limits.items() if size > limit]:
+        views_over_limit = [view for view, limit in self._limits.items() if size > limit]
+        for view in views_over_limit:
             view.revoke()
             self._probe.log(
                 "warn", "ended a slow snapshot to stay within the quota",
@@ -82,6 +84,7 @@ class OpenViews:
             )  # fmt: skip
 
     def _halfway(self, in_use: int) -> int:
+        """Return the file size that is halfway between the data and the quota."""
         return (in_use + self._quota) // 2
 
     def _forget(self, view: _RevocableView) -> None:

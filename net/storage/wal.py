@@ -13,6 +13,7 @@ with the hard state, so it does not depend on earlier segments.
 from __future__ import annotations
 
 import errno
+import math
 import posixpath
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -51,6 +52,8 @@ SLOW_SYNC_SECONDS = 1.0  # Fixed: only decides what is logged.
 _HARD_STATE_BYTES = 64
 #: A new segment takes at most the free space divided by this, unless its first record is larger.
 _FREE_SPACE_DIVISOR = 8
+#: A segment is shortened or extended only in blocks of this size.
+_BLOCK_BYTES = 4096
 
 
 class DirectoryLocked(Rejected):
@@ -80,6 +83,13 @@ class Recovered(msgspec.Struct, frozen=True):
     omitted: int = 0  # the number of committed entries before ``entries``; see ``Storage.read_omitted``
 
 
+class _Segment(msgspec.Struct):
+    """One file of the log."""
+
+    path: str
+    highest_index: int  # of the entries that were written to it; 0 if it has none that count
+
+
 class Storage:
     """One member's open WAL. Appends must not overlap."""
 
@@ -96,11 +106,10 @@ class Storage:
         self._file: DiskFile | None = None
         self._header: SegmentHeader | None = None
         self._position = Position(0, 0, 0)
-        self._zeroed_to = 0
+        self._zeroed_to = 0  # the offset up to which the open segment is written, or about to be
         self._next_index = 1
         self._hard_state: HardState | None = None  # the last one written
-        self._segments: list[tuple[str, int]] = []  # (path, highest entry index); the last is open
-        self._highest = 0  # in the open segment
+        self._segments: list[_Segment] = []  # oldest first; the last is open
         self.written_bytes = 0  # since startup
         self._failure: StorageFailed | None = None
         self._appending = False
@@ -184,7 +193,7 @@ class Storage:
             Corruption: The log is corrupt or the disk failed.
         """
         recovery = Recovery(self._identity, self._window_bytes)
-        names = [posixpath.basename(path) for path, _ in self._segments]
+        names = [posixpath.basename(segment.path) for segment in self._segments]
         try:
             for name in names:
                 for entries in recovery.feed_in_steps(name, self._read(name), last=name == names[-1]):
@@ -203,8 +212,8 @@ class Storage:
         self._begin()
         try:
             file, offset, data, position = self._encode(hard_state, entries)
-            if position.offset > self._zeroed_to:
-                await self._rotate(position.offset - offset)
+            if position.offset > self._zeroed_to:  # the record does not fit
+                await self._rotate(record_bytes=position.offset - offset)
                 file, offset, data, position = self._encode(hard_state, entries)
             started = self._world.clock.monotonic()
             write_seconds = await file.persist(offset, data)
@@ -230,7 +239,7 @@ class Storage:
             StorageFailed: The log has failed earlier. If this write fails, ``waker.run`` raises the error.
         """
         file, offset, data, position = self._encode(hard_state, entries)
-        if position.offset > self._zeroed_to:
+        if position.offset > self._zeroed_to:  # the record does not fit
             return False
         self._begin()
         started = self._world.clock.monotonic()
@@ -269,7 +278,8 @@ class Storage:
         self._hard_state = hard_state
         self._next_index = index + 1
         self._appending = False
-        self._segments = [(path, 0) for path, _ in self._segments]
+        # The entries of all earlier segments are obsolete, whatever their indexes.
+        self._segments = [_Segment(segment.path, highest_index=0) for segment in self._segments]
         await self.release(0)
 
     async def release(self, index: int) -> None:
@@ -284,13 +294,16 @@ class Storage:
         disk = self._world.disk
         segments = self._segments
         try:
-            while len(segments) > 1 and segments[0][1] <= index and self._position.offset > HEADER_BYTES:
-                path, _ = segments.pop(0)
+            while (
+                len(segments) > 1
+                and segments[0].highest_index <= index
+                and self._position.offset > HEADER_BYTES
+            ):
+                path = segments.pop(0).path
                 await disk.offload(partial(disk.remove, path))
                 await stall(self._world, self._world.probe.point("wal.release.removed"))
-                await disk.offload(
-                    partial(disk.sync_dir, self._directory)
-                )  # one by one: a crash leaves no gap
+                # Sync after each deletion, so that a crash leaves no gap between segments.
+                await disk.offload(partial(disk.sync_dir, self._directory))
                 self._world.probe.log("info", "released a WAL segment", path=path)
         except OSError as problem:
             raise self._fail(problem) from problem
@@ -303,6 +316,7 @@ class Storage:
         self._lock.release()
 
     def _begin(self) -> None:
+        """Mark the start of a write. Raises ``StorageFailed`` if an earlier one has failed."""
         if self._failure is not None:
             raise StorageFailed(f"the log stopped earlier: {self._failure}", self._failure.errno)
         assert not self._appending, "appends must not overlap"
@@ -317,31 +331,39 @@ class Storage:
         started: float,
         write_seconds: float,
     ) -> None:
+        """Move past a record that has become durable, and report its size and duration.
+
+        Args:
+            position: The end of the record.
+            started: The monotonic time at which its write began.
+            write_seconds: The duration of the write without the fsync.
+        """
         size = position.offset - self._position.offset
         self._position = position
         if hard_state is not None:
             self._hard_state = hard_state
         if entries:
-            last = entries[-1].index
-            self._next_index = last + 1
-            if last > self._highest:
-                self._highest = last
-                self._segments[-1] = (self._segments[-1][0], last)
+            last_index = entries[-1].index
+            self._next_index = last_index + 1
+            # Entries that overwrite the log can end below those that the segment already has.
+            open_segment = self._segments[-1]
+            open_segment.highest_index = max(open_segment.highest_index, last_index)
         self.written_bytes += size
         self._appending = False
         probe = self._world.probe
-        took = self._world.clock.monotonic() - started
+        total_seconds = self._world.clock.monotonic() - started
         self._write_seconds.observe(write_seconds)
-        self._fsync_seconds.observe(took)
-        if took > SLOW_SYNC_SECONDS:
+        self._fsync_seconds.observe(total_seconds)
+        if total_seconds > SLOW_SYNC_SECONDS:
             probe.log(
                 "warn", "slow fdatasync: the disk is slow, and may cost this member its leadership",
-                took=f"{took:.3f}s", expected=f"{SLOW_SYNC_SECONDS:g}s", bytes=size,
+                took=f"{total_seconds:.3f}s", expected=f"{SLOW_SYNC_SECONDS:g}s", bytes=size,
             )  # fmt: skip
         probe.count("etcd_disk_wal_write_bytes_total", size)
         probe.point("wal.append.after")
 
     def _fail(self, problem: OSError) -> StorageFailed:
+        """Make all later appends fail, and return the error to raise for this one."""
         self._failure = failure("append", self._directory, problem)
         return self._failure
 
@@ -372,18 +394,19 @@ class Storage:
 
         The segment gets its final name only after its header is durable.
         """
-        before = self._header
-        needed = HEADER_BYTES + record_bytes + _HARD_STATE_BYTES
+        previous = self._header
+        needed_blocks = math.ceil((HEADER_BYTES + record_bytes + _HARD_STATE_BYTES) / _BLOCK_BYTES)
         capacity = self._capacity
         space = await self._world.disk.space(self._directory)
         if space is not None:
             # The log then takes the free space gradually, and NOSPACE is raised before an allocation fails.
-            capacity = min(capacity, space.free_bytes // _FREE_SPACE_DIVISOR & ~4095)
+            affordable_blocks = space.free_bytes // _FREE_SPACE_DIVISOR // _BLOCK_BYTES
+            capacity = min(capacity, affordable_blocks * _BLOCK_BYTES)
         header = SegmentHeader(
             identity=self._identity,
-            sequence=0 if before is None else before.sequence + 1,
+            sequence=0 if previous is None else previous.sequence + 1,
             first_index=self._next_index,
-            capacity=max(capacity, (needed + 4095) & ~4095),
+            capacity=max(capacity, needed_blocks * _BLOCK_BYTES),
             previous_crc=self._position.crc,
             nonce=self._nonces.getrandbits(64),
         )
@@ -406,8 +429,7 @@ class Storage:
         self._header = header
         self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
         self._zeroed_to = HEADER_BYTES
-        self._segments.append((path, 0))
-        self._highest = 0
+        self._segments.append(_Segment(path, highest_index=0))
         self._world.probe.log("info", "created a WAL segment", path=path, bytes=header.capacity)
 
     def _path(self, header: SegmentHeader) -> str:
@@ -423,7 +445,7 @@ class Storage:
             elif name.endswith(".tmp"):  # an incomplete segment without records
                 disk.remove(posixpath.join(self._directory, name))
         if not names:
-            await self._rotate(0)
+            await self._rotate(record_bytes=0)
             return Recovered(HardState(), (), fresh=True, torn_bytes=0)
         recovery = Recovery(self._identity, self._window_bytes)
         for name in names:
@@ -434,9 +456,10 @@ class Storage:
         await self._resume(tail)
         self._next_index = recovery.next_index
         self._hard_state = recovery.hard_state
-        paths = (posixpath.join(self._directory, name) for name in names)
-        self._segments = list(zip(paths, recovery.highest, strict=True))
-        self._highest = recovery.highest[-1]
+        self._segments = [
+            _Segment(posixpath.join(self._directory, name), highest_index)
+            for name, highest_index in zip(names, recovery.highest, strict=True)
+        ]
         torn_bytes = 0 if tail.torn is None else tail.torn.end - tail.torn.offset
         return Recovered(
             recovery.hard_state,
@@ -475,17 +498,18 @@ class Storage:
             await self._truncate_torn(self._file, path, tail.torn)
 
     async def _truncate_torn(self, file: DiskFile, path: str, torn: Torn) -> None:
+        """Durably overwrite a torn record with zeros, and log that. Raises ``OSError`` if that fails."""
         size = torn.end - torn.offset
         self._world.probe.log(
             "warn", "truncated a torn record from the WAL; it was never acknowledged",
             path=path, offset=torn.offset, bytes=size,
         )  # fmt: skip
-        remains = file.read_at(torn.offset, size)
+        torn_data = file.read_at(torn.offset, size)
         file.write_at(torn.offset, bytes(size))
         try:
             await file.sync()
         except OSError:  # the zeros may not be durable, so make the next start truncate again
-            file.write_at(torn.offset, remains)
+            file.write_at(torn.offset, torn_data)
             raise
 
 

@@ -73,7 +73,7 @@ def _wal_recovery(log: DecisionLog, storage: Storage) -> Description:
 
 @_STORAGE.describes(Storage, "release")
 def _wal_release(log: DecisionLog, storage: Storage, index: int) -> None:
-    ends = [last for _path, last in storage._segments[:-1] if last <= index]
+    ends = [segment.highest_index for segment in storage._segments[:-1] if segment.highest_index <= index]
     if ends and index:
         saved = log.memory.get(("saved index",), "unchanged since the start")
         pattern = "begins to release the WAL up to index {}; the backend's applied index is {}"
