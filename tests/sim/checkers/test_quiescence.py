@@ -51,7 +51,7 @@ NOT_PENDING_WORK = {
     "Channel": "_pending _pending_bytes _sending",
     "ConnectionLimiter": "_by_host _warned active",
     "LogRetention": "_tracked",
-    "Node": "_proposal_limit",
+    "Node": "_proposal_limit _stopped",
     "Peer": "_attempt calls openings reverse_connections reverse_dials unknown was_listening",
     "_Total": "size",
 }  # fmt: skip
