@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import TYPE_CHECKING, Final
 
 from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
@@ -30,54 +31,59 @@ async def run_maintenance(recorder: Recorder, context: ClientContext) -> None:
         maintenance = _Maintenance(recorder, context, client, rng)
         while not context.stop.is_set():
             await context.world.clock.sleep(rng.randrange(1, _PAUSE_MS) / 1000)
-            await rng.choice((maintenance.compact, maintenance.hashes, maintenance.hashes))()
-        await maintenance.hashes()
+            await rng.choice((maintenance.compact, maintenance.request_hashes, maintenance.request_hashes))()
+        await maintenance.request_hashes()
 
 
 class _Maintenance:
-    def __init__(self, recorder: Recorder, context: ClientContext, client: RpcClient, rng: Any) -> None:
+    """The maintenance operations of one client, which it records in the history."""
+
+    def __init__(self, recorder: Recorder, context: ClientContext, client: RpcClient, rng: Random) -> None:
         self.recorder = recorder
         self.context = context
         self.client = client
         self.rng = rng
 
-    async def _revision(self) -> int:
+    async def _latest_revision(self) -> int:
         """Return the latest revision, or 0 if the request fails."""
         try:
-            found = await with_login(self.client, lambda: self.client.get(b"\0", limit=1))
+            response = await with_login(self.client, lambda: self.client.get(b"\0", limit=1))
         except TercetError:
             return 0
-        return int(found.header.revision)
+        return int(response.header.revision)
 
     async def compact(self) -> None:
         """Compact at a random revision: usually a recent one, occasionally an invalid one."""
         rng = self.rng
-        revision = await self._revision()
-        if not revision:
+        latest = await self._latest_revision()
+        if not latest:
             return
-        at = max(revision - rng.choice((0, 1, 5, 50, 200, -1000)), 1)
-        request = rpc.CompactionRequest(revision=at, physical=rng.random() < 0.5)
-        operation = Operation(self.context.number, "compact", 0, at=at)
+        age = rng.choice((0, 1, 5, 50, 200, -1000))  # in revisions; the last one is in the future
+        revision = max(latest - age, 1)
+        request = rpc.CompactionRequest(revision=revision, physical=rng.random() < 0.5)
+        operation = Operation(self.context.number, "compact", 0, at=revision)
         if await self.recorder.call(operation, partial(self._compact, request), self.context.now):
-            self.recorder.oldest = at
+            self.recorder.oldest = revision
 
     async def _compact(self, request: rpc.CompactionRequest) -> Response:
-        done = await call_unary(self.client, "KV/Compact", request)
-        return Response(done.header.revision)
+        response = await call_unary(self.client, "KV/Compact", request)
+        return Response(response.header.revision)
 
-    async def hashes(self) -> None:
-        """Request the hash of the same revision from every member."""
-        at = await self._revision()
+    async def request_hashes(self) -> None:
+        """Request the hash of the same revision from every member. A checker compares them after the run."""
+        revision = await self._latest_revision()
         if self.rng.random() < 0.5:
-            at = max(at - self.rng.randrange(20), 0)
-        for url in self.context.endpoints if at else ():
-            one = open_client(self.context.world, (url,), request_timeout=_CALL_SECONDS, login=LOGIN)
-            async with one as member:
-                operation = Operation(self.context.number, "hash", 0, at=at, member=url)
-                await self.recorder.call(operation, partial(_hash, member, at), self.context.now)
+            revision = max(revision - self.rng.randrange(20), 0)
+        if not revision:
+            return
+        for url in self.context.endpoints:
+            client = open_client(self.context.world, (url,), request_timeout=_CALL_SECONDS, login=LOGIN)
+            async with client:
+                operation = Operation(self.context.number, "hash", 0, at=revision, member=url)
+                await self.recorder.call(operation, partial(_hash, client, revision), self.context.now)
 
 
-async def _hash(member: RpcClient, at: int) -> tuple[int | str | None, ...]:
+async def _hash(member: RpcClient, revision: int) -> tuple[int | str | None, ...]:
     """Return the hash, its compaction revision, its revision, and the member's latest revision."""
-    found = await call_unary(member, "Maintenance/HashKV", rpc.HashKVRequest(revision=at))
-    return found.hash, found.compact_revision, found.hash_revision, found.header.revision
+    response = await call_unary(member, "Maintenance/HashKV", rpc.HashKVRequest(revision=revision))
+    return response.hash, response.compact_revision, response.hash_revision, response.header.revision

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from ..history.format import Comparison, Kv, Operation, Request, Response, Txn, View
 from .clients.operations import padded
@@ -21,12 +21,11 @@ __all__ = ["GENERATORS", "PREFIX", "PREFIX_END", "ClientView", "open_range_end"]
 
 PREFIX: Final = "k/"
 PREFIX_END: Final = "k0"
-_ODD: Final = (
+_UNUSUAL_NAMES: Final = (
     "", "\0", "a", "a\0", "a/", "a/b", "a0", "~", "\x7f", "é", "é/\u0800", "\U0010ffff", " %2F?#", "0" * 300,
 )  # fmt: skip
-_MANY: Final = 60  # number of small keys
+_SMALL_KEY_COUNT: Final = 60
 _RELATIONS: Final = ("=", "=", "=", "!=", "<", ">")
-_with = msgspec.structs.replace
 
 
 def open_range_end(features: Collection[str]) -> str:
@@ -59,9 +58,9 @@ class ClientView:
         self.plain = plain
         self.hot = [f"{PREFIX}{key}" for key in (range(hot) if isinstance(hot, int) else hot)]
         self.open_end = open_end
-        self.serial = 0
-        self.revision = 0
-        self.seen: dict[str, Kv] = {}
+        self.serial = 0  # makes each value unique
+        self.revision = 0  # the highest in any response
+        self.seen: dict[str, Kv] = {}  # the last known state of each key
 
     def key(self) -> str:
         """Return a random key."""
@@ -69,8 +68,8 @@ class ClientView:
         if roll < 0.75 or self.plain:
             return self.rng.choice(self.hot)
         if roll < 0.85:
-            return PREFIX + self.rng.choice(_ODD)
-        return f"{PREFIX}m/{self.rng.randrange(_MANY):02}"
+            return PREFIX + self.rng.choice(_UNUSUAL_NAMES)
+        return f"{PREFIX}m/{self.rng.randrange(_SMALL_KEY_COUNT):02}"
 
     def value(self) -> str:
         """Return a unique value, or occasionally the empty one."""
@@ -81,7 +80,10 @@ class ClientView:
             return name
         if roll < 0.93:
             return ""
-        return padded(name, int(100 * 10 ** (self.rng.random() * (3 if roll > 0.995 else 1.3))))
+        # The size is log-uniform from 100 bytes to 2 kB, and rarely to 100 kB.
+        exponent_max = 3 if roll > 0.995 else 1.3
+        size = int(100 * 10 ** (self.rng.random() * exponent_max))
+        return padded(name, size)
 
     def span(self) -> tuple[str, str]:
         """Return the bounds of a range: all keys, the small keys, from a key on, or between two keys."""
@@ -93,7 +95,8 @@ class ClientView:
         if roll < 0.65:
             return self.key(), self.open_end
         first, last = sorted((self.key(), self.key()))
-        return first, last + ("\0" if self.rng.random() < 0.5 or first == last else "")
+        includes_last = self.rng.random() < 0.5 or first == last
+        return first, (last + "\0" if includes_last else last)
 
     def old_revision(self) -> int:
         """Return a revision to read at: usually a recent one, occasionally an old or future one."""
@@ -102,20 +105,23 @@ class ClientView:
         roll = self.rng.random()
         if roll < 0.85:
             return max(self.revision - self.rng.randrange(25), 1)
-        return self.rng.randrange(1, self.revision + (1 if roll < 0.97 else 1000))
+        if roll < 0.97:
+            return self.rng.randrange(1, self.revision + 1)
+        return self.rng.randrange(1, self.revision + 1000)
 
     def observe(self, operation: Operation, response: Response) -> None:
         """Update the view from a response."""
         self.revision = max(self.revision, response.revision)
         if operation.at or (operation.view is not None and operation.view.keys_only):
-            return
-        for kv in _shown(response):
+            return  # the response has old values, or none
+        for kv in _keys_in(response):
             known = self.seen.get(kv.key)
             if known is None or known.mod_revision < kv.mod_revision:
                 self.seen[kv.key] = kv
         if operation.f == "put":
             old = self.seen.get(operation.key)
-            created, version = (old.create_revision, old.version + 1) if old else (response.revision, 1)
+            created = old.create_revision if old else response.revision
+            version = old.version + 1 if old else 1
             value = str(operation.value or "")
             self.seen[operation.key] = Kv(
                 operation.key, value, created, response.revision, version, operation.lease
@@ -124,47 +130,52 @@ class ClientView:
             self.seen.pop(operation.key, None)
 
 
-def _shown(response: Response) -> Iterator[Kv]:
+def _keys_in(response: Response) -> Iterator[Kv]:
+    """Yield the keys of a response, and of the responses that are nested in it."""
     yield from response.kvs
     for part in response.responses:
-        yield from _shown(part)
+        yield from _keys_in(part)
 
 
+#: Completes an operation that has only its process, its kind and a key.
 _Generator = Callable[[ClientView, Operation], Operation]
 
 
 def _put(client_view: ClientView, operation: Operation) -> Operation:
+    """Put a new value. Occasionally keep the key's value, its lease, or both."""
     roll = client_view.rng.random()
-    operation = _with(operation, f="put", value=client_view.value(), prev_kv=roll < 0.25)
+    operation = replace(operation, f="put", value=client_view.value(), prev_kv=roll < 0.25)
     if roll > 0.94 and operation.key in client_view.seen:  # the put would usually be rejected for other keys
         keep = client_view.rng.choice(("value", "lease", "both"))
-        return _with(operation, keep=keep, value=operation.value if keep == "lease" else "")
+        return replace(operation, keep=keep, value=operation.value if keep == "lease" else "")
     return operation
 
 
 def _get(client_view: ClientView, operation: Operation) -> Operation:
-    return _with(operation, f="get", serializable=operation.f == "stale-get")
+    return replace(operation, f="get", serializable=operation.f == "stale-get")
 
 
 def _past_get(client_view: ClientView, operation: Operation) -> Operation:
-    return _with(operation, f="get", at=client_view.old_revision())
+    return replace(operation, f="get", at=client_view.old_revision())
 
 
 def _range(client_view: ClientView, operation: Operation) -> Operation:
+    """Read a random range: usually with options, and sometimes serializably or at an old revision."""
     key, end = client_view.span()
     roll = client_view.rng.random()
-    return _with(
+    return replace(
         operation,
         f="get",
         key=key,
         range_end=end,
-        view=_view(client_view) if roll < 0.7 else None,
+        view=_random_view(client_view) if roll < 0.7 else None,
         serializable=client_view.rng.random() < 0.3,
         at=client_view.old_revision() if client_view.rng.random() < 0.25 else 0,
     )
 
 
-def _view(client_view: ClientView) -> View:
+def _random_view(client_view: ClientView) -> View:
+    """Return the options of a range: its limit, its order, its fields, and sometimes a filter by revision."""
     rng = client_view.rng
     view = View(
         limit=rng.choice((0, 0, 1, 2, 3, 5, 20)),
@@ -175,7 +186,7 @@ def _view(client_view: ClientView) -> View:
     )
     if rng.random() < 0.3:
         bound = rng.choice(("min_mod", "max_mod", "min_create", "max_create"))
-        view = _with(view, **{bound: max(client_view.revision - rng.randrange(30), 0)})
+        view = replace(view, **{bound: max(client_view.revision - rng.randrange(30), 0)})
     return view
 
 
@@ -183,8 +194,8 @@ def _delete(client_view: ClientView, operation: Operation) -> Operation:
     prev_kv = client_view.rng.random() < 0.4
     if operation.f == "delete-range":
         key, end = client_view.span()
-        return _with(operation, f="delete", key=key, range_end=end, prev_kv=prev_kv)
-    return _with(operation, f="delete", prev_kv=prev_kv)
+        return replace(operation, f="delete", key=key, range_end=end, prev_kv=prev_kv)
+    return replace(operation, f="delete", prev_kv=prev_kv)
 
 
 def _cas(client_view: ClientView, operation: Operation) -> Operation:
@@ -194,7 +205,7 @@ def _cas(client_view: ClientView, operation: Operation) -> Operation:
     txn = Txn(
         (guard,), (Request("put", operation.key, client_view.value()),), (Request("get", operation.key),)
     )
-    return _with(operation, f="txn", value=txn)
+    return replace(operation, f="txn", value=txn)
 
 
 def _cas_delete(client_view: ClientView, operation: Operation) -> Operation:
@@ -204,24 +215,26 @@ def _cas_delete(client_view: ClientView, operation: Operation) -> Operation:
         return _cas(client_view, operation)
     guard = Comparison(operation.key, "mod", "=", known.mod_revision)
     txn = Txn((guard,), (Request("delete", operation.key),), (Request("get", operation.key),))
-    return _with(operation, f="txn", value=txn)
+    return replace(operation, f="txn", value=txn)
 
 
 def _list(client_view: ClientView, operation: Operation) -> Operation:
     """Read all keys, or the first few."""
     view = View(limit=client_view.rng.choice((0, 0, 2, 3)))
-    return _with(operation, f="get", key=PREFIX, range_end=PREFIX_END, view=view)
+    return replace(operation, f="get", key=PREFIX, range_end=PREFIX_END, view=view)
 
 
 def _append(client_view: ClientView, operation: Operation) -> Operation:
     """Append to a list by read-modify-write. The list must never lose an acknowledged element."""
     known = client_view.seen.get(operation.key)
-    old = known.value.split()[-9:] if known and "*" not in known.value else []
+    old = []
+    if known and "*" not in known.value:  # an abbreviated long value is no list
+        old = known.value.split()[-9:]  # so that the value does not grow without bound
     new = " ".join([*old, f"{client_view.name}.{client_view.serial}"])
     client_view.serial += 1
     guard = Comparison(operation.key, "mod", "=", known.mod_revision if known else 0)
     txn = Txn((guard,), (Request("put", operation.key, new),), (Request("get", operation.key),))
-    return _with(operation, f="txn", value=txn)
+    return replace(operation, f="txn", value=txn)
 
 
 def _swap(client_view: ClientView, operation: Operation) -> Operation:
@@ -231,14 +244,13 @@ def _swap(client_view: ClientView, operation: Operation) -> Operation:
     other = client_view.key()
     then = [Request("get", other), Request("put", operation.key, client_view.value())]
     if other != operation.key:
-        gone = rng.random() < 0.3
-        then.append(Request("delete", other) if gone else Request("put", other, client_view.value()))
-    guard = (
-        Comparison(operation.key, "value", "=", known.value)
-        if known
-        else Comparison(operation.key, "version", "=", 0)
-    )
-    return _with(operation, f="txn", value=Txn((guard,), tuple(then), (Request("get", operation.key),)))
+        deletes_other = rng.random() < 0.3
+        then.append(Request("delete", other) if deletes_other else Request("put", other, client_view.value()))
+    if known:
+        guard = Comparison(operation.key, "value", "=", known.value)
+    else:
+        guard = Comparison(operation.key, "version", "=", 0)
+    return replace(operation, f="txn", value=Txn((guard,), tuple(then), (Request("get", operation.key),)))
 
 
 def _txn(client_view: ClientView, operation: Operation) -> Operation:
@@ -246,45 +258,48 @@ def _txn(client_view: ClientView, operation: Operation) -> Operation:
 
     A read-only transaction is serializable if all of its ranges are, so an empty one always is.
     """
-    txn = _any_txn(client_view, set(), 2)
+    txn = _random_txn(client_view, written=set(), depth=2)
     steps = (*txn.then, *txn.otherwise)
-    stale = all(step.f == "get" for step in steps) and (not steps or client_view.rng.random() < 0.3)
-    return _with(operation, f="txn", key="", value=txn, serializable=stale)
+    is_read_only = all(step.f == "get" for step in steps)
+    is_serializable = is_read_only and (not steps or client_view.rng.random() < 0.3)
+    return replace(operation, f="txn", key="", value=txn, serializable=is_serializable)
 
 
 def _fill(client_view: ClientView, operation: Operation) -> Operation:
     """Put many small keys in one transaction, so that ranges have results."""
-    first = client_view.rng.randrange(_MANY - 10)
+    first = client_view.rng.randrange(_SMALL_KEY_COUNT - 10)
     steps = tuple(
         Request("put", f"{PREFIX}m/{number:02}", client_view.value())
         for number in range(first, first + client_view.rng.randrange(5, 30))
-        if number < _MANY
+        if number < _SMALL_KEY_COUNT
     )
-    return _with(operation, f="txn", key="", value=Txn((), steps))
+    return replace(operation, f="txn", key="", value=Txn((), steps))
 
 
-def _any_txn(client_view: ClientView, taken: set[str], depth: int) -> Txn:
+def _random_txn(client_view: ClientView, written: set[str], depth: int) -> Txn:
+    """Return a transaction with up to ``depth`` levels that writes none of the keys in ``written``."""
     rng = client_view.rng
-    guards = tuple(_guard(client_view) for _ in range(rng.choice((0, 1, 1, 1, 2, 3))))
-    then = tuple(_steps(client_view, set(taken), depth))
-    return Txn(guards, then, tuple(_steps(client_view, set(taken), depth)))
+    guards = tuple(_random_comparison(client_view) for _ in range(rng.choice((0, 1, 1, 1, 2, 3))))
+    then = tuple(_random_branch(client_view, set(written), depth))
+    otherwise = tuple(_random_branch(client_view, set(written), depth))
+    return Txn(guards, then, otherwise)
 
 
-def _steps(client_view: ClientView, taken: set[str], depth: int) -> Iterator[Request]:
-    """Yield a few steps that write no key twice, which etcd rejects. ``taken`` holds the written keys."""
+def _random_branch(client_view: ClientView, written: set[str], depth: int) -> Iterator[Request]:
+    """Yield a few steps that write no key twice, which etcd rejects. It adds its keys to ``written``."""
     rng = client_view.rng
     for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 5))):
         key = client_view.key()
         roll = rng.random()
         if roll < 0.25:
-            view = _view(client_view) if rng.random() < 0.5 else None
+            view = _random_view(client_view) if rng.random() < 0.5 else None
             start, end = client_view.span() if rng.random() < 0.5 else (key, "")
             yield Request("get", start, range_end=end, view=view)
-        elif roll < 0.35 and depth > 1 and not taken:
-            yield Request("txn", txn=_any_txn(client_view, taken, depth - 1))
+        elif roll < 0.35 and depth > 1 and not written:
+            yield Request("txn", txn=_random_txn(client_view, written, depth - 1))
             return  # the keys that it writes depend on its comparisons
-        elif key not in taken:
-            taken.add(key)
+        elif key not in written:
+            written.add(key)
             prev_kv = rng.random() < 0.3
             if roll < 0.8:
                 yield Request("put", key, client_view.value(), prev_kv=prev_kv)
@@ -292,7 +307,7 @@ def _steps(client_view: ClientView, taken: set[str], depth: int) -> Iterator[Req
                 yield Request("delete", key, prev_kv=prev_kv)
 
 
-def _guard(client_view: ClientView) -> Comparison:
+def _random_comparison(client_view: ClientView) -> Comparison:
     """Return a comparison that usually holds if the client's view is current."""
     rng = client_view.rng
     key = client_view.key()
@@ -300,14 +315,14 @@ def _guard(client_view: ClientView) -> Comparison:
     target = rng.choice(("value", "version", "create", "mod", "lease"))
     if known is None:
         return Comparison(key, "version", rng.choice(("=", "=", ">")), 0)
-    facts: dict[str, str | int] = {
+    known_operands: dict[str, str | int] = {
         "value": known.value, "version": known.version, "create": known.create_revision,
         "mod": known.mod_revision, "lease": known.lease,
     }  # fmt: skip
     if rng.random() < 0.15:
         start, end = client_view.span()
         return Comparison(start, target if target != "value" else "mod", ">", 0, end)
-    return Comparison(key, target, rng.choice(_RELATIONS), facts[target])
+    return Comparison(key, target, rng.choice(_RELATIONS), known_operands[target])
 
 
 GENERATORS: Final[Mapping[str, _Generator]] = MappingProxyType(

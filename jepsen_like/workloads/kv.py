@@ -53,14 +53,14 @@ class KvClient(msgspec.Struct, frozen=True):
         """Run one client until ``context.stop``, and finish its in-flight operations."""
         async with (
             context.client(request_timeout=self.request_seconds, login=USER) as client,
-            self._watch_client(context) as listener,
+            self._watch_client(context) as watch_client,
             trio.open_nursery() as background,
         ):
             background.start_soon(_record_healing, recorder, context)
             watcher = None
             if context.number < self.watchers:
                 span = (PREFIX, PREFIX_END)
-                watcher = WatchClient(listener, recorder, context, span, scribe=context.number == 0)
+                watcher = WatchClient(watch_client, recorder, context, span, records_all=context.number == 0)
                 watcher.limited = self.limited
                 background.start_soon(watcher.run)
             async with trio.open_nursery() as nursery:
@@ -127,6 +127,7 @@ class Requests(msgspec.Struct, frozen=True):
         weights = list(self.weights.values())
 
         async def call() -> None:
+            """Make one random request. After a failure, back off; after NOSPACE, free space first."""
             pacer.count_call()
             kind = rng.choices(kinds, weights)[0]
             operation = GENERATORS[kind](view, Operation(context.number, kind, 0, key=view.key()))

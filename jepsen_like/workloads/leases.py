@@ -43,14 +43,16 @@ async def hold_leases(
     """
     holder = _Holder(recorder, context, client, prefix, ttls)
     while not context.stop.is_set():
-        await holder.one_lease()
-        await holder.pause(300)
+        await holder.hold_one_lease()
+        await holder.pause(max_ms=300)
     await context.world.clock.sleep(LINGER_SECONDS)
-    last = Operation(context.number, "get", 0, key=prefix, range_end=prefix_end)
-    await recorder.call(last, partial(perform, client, last), context.now)
+    final_read = Operation(context.number, "get", 0, key=prefix, range_end=prefix_end)
+    await recorder.call(final_read, partial(perform, client, final_read), context.now)
 
 
 class _Holder:
+    """One client, which holds one lease after another."""
+
     def __init__(
         self,
         recorder: Recorder,
@@ -70,7 +72,7 @@ class _Holder:
     async def pause(self, max_ms: int) -> None:
         await self.context.world.clock.sleep(self.rng.randrange(1, max_ms) / 1000)
 
-    async def one_lease(self) -> None:
+    async def hold_one_lease(self) -> None:
         """Grant a lease, attach a key, renew it a few times, and revoke or abandon it."""
         number = self.context.number
         now = self.context.now
@@ -78,7 +80,7 @@ class _Holder:
         operation = Operation(number, "grant", 0, value=self.rng.randrange(*self.ttls))
         granted = await self.recorder.call(operation, self._as_user(partial(self._grant, operation)), now)
         if not isinstance(granted, tuple) or not isinstance(granted[0], int):
-            return
+            return  # the grant has failed
         lease = granted[0]
         # From now on, an expiry may explain a revision that no call has created.
         self.recorder.note(Operation(number, "expire", self.recorder.time(now()), lease=lease))
@@ -87,7 +89,7 @@ class _Holder:
         await self.recorder.call(put, self._as_user(partial(perform, self.client, put)), now)
         for _ in range(self.rng.choice(_RENEWALS)):
             if not self.context.stop.is_set():
-                await self.pause(1200)
+                await self.pause(max_ms=1200)
             if self.context.stop.is_set() or not await self._renew(lease):
                 return
         if self.rng.random() < 0.4:
@@ -98,16 +100,17 @@ class _Holder:
         return partial(with_login, self.client, call)
 
     async def _grant(self, operation: Operation) -> tuple[int, int]:
+        """Return the ID and the TTL of a new lease. The operation's value is the requested TTL."""
         assert isinstance(operation.value, int)
         lease = await self.client.lease_grant(operation.value)
         return lease.id, lease.ttl
 
     async def _renew(self, lease: int) -> bool:
-        renew = Operation(self.context.number, "keepalive", 0, lease=lease)
-        left = await self.recorder.call(
-            renew, self._as_user(partial(self._keep_alive, lease)), self.context.now
-        )
-        return not isinstance(left, int) or left > 0
+        """Renew a lease. Return False only if a member has reported that it has expired."""
+        operation = Operation(self.context.number, "keepalive", 0, lease=lease)
+        renew = self._as_user(partial(self._keep_alive, lease))
+        ttl = await self.recorder.call(operation, renew, self.context.now)
+        return not isinstance(ttl, int) or ttl > 0
 
     async def _keep_alive(self, lease: int) -> int:
         return await self.client.lease_keep_alive_once(lease)

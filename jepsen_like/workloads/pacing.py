@@ -41,8 +41,8 @@ class Pacer:
     def __init__(self, pacing: Pacing, context: ClientContext) -> None:
         self._context = context
         self._seconds_per_call = 1 / (pacing.calls_per_second or inf)
-        self._due = self._now  # when the rate allows the next call
-        self._end = self._now + (pacing.seconds or inf)
+        self._next_call_at = self._now  # when the rate allows the next call
+        self._end = self._now + (pacing.seconds or inf)  # see ``Pacing.seconds``
 
     @property
     def _now(self) -> float:
@@ -50,19 +50,20 @@ class Pacer:
 
     def count_call(self) -> None:
         """Count a call toward the rate."""
-        self._due += self._seconds_per_call
+        self._next_call_at += self._seconds_per_call
 
     async def before_step(self) -> None:
         """Pause within an iteration, if the client is ahead of its rate."""
-        if self._due > self._now + _PAUSE_SECONDS:
+        if self._next_call_at > self._now + _PAUSE_SECONDS:
             await self._sleep(_PAUSE_SECONDS)
 
     async def between_iterations(self, seconds: float) -> None:
         """Pause for ``seconds``, or for longer if the limits require it."""
-        await self._sleep(max(seconds, self._due - self._now))
+        await self._sleep(max(seconds, self._next_call_at - self._now))
         if self._now > self._end:
             await self._context.stop.wait()
 
     async def _sleep(self, seconds: float) -> None:
+        """Sleep for ``seconds``, or until the run stops."""
         with self._context.world.clock.timeout(seconds):
             await self._context.stop.wait()

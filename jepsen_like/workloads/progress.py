@@ -125,6 +125,7 @@ class _ProgressCheck:
     # -- rounds
 
     async def _run_rounds(self) -> None:
+        """Grant a lease, and then run one round of each kind of request in turn, until cancelled."""
         bounds = self._bounds
         first_seconds = bounds.failover_seconds + bounds.write_seconds
         await self._run_round("lease grant", self._grant, first_seconds)
@@ -150,6 +151,7 @@ class _ProgressCheck:
         pending = dict.fromkeys(self._clients, "no response")
 
         async def complete(client: RpcClient) -> None:
+            """Retry the request on one member. End the round once only excused members remain."""
             while client in pending:
                 try:
                     await request(client)
@@ -176,11 +178,11 @@ class _ProgressCheck:
 
     def _unfinished_calls(self, began: int) -> list[int]:
         """Return the invocation times of the calls without a result in the round that began then, in ns."""
-        own_names = [f"{_NAME}.{f}" for f in ("grant", "get", "put", "renew", "event")]
+        call_names = [f"{_NAME}.{f}" for f in ("grant", "get", "put", "renew", "event")]
         return [
             operation.invoke
             for operation in self._feature.recorder.history().operations
-            if operation.f in own_names and operation.invoke >= began and operation.outcome != "ok"
+            if operation.f in call_names and operation.invoke >= began and operation.outcome != "ok"
         ]
 
     async def _grant(self, client: RpcClient) -> None:
@@ -215,11 +217,13 @@ class _ProgressCheck:
     # -- the bulk writer
 
     async def _write_in_bulk(self, clients: list[RpcClient], load: BulkLoad) -> None:
+        """Run the writers of ``load``, and compact their history periodically, until cancelled."""
         feature = self._feature
         first_member = feature.rng.randrange(len(clients))
         revision = 0  # of the latest put since the last compaction; 0 if there is none
 
         async def write(writer: int) -> None:
+            """Overwrite this writer's keys in turn. After an error, continue on the next member."""
             nonlocal revision
             member = first_member
             for number in cycle(range(load.keys)):

@@ -58,15 +58,12 @@ def _never() -> bool:
 
 
 class Recorder:
-    """Collects the history of one run.
-
-    Args:
-        header: The history's header.
-    """
+    """Collects the history of one run."""
 
     def __init__(self, header: Header) -> None:
+        """Start an empty history with this header."""
         self.header = header
-        self.invoked = 0
+        self.invoked = 0  # the number of operations that have begun
         self.last_error = ""  # error of the last finished operation; "" after a success
         self.shared: dict[str, Any] = {}  # state shared between cooperating clients
         self.newest = 0  # the highest revision in any response
@@ -76,15 +73,15 @@ class Recorder:
         self.idle: Sequence[Idle] = ()  # what shrinking has removed
         self.pacing = Pacing()
         self.has_anomaly = False  # a feature workload has reported one
-        self.activity: list[Activity] = []  # what it may still remove
+        self.activity: list[Activity] = []  # what shrinking may still remove
         #: Formats an operation, by invocation time. Only a failed run pays for calling these.
         self.descriptions: dict[int, Callable[[], str]] = {}
         #: The objects and values of each anomaly of a feature workload, by the time of its note.
         self.discrepancies: dict[int, Discrepancy] = {}
-        self._done: list[Operation] = []
-        self._open: dict[int, Operation] = {}
+        self._ended: list[Operation] = []
+        self._open: dict[int, Operation] = {}  # by their numbers from ``_begin``
         self._watches: list[WatchRecord] = []
-        self._last = 0  # the last timestamp
+        self._last_timestamp = 0
         self._last_number = 0  # see ``unique_number``
 
     def time(self, now: int, *, is_passive: bool = False) -> int:
@@ -96,8 +93,8 @@ class Recorder:
         """
         if not is_passive:
             self._last_number = max(now, self._last_number + 1)
-        self._last = max(now, self._last + 1)
-        return self._last
+        self._last_timestamp = max(now, self._last_timestamp + 1)
+        return self._last_timestamp
 
     def unique_number(self, now: int) -> int:
         """Return a number for a key or a value, which is higher than all earlier ones and near ``now``."""
@@ -107,7 +104,7 @@ class Recorder:
     @property
     def latest(self) -> int:
         """The last timestamp in use."""
-        return self._last
+        return self._last_timestamp
 
     def admit(self, workload: str, process: int, now: int) -> bool:
         """Return whether a workload may start an operation or an iteration at ``now`` (ns)."""
@@ -154,16 +151,16 @@ class Recorder:
             result = await action()
         except Rejected as error:
             self.last_error = str(error)
-            self._close(number, outcome="fail", returned=time(now()), error=str(error))
+            self._end(number, outcome="fail", returned=time(now()), error=str(error))
             return None, True
         except OutcomeUnknown as error:
             self.last_error = str(error)
-            self._close(number, error=str(error))
+            self._end(number, error=str(error))
             return None, False
         self.last_error = ""
         if isinstance(result, Response):
             self.newest = max(self.newest, result.revision)
-        self._close(number, outcome="ok", returned=time(now()), result=result)
+        self._end(number, outcome="ok", returned=time(now()), result=result)
         return result, True
 
     @contextmanager
@@ -173,22 +170,25 @@ class Recorder:
         try:
             yield self.latest
         finally:
-            self._close(number, outcome="ok", returned=self.time(now()))
+            self._end(number, outcome="ok", returned=self.time(now()))
 
     def _begin(self, invoked: Operation, time: int) -> int:
+        """Record the invocation of an operation, and return its number for ``_end``."""
         self.invoked += 1
         self._open[self.invoked] = msgspec.structs.replace(invoked, invoke=time)
         return self.invoked
 
-    def _close(self, number: int, **known: object) -> None:
-        self._done.append(msgspec.structs.replace(self._open.pop(number), **known))
+    def _end(self, number: int, **outcome_fields: object) -> None:
+        self._ended.append(msgspec.structs.replace(self._open.pop(number), **outcome_fields))
 
     def report_anomaly(self, invoked: Operation, now: int, text: str) -> None:
         """Complete the process's open operation and mark its result as an anomaly."""
         number = next(
-            n for n, one in self._open.items() if (one.process, one.f) == (invoked.process, invoked.f)
+            number
+            for number, operation in self._open.items()
+            if operation.process == invoked.process and operation.f == invoked.f
         )
-        self._close(number, outcome="ok", returned=self.time(now), error=text)
+        self._end(number, outcome="ok", returned=self.time(now), error=text)
 
     def mark_healed(self, now: int) -> None:
         """Record the time at which all faults healed. The last call wins."""
@@ -196,8 +196,8 @@ class Recorder:
 
     def add_compactions(self, invoked: Iterable[tuple[int, int]]) -> None:
         """Record (time in ns, revision) of compactions that are not operations of the history."""
-        both = sorted((*self.header.compactions, *invoked))
-        self.header = msgspec.structs.replace(self.header, compactions=tuple(both))
+        compactions = sorted((*self.header.compactions, *invoked))
+        self.header = msgspec.structs.replace(self.header, compactions=tuple(compactions))
 
     def add_leader_changes(self, elections: Iterable[int], handover_seconds: float) -> None:
         """Record the times (ns) at which new leaders took over. See ``history.Header``."""
@@ -207,7 +207,7 @@ class Recorder:
 
     def note(self, operation: Operation) -> None:
         """Add a record that is not a call, such as the possible expiry of a lease."""
-        self._done.append(msgspec.structs.replace(operation, is_note=True))
+        self._ended.append(msgspec.structs.replace(operation, is_note=True))
 
     def watch(self, watch: Watch) -> WatchRecord:
         """Start recording a watch stream."""
@@ -222,19 +222,20 @@ class Recorder:
             for operation in self._open.values()
         )
         return History(
-            (*self._done, *pending),
+            (*self._ended, *pending),
             tuple(record.finished() for record in self._watches),
             self.header,
         )
 
     def described(self, operations: Iterable[Operation]) -> tuple[Operation, ...]:
         """Return the operations with their ``description`` filled in, where there is one."""
-        return tuple(
-            msgspec.structs.replace(one, description=describe())
-            if (describe := self.descriptions.get(one.invoke))
-            else one
-            for one in operations
-        )
+        return tuple(map(self._with_description, operations))
+
+    def _with_description(self, operation: Operation) -> Operation:
+        describe = self.descriptions.get(operation.invoke)
+        if describe is None:
+            return operation
+        return msgspec.structs.replace(operation, description=describe())
 
 
 class WatchRecord:

@@ -57,55 +57,68 @@ _FEATURES_PER_RUN: Final = (1, 2)
 _ON_LEASED_KEYS: Final = Requests(
     {"put": 3, "cas": 3, "get": 2, "list": 2}, keys=("0.1", "1.2", "2.3"), bursts=(1, 2), plain=True
 )
+_ALL_KINDS: Final = Requests({
+    "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5, "delete-range": 1,
+    "cas": 8, "swap": 4, "txn": 12, "fill": 1,
+})  # fmt: skip
 
 # The order determines which workload a seed selects.
 _MAIN: Final = (
     Workload(
-        "mix", KvClient(
-        Requests({
-            "put": 30, "get": 12, "stale-get": 6, "range": 16, "past-get": 4, "delete": 5,
-            "delete-range": 1, "cas": 8, "swap": 4, "txn": 12, "fill": 1,
-        }),
-        maintenance=True, gateway=True,
-    ), knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000), "core.mvcc.history.LONG": (2, 5)},
-        weight=3, summary="Puts, deletes, ranges, transactions, and serializable and historical reads.",
+        "mix",
+        KvClient(_ALL_KINDS, maintenance=True, gateway=True),
+        knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000), "core.mvcc.history.LONG": (2, 5)},
+        weight=3,
+        summary="Puts, deletes, ranges, transactions, and serializable and historical reads.",
     ),
     Workload(
-        "register", KvClient(
-        Requests({"put": 50, "get": 50}, keys=2, bursts=(1,), plain=True), watchers=0
-    ),
+        "register",
+        KvClient(Requests({"put": 50, "get": 50}, keys=2, bursts=(1,), plain=True), watchers=0),
         summary="Puts and gets on 2 keys.",
     ),
     Workload(
-        "txn", KvClient(Requests({"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3), watchers=1),
+        "txn",
+        KvClient(Requests({"cas": 50, "swap": 20, "get": 20, "delete": 10}, keys=3), watchers=1),
         summary="Mostly compare-and-swap transactions, on 3 keys.",
     ),
     Workload(
-        "append", KvClient(Requests({"append": 60, "get": 40}, keys=2), watchers=1),
-        bursts=("stalled-readers",), summary="Appends and gets on 2 keys.",
+        "append",
+        KvClient(Requests({"append": 60, "get": 40}, keys=2), watchers=1),
+        bursts=("stalled-readers",),
+        summary="Appends and gets on 2 keys.",
     ),
     Workload(
-        "lease-expiry", lease_client((2, 4), _ON_LEASED_KEYS),
-        scenarios=("leader-flap",), bursts=("slow-apply", "pause"),
+        "lease-expiry",
+        lease_client((2, 4), _ON_LEASED_KEYS),
+        scenarios=("leader-flap",),
+        bursts=("slow-apply", "pause"),
         summary="Keys attached to leases that are renewed or left to expire. Other clients overwrite some.",
     ),
     Workload(
-        "lease-checkpoint", lease_client(ttls=(12, 13)),
+        "lease-checkpoint",
+        lease_client(ttls=(12, 13)),
         options={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 0.5},
-        scenarios=("leader-transfers",), seconds=24,
+        scenarios=("leader-transfers",),
+        seconds=24,
         summary="The same with lease checkpoints, which replicate the remaining TTL.",
     ),
     Workload(
-        "watch", KvClient(
-        Requests({"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10}),
-        watchers=5, gateway=True
-    ), knobs={
-        "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
-        "limits.watcher_events": (1, 1, 5, 1000),
-        "net.server.services.watcher._READ_EVENTS": (1, 5),
-        "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),  # so that events wait in the send queue
-    },
-        bursts=("stalled-readers",), weight=2, summary="Mostly writes, observed by 5 watchers.",
+        "watch",
+        KvClient(
+            Requests({"put": 60, "delete": 15, "delete-range": 3, "swap": 12, "get": 10}),
+            watchers=5,
+            gateway=True,
+        ),
+        knobs={
+            "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
+            "limits.watcher_events": (1, 1, 5, 1000),
+            "net.server.services.watcher._READ_EVENTS": (1, 5),
+            # With a small burst, events wait in the send queue.
+            "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),
+        },
+        bursts=("stalled-readers",),
+        weight=2,
+        summary="Mostly writes, observed by 5 watchers.",
     ),
     Workload(
         "quota",
@@ -114,12 +127,20 @@ _MAIN: Final = (
         summary="Writes against a 48 KiB quota, the NOSPACE alarm, and recovery from it.",
     ),
     Workload(
-        "machine-register", KvClient(run_registers, watchers=0), "cas-register",
-        options={"machines": (definition_of(Registers),)}, drawn=False,
+        "machine-register",
+        KvClient(run_registers, watchers=0),
+        checker="cas-register",
+        options={"machines": (definition_of(Registers),)},
+        drawn=False,
         summary="Calls to registers in a replicated state machine.",
     ),
     Workload(
-        "v2", run_v2, "v2", options={"enable_v2": True}, wall_clock=True, drawn=False,
+        "v2",
+        run_v2,
+        checker="v2",
+        options={"enable_v2": True},
+        wall_clock=True,
+        drawn=False,
         summary="Key operations through the v2 API.",
     ),
     Workload(
@@ -128,7 +149,7 @@ _MAIN: Final = (
         drawn=False,
         summary="Only the requests that Kubernetes needs.",
     ),
-)  # fmt: skip
+)
 
 
 def _load_features() -> list[Workload]:
@@ -139,7 +160,7 @@ def _load_features() -> list[Workload]:
 
 
 _ALL: Final = (*_MAIN, *_load_features())
-WORKLOADS: Final[Mapping[str, Workload]] = MappingProxyType({one.name: one for one in _ALL})
+WORKLOADS: Final[Mapping[str, Workload]] = MappingProxyType({workload.name: workload for workload in _ALL})
 
 
 # -- selection ------------------------------------------------------------------------------------
@@ -147,7 +168,7 @@ WORKLOADS: Final[Mapping[str, Workload]] = MappingProxyType({one.name: one for o
 
 def workload_names(*, features: bool) -> tuple[str, ...]:
     """Return the names of all feature workloads, or of all main workloads."""
-    return tuple(one.name for one in _ALL if one.is_feature == features)
+    return tuple(workload.name for workload in _ALL if workload.is_feature == features)
 
 
 def parse_workloads(text: str) -> tuple[str, ...]:
@@ -156,7 +177,10 @@ def parse_workloads(text: str) -> tuple[str, ...]:
         return (text,)
     names: list[str] = []
     for name in filter(None, map(str.strip, text.split(","))):
-        names += workload_names(features=True) if name == "all" else (name,)
+        if name == "all":
+            names += workload_names(features=True)
+        else:
+            names.append(name)
     return tuple(dict.fromkeys(names))
 
 
@@ -175,7 +199,7 @@ def require_workloads(names: Sequence[str]) -> None:
 
 def features_of(names: Iterable[str]) -> tuple[str, ...]:
     """Return the feature workloads among these names."""
-    return tuple(one.name for one in _built_in(names) if one.is_feature)
+    return tuple(workload.name for workload in _built_in(names) if workload.is_feature)
 
 
 def main_of(names: Sequence[str]) -> str:
@@ -190,12 +214,13 @@ def with_main(names: Sequence[str], default: str) -> tuple[str, ...]:
 
 def draw_workloads(seed: int, rng: Random) -> tuple[str, ...]:
     """Return the main workload and the feature workloads of a seed. Take one choice from ``rng``."""
-    drawn = [one for one in _ALL if one.drawn]
-    main = rng.choice([one.name for one in drawn if not one.is_feature])
+    main_names = [name for name in workload_names(features=False) if WORKLOADS[name].drawn]
+    feature_names = [name for name in workload_names(features=True) if WORKLOADS[name].drawn]
+    main = rng.choice(main_names)
     if stream(seed, "campaign/api").random() < _V2_FRACTION:
         main = "v2"
-    rng = stream(seed, "campaign/features")
-    features = rng.sample([one.name for one in drawn if one.is_feature], rng.randint(*_FEATURES_PER_RUN))
+    feature_rng = stream(seed, "campaign/features")
+    features = feature_rng.sample(feature_names, feature_rng.randint(*_FEATURES_PER_RUN))
     return (main, *sorted(features))
 
 
@@ -208,30 +233,38 @@ def _built_in(names: Iterable[str]) -> Iterator[Workload]:
 
 def is_limited(name: str) -> bool:
     """Return whether the workload uses only the API subset that Kubernetes needs."""
-    return any(isinstance(one.client, KvClient) and one.client.limited for one in _built_in([name]))
+    return any(
+        isinstance(workload.client, KvClient) and workload.client.limited for workload in _built_in([name])
+    )
 
 
 def faults_for(names: Iterable[str], schedule: Schedule, seconds: float) -> Schedule:
-    """Return the schedule with any missing faults that these workloads need."""
-    last = round(seconds * 1000)
+    """Return the schedule with the ``faults`` that it lacks and the ``bursts`` of these workloads."""
+    run_ms = round(seconds * 1000)
     workloads = list(_built_in(names))
-    needed = {kind: amount for one in workloads for kind, amount in one.faults.items()}
-    more = (
-        Fault(last // 20, kind, last - last // 20 if KINDS[kind].durations[1] else 0, (), needed[kind])
-        for kind in needed.keys() - {fault.kind for fault in schedule}
-    )
-    bursts = (
-        Fault(last // 2 + number * (last // 4), kind, last // 4, (LEADER,), KINDS[kind].amounts[1])
-        for one in workloads
-        for number, kind in enumerate(one.bursts)
-    )
-    return tuple(sorted((*schedule, *more, *bursts)))
+    faults = list(schedule)
+
+    amounts = {kind: amount for workload in workloads for kind, amount in workload.faults.items()}
+    start_ms = run_ms // 20
+    for kind in amounts.keys() - {fault.kind for fault in schedule}:
+        _, longest_ms = KINDS[kind].durations  # 0 for a fault that is a single event
+        duration_ms = run_ms - start_ms if longest_ms else 0
+        faults.append(Fault(start_ms, kind, duration_ms, (), amounts[kind]))
+
+    quarter_ms = run_ms // 4
+    for workload in workloads:
+        for number, kind in enumerate(workload.bursts):
+            _, largest_amount = KINDS[kind].amounts
+            faults.append(
+                Fault(run_ms // 2 + number * quarter_ms, kind, quarter_ms, (LEADER,), largest_amount)
+            )
+    return tuple(sorted(faults))
 
 
 def knobs_for(names: Iterable[str], knobs: Mapping[str, int], seed: int) -> dict[str, int]:
     """Return the knobs with those that these workloads need, which take precedence."""
     rng = stream(seed, "campaign/features/sizes")
-    needed = {knob: values for one in _built_in(names) for knob, values in one.knobs.items()}
+    needed = {knob: values for workload in _built_in(names) for knob, values in workload.knobs.items()}
     return {**knobs, **{knob: rng.choice(values) for knob, values in needed.items()}}
 
 
@@ -252,28 +285,40 @@ class WorkloadRun:
     """
 
     def __init__(self, seed: int, main: Workload, *features: Workload, fast_clocks: float = 0.0) -> None:
+        """Combine the needs of the workloads, and start an empty history."""
         self._main = main
         self._features = features
         self.options: dict[str, Any] = {}
         self.upgrade: dict[str, Any] = {}
-        for field, value in (item for one in (main, *features) for item in one.options.items()):
-            self.options[field] = (
-                tuple(dict.fromkeys((*self.options.get(field, ()), *value)))
-                if isinstance(value, tuple)
-                else value
-            )
-        for field, value in (item for one in (main, *features) for item in one.upgrade.items()):
-            before = self.upgrade.get(field, self.options.get(field, ()))
-            self.upgrade[field] = tuple({machine.name: machine for machine in (*before, *value)}.values())
+        for workload in (main, *features):
+            self._add_options(workload)
+        for workload in (main, *features):
+            self._add_upgrade(workload)
         self.recorder = Recorder(
             Header(
                 model=main.checker,
                 seed=seed,
                 fast_clocks=fast_clocks,
-                features=tuple(one.name for one in features),
+                features=tuple(feature.name for feature in features),
                 retention=self.options.get("auto_compaction_retention", 0.0),
             )
         )
+
+    def _add_options(self, workload: Workload) -> None:
+        """Add to ``options``. A tuple, such as ``machines``, extends the earlier value; others replace it."""
+        for field, value in workload.options.items():
+            if isinstance(value, tuple):
+                earlier = self.options.get(field, ())
+                self.options[field] = tuple(dict.fromkeys((*earlier, *value)))
+            else:
+                self.options[field] = value
+
+    def _add_upgrade(self, workload: Workload) -> None:
+        """Add to ``upgrade``. Each new state machine replaces the one with its name, and the others stay."""
+        for field, new_machines in workload.upgrade.items():
+            old_machines = self.upgrade.get(field, self.options.get(field, ()))
+            by_name = {machine.name: machine for machine in (*old_machines, *new_machines)}
+            self.upgrade[field] = tuple(by_name.values())
 
     @property
     def operations(self) -> int:
@@ -294,6 +339,7 @@ class WorkloadRun:
     async def _run_features(self, context: ClientContext) -> None:
         async with trio.open_nursery() as nursery:
             for position, feature in enumerate(self._features):
+                # Each workload starts one host after the previous one, which spreads them over the hosts.
                 if (context.number - position) % context.count < feature.hosts:
                     nursery.start_soon(self._run_feature, feature, context)
 

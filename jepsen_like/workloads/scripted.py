@@ -64,11 +64,11 @@ class ScriptedWorkload:
             if step.operation not in GENERATORS:
                 raise ValueError(unknown_name_message("operation", step.operation, GENERATORS))
         self.recorder = Recorder(Header(seed=seed))
-        self._begun = 0  # virtual ns
+        self._started_at = 0  # virtual ns; when the first client started
         self.options = {"read_only_lease": script.lease_reads}
         self.upgrade: dict[str, Any] = {}
         self._seed = seed
-        self._workload = script.steps
+        self._steps_by_client = script.steps
 
     @property
     def operations(self) -> int:
@@ -80,11 +80,11 @@ class ScriptedWorkload:
         return self.recorder.history()
 
     async def client(self, context: ClientContext) -> None:
-        """Run one client."""
-        self._begun = self._begun or context.now()
-        if context.number < len(self._workload):
-            await self._run_steps(context, self._workload[context.number])
-        elif context.number == len(self._workload):
+        """Run one client's steps. One more client reads all keys from each member at the end."""
+        self._started_at = self._started_at or context.now()
+        if context.number < len(self._steps_by_client):
+            await self._run_steps(context, self._steps_by_client[context.number])
+        elif context.number == len(self._steps_by_client):
             await context.stop.wait()
             for member in range(len(context.endpoints)):
                 async with context.client(member, login=USER) as client:
@@ -92,12 +92,14 @@ class ScriptedWorkload:
                     await self._call(context, client, read)
 
     async def _run_steps(self, context: ClientContext, steps: Sequence[Step]) -> None:
-        keys = 1 + max((step.key for step in steps), default=0)
-        view = ClientView(stream(self._seed, "steps"), context.host, keys, plain=True)
+        """Send each step to its member at its time, until ``context.stop``."""
+        key_count = 1 + max((step.key for step in steps), default=0)
+        view = ClientView(stream(self._seed, "steps"), context.host, key_count, plain=True)
         async with AsyncExitStack() as stack:
             connections: dict[int, RpcClient] = {}
             for step in steps:
-                await context.world.clock.sleep(max(0, self._begun + step.at * 10**6 - context.now()) / 1e9)
+                due_ns = self._started_at + step.at * 10**6
+                await context.world.clock.sleep(max(0, due_ns - context.now()) / 1e9)
                 if context.stop.is_set():
                     return
                 member = (step.member - 1) % len(context.endpoints)

@@ -50,14 +50,15 @@ def load_workload(file: str) -> ModuleType:
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
         raise ValueError(f"workload file {file!r} does not exist")
-    module = sys.modules[name] = module_from_spec(spec)
+    module = module_from_spec(spec)
+    sys.modules[name] = module
     try:
         spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
         raise ValueError(f"{file} cannot be loaded: {type(error).__name__}: {error}") from error
-    for wanted in ("client(db, rng)", "check(db)"):
-        if not inspect.iscoroutinefunction(getattr(module, wanted.partition("(")[0], None)):
-            raise ValueError(f"{file} needs a function: async def {wanted}")
+    for name, parameters in (("client", "db, rng"), ("check", "db")):
+        if not inspect.iscoroutinefunction(getattr(module, name, None)):
+            raise ValueError(f"{file} needs a function: async def {name}({parameters})")
     for name in ("check_operations", "faults"):
         if inspect.iscoroutinefunction(getattr(module, name, None)):
             raise ValueError(f"{file}: {name} must not be async")
@@ -70,11 +71,11 @@ def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
     Raises:
         ValueError: The function has raised, or has returned something other than valid faults.
     """
-    make = getattr(load_workload(file), "faults", None)
-    if make is None:
+    draw_faults = getattr(load_workload(file), "faults", None)
+    if draw_faults is None:
         return ()
     try:
-        faults = list(make(stream(seed, "schedule/own"), members))
+        faults = list(draw_faults(stream(seed, "schedule/own"), members))
         for fault in faults:  # constructing a fault does not check the types of its fields
             msgspec.convert(msgspec.structs.asdict(fault), type(fault))
         require_valid_schedule(faults)
@@ -85,17 +86,15 @@ def user_faults(file: str, seed: int, members: tuple[str, ...]) -> Schedule:
 
 
 class UserWorkload:
-    """The clients and the history of one run of a user workload; an experiment in the terms of
-    ``sim.run``.
-    """
+    """The clients and the history of one run of a user workload; a ``sim.run.Experiment``."""
 
     def __init__(self, seed: int, file: str, pause_ms: int) -> None:
         self.module = load_workload(file)
         self.recorder = Recorder(Header(model="user", seed=seed))
         self._file = file
         self._pause_ms = pause_ms
-        self._ready = trio.Event()
-        self._ended = 0
+        self._ready = trio.Event()  # the setup has succeeded
+        self._finished_clients = 0
 
     @property
     def options(self) -> dict[str, Any]:
@@ -115,13 +114,13 @@ class UserWorkload:
 
     def history(self) -> History:
         """Return the recorded history, including the result of the file's own checker."""
-        found = self.recorder.history()
+        history = self.recorder.history()
         check = getattr(self.module, "check_operations", None)
         if check is None:
-            return found
+            return history
         now = self.recorder.time(0)
         try:
-            anomaly = check(found.operations)
+            anomaly = check(history.operations)
         except (Exception, SystemExit) as error:
             anomaly = _describe_error(self._file, error)
         if not isinstance(anomaly, str | None):  # False could mean "failed" or "no violation"
@@ -148,8 +147,8 @@ class UserWorkload:
             while not context.stop.is_set():
                 await self._call("client", partial(self.module.client, db, rng), context)
                 await context.world.clock.sleep(rng.randrange(1, self._pause_ms + 1) / 1000)
-            self._ended += 1
-            if self._ended == context.count:
+            self._finished_clients += 1
+            if self._finished_clients == context.count:
                 await self._call("check", partial(self.module.check, db), context)
 
     async def _prepare(self, db: Client, context: ClientContext) -> None:
@@ -163,6 +162,7 @@ class UserWorkload:
         self._ready.set()
 
     async def _call(self, name: str, call: Callable[[], Awaitable[object]], context: ClientContext) -> None:
+        """Run and record a function of the file. Any exception but a ``TercetError`` is an anomaly."""
         operation = Operation(context.number, name, 0)
 
         async def act() -> str | None:
@@ -180,6 +180,9 @@ class UserWorkload:
 def _describe_error(file: str, error: BaseException) -> str:
     """Format the error with the line of the workload file that raised it."""
     name = Path(file).name
-    frames = [one for one in traceback.extract_tb(error.__traceback__) if Path(one.filename).name == name]
+    frames = [
+        frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename).name == name
+    ]
     location = f" at {name}:{frames[-1].lineno}: {frames[-1].line}" if frames else ""
-    return f"{type(error).__name__}{f': {error}' if str(error) else ''}{location}"
+    message = f": {error}" if str(error) else ""
+    return f"{type(error).__name__}{message}{location}"

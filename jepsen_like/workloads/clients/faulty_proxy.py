@@ -139,6 +139,7 @@ class FaultyProxy:
         report_fault: Callable[[str], None],
         environment: Mapping[str, str],
     ) -> None:
+        """Start without faults. ``nursery`` runs the connections; see ``open_proxy`` for the rest."""
         #: The host as the client sees it. Its network can only ``connect``.
         self.world = dataclasses.replace(world, net=cast("Network", self), environment=environment)
         self.rng = rng  # chooses the form of each fault
@@ -294,7 +295,7 @@ class FaultyProxy:
     def _fault_of(self, endpoint: str) -> EndpointFault | None:
         return self._endpoint_faults.get(endpoint) or self._endpoint_faults.get("")
 
-    def _next_fault(self, method: str) -> CallFault | None:
+    def _count_call_and_take_fault(self, method: str) -> CallFault | None:
         self.calls[method] += 1
         self.on_call()
         if self._call_faults and method in self._methods:
@@ -306,6 +307,7 @@ class _Link(ReceiveLoop):
     """One proxied connection. It is the client's ``Connection``, and owns the one to the member."""
 
     def __init__(self, proxy: FaultyProxy, endpoint: str, upstream: Connection) -> None:
+        """Wrap an open connection to the member at ``endpoint``. ``run`` then exchanges its data."""
         self.remote = endpoint  # as in ``Connection``
         self.is_stalled = False  # discard everything, in both directions
         self.unfinished: dict[int, bytearray] = {}  # the requests that the client has not ended, by stream
@@ -446,20 +448,21 @@ class _Link(ReceiveLoop):
             if frame.ends_stream:
                 self.unfinished.pop(frame.stream, None)
             if frame.stream in self._withheld:
-                if frame.kind == FrameType.DATA and frame.payload:
+                if frame.kind == FrameType.DATA and frame.payload:  # return its credit, as the member would
                     self._deliver(window_frame(0, len(frame.payload)))
             elif (frame.kind, frame.payload) != (FrameType.PING, PROXY_PING):
                 forwarded.append(frame.encode())
         return b"".join(forwarded)
 
     def _begin_call(self, headers: Frame) -> None:
+        """Count a call that the client starts, and choose its fault: reject it now, or forward it."""
         proxy = self._proxy
         stream = headers.stream
         path = dict(self._decoder.decode(headers.payload))[b":path"]
         method = path.decode().rpartition("/")[2]
         self.unfinished[stream] = bytearray()
         proxy.requests.append(self.unfinished[stream])
-        fault = proxy._next_fault(method)
+        fault = proxy._count_call_and_take_fault(method)
         if proxy._fault_of(self.remote) is EndpointFault.NO_LEADER:
             self._withhold(stream, status_frame(stream, rpc_errors.NO_LEADER))
         elif fault is CallFault.REJECT:
@@ -486,12 +489,14 @@ class _Link(ReceiveLoop):
         self._proxy._report_fault(_CALL_FAULT_TEXTS[fault].format(method))
 
     def _withhold(self, stream: int, response: bytes) -> None:
+        """Respond to a call in place of the member, which receives none of its frames."""
         self._withheld.add(stream)
         self._deliver(response)
 
     # -- responses --------------------------------------------------------------------------------
 
     def _on_member_data(self, data: bytes) -> bool:
+        """Pass the member's frames to the client, with their faults. Return True, to keep receiving."""
         if not self._is_http2:
             self._deliver(data)
             return True
@@ -525,11 +530,13 @@ class _Link(ReceiveLoop):
         return True
 
     def _forward_response(self, frame: Frame) -> None:
+        """Deliver one frame. If it begins the response of a call with a fault, inject that fault first."""
         proxy = self._proxy
         fault = None
         if frame.ends_stream or frame.kind == FrameType.DATA:  # a member may send the headers in advance
             fault = self._faults.pop(frame.stream, None)
         if fault is CallFault.TRUNCATE and frame.kind == FrameType.DATA:
+            # A gRPC message begins with a flag byte and its length in 4 bytes.
             message_bytes = 5 + int.from_bytes(frame.payload[1:5], "big")
             self._deliver(Frame(FrameType.DATA, 0, frame.stream, frame.payload[:message_bytes]).encode())
         if fault is not None:
@@ -564,6 +571,7 @@ class _Link(ReceiveLoop):
             self.hang_up()
 
     def _end_stream(self, stream: int) -> None:
+        """Fail a call for the client in a way that leaves its outcome open, and cancel it on the member."""
         del self._open[stream]
         self._faults.pop(stream, None)
         self._deliver(ambiguous_ending(self._proxy.rng, stream))

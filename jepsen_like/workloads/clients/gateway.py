@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = ["GatewayClient", "via_gateway"]
 
+#: The HTTP path of each gRPC method. If a method has several, the first one wins.
 _PATHS: Final = {method: f"/v3{path}" for path, method in reversed(tuple(ROUTES.items()))}
 #: Calls that may block for a long time and would delay the requests pipelined after them.
 _BLOCKING: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/tercetpb.Machines/Events")
@@ -112,8 +113,8 @@ class GatewayConnection:
         finally:
             exchange.ended.set()  # the caller is no longer waiting
             self._close_if_idle()
-        if exchange.lost:
-            raise ConnectionLost(exchange.lost)
+        if exchange.loss_reason:
+            raise ConnectionLost(exchange.loss_reason)
         body = b"".join(http.chunks)
         # Some servers have no gateway. A gateway's 404 for a missing lease or member has a JSON body.
         if http.status == 404 and not body.startswith(b"{"):
@@ -124,6 +125,7 @@ class GatewayConnection:
         return serialize_response(response, method)
 
     async def _send(self, exchange: _Exchange, chunks: list[bytes]) -> None:
+        """Send one request after the earlier ones. A partial request makes the connection unusable."""
         async with self._sending:
             self._in_flight.append(exchange)
             try:
@@ -143,20 +145,24 @@ class GatewayConnection:
         reason = "closed by the member"
         try:
             while data := await self._connection.receive(READ_BYTES):
-                while data:
-                    if not self._in_flight:
-                        raise ValueError(f"{self._authority} sent an unsolicited response: {data[:200]!r}")
-                    http = self._in_flight[0].http
-                    http.feed(data)
-                    if not http.complete:
-                        break
-                    self._in_flight.popleft().ended.set()
-                    data = http.trailing_data
+                self._feed_responses(data)
                 self._close_if_idle()
         except (OSError, trio.ClosedResourceError) as problem:
             reason = str(problem) or "closed"
         finally:
             self.close(reason)
+
+    def _feed_responses(self, data: bytes) -> None:
+        """Pass received bytes to the oldest requests, and end each one whose response is complete."""
+        while data:
+            if not self._in_flight:
+                raise ValueError(f"{self._authority} sent an unsolicited response: {data[:200]!r}")
+            http = self._in_flight[0].http
+            http.feed(data)
+            if not http.complete:
+                return
+            self._in_flight.popleft().ended.set()
+            data = http.trailing_data
 
     def retire(self) -> None:
         """Accept no more calls, and close when the in-flight calls have ended."""
@@ -180,10 +186,10 @@ class _Exchange:
 
     def __init__(self, http: HttpExchange) -> None:
         self.http = http
-        self.lost = ""  # why there is no response
+        self.loss_reason = ""  # why there is no response; "" unless it is lost
         self.ended = trio.Event()
 
     def lose(self, reason: str) -> None:
         """Mark the response as lost."""
-        self.lost = self.lost or reason
+        self.loss_reason = self.loss_reason or reason
         self.ended.set()

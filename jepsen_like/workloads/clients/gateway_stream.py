@@ -30,19 +30,21 @@ __all__ = ["GatewayStream", "headers_of"]
 _POST_FRACTION: Final = 0.5  # fraction of eligible calls that use POST
 _SPLIT_FRACTION: Final = 0.3  # fraction of messages that are split into two frames
 _BROKEN: Final = (OSError, trio.ClosedResourceError)
-_TEXT = 1
-_CONTINUED = 0
-_LAST = 0x80
-_KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
+# The opcodes and the FIN bit in the first byte of a WebSocket frame.
+_TEXT: Final = 1
+_CONTINUATION: Final = 0
+_FIN: Final = 0x80
+_MASKED: Final = 0x80  # in its second byte
+_WEBSOCKET_KEY: Final = "dGhlIHNhbXBsZSBub25jZQ=="
 
 
 def headers_of(authority: str, metadata: tuple[tuple[str, str], ...]) -> Headers:
     """Convert gRPC metadata to HTTP headers."""
-    names = {"token": "Authorization"}
-    return [
-        ("Host", authority),
-        *((names.get(one, f"Grpc-Metadata-{one}"), value) for one, value in metadata),
-    ]
+    headers = [("Host", authority)]
+    for key, value in metadata:
+        name = "Authorization" if key == "token" else f"Grpc-Metadata-{key}"
+        headers.append((name, value))
+    return headers
 
 
 class GatewayStream:
@@ -51,6 +53,7 @@ class GatewayStream:
     def __init__(
         self, world: World, authority: str, method: Method, path: str, metadata: tuple[tuple[str, str], ...]
     ) -> None:
+        """Prepare a call of ``method``, whose HTTP path is ``path``, on the member at ``authority``."""
         self.ended = False
         self.abandoned = False
         self.is_retryable = False  # without effect: HTTP/1.1 has no PING
@@ -64,10 +67,10 @@ class GatewayStream:
         self._http: HttpExchange | None = None
         self._frames: Frames | None = None  # WebSocket state, set after the handshake
         self._queued: list[str] = []  # messages queued until the handshake
-        self._unsent = b""
-        self._may_post = True
+        self._unsent = b""  # frames that the connection has not accepted yet
+        self._may_post = True  # no request follows the first one
         self._texts: deque[str | bytes] = deque()  # received but not yet consumed
-        self._rest = b""  # incomplete WebSocket message
+        self._partial_message = b""  # incomplete WebSocket message
 
     @property
     def messages(self) -> deque[str | bytes]:
@@ -91,21 +94,23 @@ class GatewayStream:
         """Encode a message as 1 or 2 frames. The mask is zero, so the payload is unchanged."""
         data = text.encode()
         if self._rng.random() >= _SPLIT_FRACTION:
-            return _frame(_TEXT | _LAST, data)
+            return _frame(_TEXT | _FIN, data)
         middle = len(data) // 2
-        return _frame(_TEXT, data[:middle]) + _frame(_CONTINUED | _LAST, data[middle:])
+        return _frame(_TEXT, data[:middle]) + _frame(_CONTINUATION | _FIN, data[middle:])
 
     def _flush(self) -> None:
         assert self._connection is not None
         try:
-            self._unsent = self._unsent[self._connection.try_send(self._unsent) :]
+            sent_bytes = self._connection.try_send(self._unsent)
+            self._unsent = self._unsent[sent_bytes:]
         except _BROKEN:
             self._unsent = b""  # the receiver will see the error
 
     async def _connect(self) -> None:
         """Connect and send the POST request or the WebSocket handshake."""
         host, _, port = self._authority.partition(":")
-        self._connection = connection = await self._world.net.connect(host, int(port))
+        connection = await self._world.net.connect(host, int(port))
+        self._connection = connection
         if not self._method.server_streaming or (self._may_post and self._rng.random() < _POST_FRACTION):
             body = "".join(self._queued).encode()
             self._http, chunks = encode_request(
@@ -115,7 +120,7 @@ class GatewayStream:
             return
         upgrade = [
             ("Connection", "Upgrade"), ("Upgrade", "websocket"),
-            ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _KEY),
+            ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", _WEBSOCKET_KEY),
         ]  # fmt: skip
         self._http = HttpExchange(connection, "GET", self._path, [*self._headers, *upgrade])
         await self._http.send()
@@ -162,10 +167,11 @@ class GatewayStream:
             self._flush()
 
     def _read_response(self, data: bytes) -> None:
+        """Parse bytes of the HTTP response, which either accepts the WebSocket or has JSON lines."""
         http = self._http
         assert http is not None
         http.feed(data)
-        if http.status == 101:
+        if http.status == 101:  # Switching Protocols
             self._frames = Frames(ConnectionType.CLIENT, trailing_data=http.trailing_data)
             self._unsent = b"".join(map(self._framed, self._queued))
             self._read_frames(self._frames)
@@ -178,10 +184,10 @@ class GatewayStream:
     def _read_frames(self, frames: Frames) -> None:
         for event in frames.events():
             if isinstance(event, TextMessage):
-                self._rest += event.data.encode()
+                self._partial_message += event.data.encode()
                 if event.message_finished:
-                    self._texts.append(self._rest)
-                    self._rest = b""
+                    self._texts.append(self._partial_message)
+                    self._partial_message = b""
             elif isinstance(event, CloseConnection):
                 self.cancel()
 
@@ -200,6 +206,10 @@ def _is_only_request(request: Any) -> bool:
 def _frame(kind: int, data: bytes) -> bytes:
     """Encode a client frame (RFC 6455). ``kind`` is its first byte."""
     size = len(data)
-    length = bytes([0x80 | size]) if size < 126 else b"\xfe" + size.to_bytes(2, "big")
+    if size < 126:
+        length = bytes([_MASKED | size])
+    else:  # 126 announces a length of 2 bytes
+        length = bytes([_MASKED | 126]) + size.to_bytes(2, "big")
+    mask = bytes(4)
     assert size < 1 << 16, "requests of streams are small"
-    return bytes([kind]) + length + bytes(4) + data
+    return bytes([kind]) + length + mask + data

@@ -78,8 +78,8 @@ def split_frames(data: bytes) -> tuple[list[Frame], bytes]:
     frames = []
     position = 0
     while len(data) - position >= FRAME_BYTES:
-        high, low, kind, flags, stream = FRAME.unpack_from(data, position)
-        end = position + FRAME_BYTES + (high << 8 | low)
+        size_high, size_low, kind, flags, stream = FRAME.unpack_from(data, position)
+        end = position + FRAME_BYTES + (size_high << 8 | size_low)
         if end > len(data):
             break
         frames.append(Frame(kind, flags, stream, data[position + FRAME_BYTES : end]))
@@ -90,12 +90,12 @@ def split_frames(data: bytes) -> tuple[list[Frame], bytes]:
 def reframed(rng: Random, frame: Frame) -> bytes:
     """Return frames that mean the same as a member's frame, with padding, continuations or more settings."""
     if frame.kind == FrameType.SETTINGS and not frame.flags & Flag.ACK:
-        more = struct.pack(">HI", Setting.MAX_FRAME_SIZE, _PAYLOAD_BYTES_MAX)
-        more += struct.pack(">HI", Setting.MAX_CONCURRENT_STREAMS, rng.choice(_STREAM_LIMITS))
+        more_settings = struct.pack(">HI", Setting.MAX_FRAME_SIZE, _PAYLOAD_BYTES_MAX)
+        more_settings += struct.pack(">HI", Setting.MAX_CONCURRENT_STREAMS, rng.choice(_STREAM_LIMITS))
         extras = Frame(FrameType.PING, 0, 0, PROXY_PING).encode() + Frame(_UNKNOWN_TYPE, 0, 0).encode()
-        return frame._replace(payload=frame.payload + more).encode() + extras
+        return frame._replace(payload=frame.payload + more_settings).encode() + extras
     if frame.flags & (Flag.PADDED | Flag.PRIORITY) or len(frame.payload) > _PAYLOAD_BYTES_MAX // 2:
-        return frame.encode()
+        return frame.encode()  # it already has the extras, or they might exceed the size limit
     if frame.kind == FrameType.DATA:
         cut = rng.randint(0, len(frame.payload))
         first = _padded(rng, frame._replace(flags=0, payload=frame.payload[:cut]))
@@ -103,7 +103,8 @@ def reframed(rng: Random, frame: Frame) -> bytes:
     if frame.kind == FrameType.HEADERS:
         cut = rng.randint(0, len(frame.payload))
         flags = frame.flags & ~Flag.END_HEADERS | Flag.PRIORITY
-        first = _padded(rng, frame._replace(flags=flags, payload=bytes(5) + frame.payload[:cut]))
+        priority = bytes(5)  # no dependency, and the lowest weight
+        first = _padded(rng, frame._replace(flags=flags, payload=priority + frame.payload[:cut]))
         rest = Frame(
             FrameType.CONTINUATION, frame.flags & Flag.END_HEADERS, frame.stream, frame.payload[cut:]
         )

@@ -14,7 +14,8 @@ from tercet.net.world import Clock, Connection
 __all__ = ["encode_request", "send_pieces"]
 
 _PAUSE_SECONDS: Final = 0.0002
-#: The encodings and their relative weights.
+#: The encodings and their relative weights. "odd" has an unusual header, "late" sends the body after the
+#: head, and "chunks" sends it in two chunks.
 _VARIANTS: Final = {"plain": 12, "odd": 3, "late": 2, "chunks": 3}
 
 
@@ -24,16 +25,22 @@ def encode_request(
     """Return a new exchange, and its request as pieces to send separately."""
     (variant,) = rng.choices(list(_VARIANTS), list(_VARIANTS.values()))
     in_chunks = variant == "chunks" and len(body) > 1
-    length = ("Transfer-Encoding", "chunked") if in_chunks else ("Content-Length", str(len(body)))
-    odd = [("Accept-Charset", "utf-8")] if variant == "odd" else []
+    length_header = ("Transfer-Encoding", "chunked") if in_chunks else ("Content-Length", str(len(body)))
+    unusual_headers = [("Accept-Charset", "utf-8")] if variant == "odd" else []
     middle = len(body) // 2 if in_chunks else 0
     exchange = HttpExchange(
-        connection, method, target, [*headers, *odd, length], [body[:middle], body[middle:]]
+        connection,
+        method,
+        target,
+        [*headers, *unusual_headers, length_header],
+        [body[:middle], body[middle:]],
     )
     head, first_half, second_half, end = exchange.request_parts
     first = head + first_half
     rest = second_half + end
-    return exchange, [first, rest] if rest and variant in ("late", "chunks") else [first + rest]
+    if rest and variant in ("late", "chunks"):
+        return exchange, [first, rest]
+    return exchange, [first + rest]
 
 
 async def send_pieces(clock: Clock, connection: Connection, pieces: list[bytes]) -> None:

@@ -20,7 +20,7 @@ __all__ = ["bytes_of", "kv_of", "padded", "perform"]
 
 _RANGE: Final = "/etcdserverpb.KV/Range"
 _PUT: Final = "/etcdserverpb.KV/Put"
-_ALL: Final = View()
+_DEFAULT_VIEW: Final = View()
 _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 _SHORT_BYTES: Final = 100  # minimum size of an abbreviated value
 
@@ -41,7 +41,7 @@ async def perform(client: net.RpcClient, operation: Operation) -> Response:
         value = bytes_of(str(operation.value))
         return _response(await client.put(key, value, lease=operation.lease, prev_kv=operation.prev_kv))
     if operation.f == "get":
-        return _response(await _get(client, operation, operation.view or _ALL))
+        return _response(await _get(client, operation, operation.view or _DEFAULT_VIEW))
     if operation.f == "delete":
         return _response(await client.delete(key, range_end=end, prev_kv=operation.prev_kv))
     if operation.f == "txn" and isinstance(operation.value, Txn):
@@ -51,6 +51,7 @@ async def perform(client: net.RpcClient, operation: Operation) -> Response:
 
 
 async def _get(client: net.RpcClient, operation: Operation, view: View) -> net.GetResult:
+    """Read a range. The library's ``get`` has no filters by revision, so those need a raw request."""
     if view.min_mod or view.max_mod or view.min_create or view.max_create:
         message = _range(operation, view, serializable=operation.serializable).request()
         response = await client.call(_RANGE, message, rpc.RangeResponse.FromString, idempotent=True)
@@ -69,6 +70,7 @@ async def _get(client: net.RpcClient, operation: Operation, view: View) -> net.G
 
 
 def _range(operation: Operation | Request, view: View, *, serializable: bool = False) -> net.Get:
+    """Return the client library's form of a read, with all options of ``view``."""
     return net.Get(
         operation.key.encode(),
         operation.range_end.encode(),
@@ -118,7 +120,7 @@ def _request(request: Request, serializable: bool) -> values.Operation:
     if request.f == "put":
         return _put(request, bytes_of(request.value))
     if request.f == "get":
-        return _range(request, request.view or _ALL, serializable=serializable)
+        return _range(request, request.view or _DEFAULT_VIEW, serializable=serializable)
     return net.Delete(request.key.encode(), request.range_end.encode(), request.prev_kv)
 
 
@@ -148,15 +150,15 @@ def _text_of(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def kv_of(found: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
+def kv_of(kv: net.KeyValue[bytes] | kv_pb2.KeyValue) -> Kv:
     """Convert a key to its history form."""
     return Kv(
-        found.key.decode("utf-8", "backslashreplace"),
-        _text_of(found.value),
-        found.create_revision,
-        found.mod_revision,
-        found.version,
-        found.lease,
+        kv.key.decode("utf-8", "backslashreplace"),
+        _text_of(kv.value),
+        kv.create_revision,
+        kv.mod_revision,
+        kv.version,
+        kv.lease,
     )
 
 

@@ -17,10 +17,15 @@ from tercet.net.world import Connection, World
 
 from .http_variants import encode_request, send_pieces
 
-__all__ = ["V2Client", "V2Reply"]
+__all__ = ["V2Client", "V2Reply", "host_of"]
 
 _WITH_BODY = ("PUT", "POST")
 _BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
+
+
+def host_of(url: str) -> str:
+    """Return the host in a member's client URL."""
+    return url.removeprefix("http://").partition(":")[0]
 
 
 class V2Reply(msgspec.Struct, frozen=True):
@@ -33,8 +38,8 @@ class V2Reply(msgspec.Struct, frozen=True):
     @property
     def node(self) -> dict[str, Any]:
         """The node of a successful response."""
-        found: dict[str, Any] = self.body["node"]
-        return found
+        node: dict[str, Any] = self.body["node"]
+        return node
 
 
 class V2Client:
@@ -79,8 +84,7 @@ class V2Client:
         reply = await self.next()
         if reply is None:
             raise OutcomeUnknown("the response has no body")
-        while await self.next() is not None:
-            pass
+        await self._discard_rest()
         _require_definite(reply.status, reply.body)
         return reply
 
@@ -88,17 +92,24 @@ class V2Client:
         """Like ``request``, but for a streaming response, whose lines ``next`` returns."""
         form = urlencode(fields)
         path = f"/v2/keys{quote(key)}"
-        await self._begin(method, path if method in _WITH_BODY or not form else f"{path}?{form}", form)
+        if form and method not in _WITH_BODY:
+            path = f"{path}?{form}"
+        await self._begin(method, path, form)
 
     async def request_path(self, method: str, path: str, body: str = "") -> tuple[int, Any]:
         """Request any other path. Return the status and the decoded JSON or None. Raises like ``request``."""
         exchange = await self._begin(method, path, body)
         reply = await self.next()
-        while reply is not None and await self.next() is not None:
+        if reply is not None:
+            await self._discard_rest()
+        decoded = None if reply is None else reply.body
+        _require_definite(exchange.status, decoded)
+        return exchange.status, decoded
+
+    async def _discard_rest(self) -> None:
+        """Read the response to its end, so that the connection can be reused."""
+        while await self.next() is not None:
             pass
-        found = None if reply is None else reply.body
-        _require_definite(exchange.status, found)
-        return exchange.status, found
 
     async def _begin(self, method: str, target: str, body: str) -> HttpExchange:
         self._lines.clear()
@@ -106,16 +117,15 @@ class V2Client:
             exchange = await self._send(method, target, body)
             await exchange.receive_head()
         except _BROKEN as problem:
-            raise self._unknown(problem) from problem
+            raise self._close_with_error(problem) from problem
         self._lines += exchange.take_lines()
         return exchange
 
     async def next(self) -> V2Reply | None:
-        """Return the next line of the response when it arrives, or None at the end. Raises like
-        ``request``."""
+        """Wait for the next line of the response; None at its end. Raises like ``request``."""
         exchange = self._exchange
         if exchange is None:
-            raise self._unknown("no response is pending")
+            raise self._close_with_error("no response is pending")
         while not self._lines:
             if exchange.complete:
                 self._exchange = None
@@ -125,16 +135,18 @@ class V2Client:
             try:
                 await exchange.receive_more()
             except _BROKEN as problem:
-                raise self._unknown(problem) from problem
+                raise self._close_with_error(problem) from problem
             self._lines += exchange.take_lines()
         index = int(exchange.headers.get(b"x-etcd-index", b"0"))
         return V2Reply(exchange.status, index, msgspec.json.decode(self._lines.popleft()))
 
-    def _unknown(self, problem: object) -> OutcomeUnknown:
+    def _close_with_error(self, problem: object) -> OutcomeUnknown:
+        """Close the connection, and return the error for the caller to raise."""
         self.close()
         return OutcomeUnknown(f"{self._host}: {problem}")
 
     async def _send(self, method: str, target: str, form: str) -> HttpExchange:
+        """Send a request. Reconnect first if the previous response has not been read to its end."""
         if self._connection is None or self._exchange is not None:
             self.close()
             self._connection = await self._world.net.connect(self._host, self._port)
