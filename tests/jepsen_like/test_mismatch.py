@@ -14,16 +14,17 @@ ROWS = [
     KeyValue(key=b"k", value=b"v" * 200, create_revision=1, mod_revision=revision, version=revision, lease=0)
     for revision in range(1, 14)
 ]
-EVENTS: list[ModelEvent] = [(row.mod_revision, row.key, row) for row in ROWS]
+EVENTS: list[ModelEvent] = [ModelEvent(row.mod_revision, row.key, row) for row in ROWS]
 
 
 @pytest.mark.parametrize(("received", "sentence"), [
     (EVENTS[:10] + EVENTS[11:], "the event of revision 11 is missing from the watch"),
     (EVENTS[:-1], "the event of revision 13 is missing from the watch"),
     (EVENTS[:3] + EVENTS[2:], "the event of revision 3 was delivered twice to the watch"),
-    ([*EVENTS, (14, b"x", None)], "an event of revision 14 for b'x' should not have reached the watch"),
+    ([*EVENTS, ModelEvent(14, b"x", None)],
+     "an event of revision 14 for b'x' should not have reached the watch"),
     (EVENTS[::-1], "the event of revision 1 reached the watch out of order"),
-    ([(1, b"k", replace(ROWS[0], lease=7))],
+    ([ModelEvent(1, b"k", replace(ROWS[0], lease=7))],
      "in the event of revision 1 of the watch, kv.lease: 7, should be 0"),
 ])  # fmt: skip
 def test_first_wrong_event_is_named(received: list[ModelEvent], sentence: str) -> None:

@@ -50,7 +50,7 @@ _WATCH_SECONDS: Final = 1.0
     ),
 )
 async def run_auto_compaction(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Change a few new keys with pauses, and read and watch their history in between."""
     iteration = _Iteration(feature)
     await iteration.put()
     steps = (
@@ -71,6 +71,8 @@ async def run_auto_compaction(feature: FeatureClient) -> None:
 
 
 class _Iteration:
+    """The steps of an iteration, and the model of its keys."""
+
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
@@ -81,9 +83,7 @@ class _Iteration:
         self.compacted = 0  # the highest revision that was reported as compacted
 
     async def finish(self) -> None:
-        """Verify the keys and their events. After healing, also wait for the first revision to be
-        compacted.
-        """
+        """Verify the keys and their events. After healing, also require the first revision's compaction."""
         await self.keys.verify()
         await self.keys.verify_events()
         if self.feature.is_final:
@@ -95,26 +95,26 @@ class _Iteration:
         self.serial += 1
         key = self.keys.key(self.rng.choice(_NAMES))
         value = b"%d" % self.serial
-        done = await self.feature.expect_ok("put", partial(self.client.put, key, value), key=key.decode())
-        self.keys.put(key, value, 0, done.header.revision)
+        response = await self.feature.expect_ok("put", partial(self.client.put, key, value), key=key.decode())
+        self.keys.put(key, value, 0, response.header.revision)
 
     async def delete(self) -> None:
         """Delete one key, if it exists."""
         key = self.keys.key(self.rng.choice(_NAMES))
-        done = await self.feature.expect_ok("delete", partial(self.client.delete, key), key=key.decode())
-        self.feature.check_equal("deleted count", done.deleted, int(key in self.keys.rows))
-        if done.deleted:
-            self.keys.delete([key], done.header.revision)
+        response = await self.feature.expect_ok("delete", partial(self.client.delete, key), key=key.decode())
+        self.feature.check_equal("deleted count", response.deleted, int(key in self.keys.rows))
+        if response.deleted:
+            self.keys.delete([key], response.header.revision)
 
     async def read_old_revision(self) -> None:
         """Read all keys at an older revision."""
-        await self._is_readable(self.rng.choice(self.keys.revisions))
+        await self._try_read_at(self.rng.choice(self.keys.revisions))
 
     async def wait_for_compaction(self) -> None:
         """Write new revisions until the first one is compacted."""
         timeout = min(_TIMEOUT_SECONDS * self.feature.timeout_scale, _MAX_TIMEOUT_SECONDS)
         with self.feature.clock.timeout(timeout):
-            while await self._is_readable(self.keys.revisions[0]):
+            while await self._try_read_at(self.keys.revisions[0]):
                 await self.put()
                 await self.feature.clock.sleep(_POLL_SECONDS)
             return
@@ -142,20 +142,20 @@ class _Iteration:
         """Return the compact revision with which a watch from ``start`` is canceled, or 0 if it delivers."""
         try:
             async with client.watch(self.keys.prefix, range_end=self.keys.end, start_revision=start) as watch:
-                while not (await watch.receive()).events:
+                while not (await watch.receive()).events:  # skip progress notifications
                     pass
         except Compacted as error:
             return error.compact_revision
         return 0
 
-    async def _is_readable(self, revision: int) -> bool:
-        """Verify a revision. Return False if it is compacted, which implies that all earlier ones are."""
+    async def _try_read_at(self, revision: int) -> bool:
+        """Read and verify the keys at a revision. Return False if it is compacted, which must be final."""
         get = partial(self.client.get, self.keys.prefix, range_end=self.keys.end, revision=revision)
-        found = await self.feature.request("get", get, value=revision)
-        if isinstance(found, RpcError):
+        response = await self.feature.request("get", get, value=revision)
+        if isinstance(response, RpcError):
             self.feature.check_equal(
                 f"the error for revision {revision}",
-                found,
+                response,
                 rpc_errors.COMPACTED,
                 self.feature.last_call,
                 objects=[ObjectId.revision(revision)],
@@ -170,7 +170,7 @@ class _Iteration:
         )
         self.feature.check_equal(
             f"the keys at revision {revision}",
-            found.kvs,
+            response.kvs,
             self.keys.at(revision),
             self.feature.last_call,
             objects=[ObjectId.revision(revision)],

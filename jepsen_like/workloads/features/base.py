@@ -18,7 +18,7 @@ iteration: the keys from ``name``, and whatever the iteration has passed to ``in
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from math import inf
@@ -57,6 +57,7 @@ __all__ = [
     "Iteration",
     "OpenClient",
     "about",
+    "retry_if_unknown",
     "run_feature",
     "unjustified",
 ]
@@ -65,6 +66,7 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
+_ATTEMPTS_MAX: Final = 3  # of ``retry_if_unknown``
 #: A write that was lost in the last fault holds its memory until it times out, and others wait behind it.
 _PROGRESS_SECONDS: Final = HOLD_SECONDS + 2
 _RETRY_SECONDS: Final = 1.0
@@ -103,6 +105,7 @@ class Anomaly(Exception):
         expected: str = "",
         seen: str = "",
     ) -> None:
+        """Note the time and the objects, and register the anomaly with the current task's workload."""
         super().__init__(text)
         self.calls = calls
         self.violates = violates
@@ -123,6 +126,7 @@ def unjustified(text: str, error: TercetError) -> Anomaly:
     """Return the anomaly for an error that nothing justifies. It names the call that has got the error."""
     feature = _CURRENT_FEATURE.get()
     failed_calls = () if feature is None else feature.failed_calls
+    # Several calls can raise the same error object, so name only the latest.
     calls = [invoked for failure, invoked in failed_calls if failure is error][-1:]
     request, objects = request_that_raised(error)
     return Anomaly(
@@ -133,6 +137,17 @@ def unjustified(text: str, error: TercetError) -> Anomaly:
         expected=f"{request or 'the call'} succeeds, or fails because of a fault",
         seen=f"{type(error).__name__}: {error}",
     )
+
+
+async def retry_if_unknown(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Run an idempotent action and return its result. Retry while it raises ``Indeterminate``.
+
+    The error of the last attempt reaches the caller.
+    """
+    for _ in range(_ATTEMPTS_MAX - 1):
+        with suppress(Indeterminate):
+            return await attempt()
+    return await attempt()
 
 
 @contextmanager
@@ -162,6 +177,7 @@ class FeatureClient:
     """
 
     def __init__(self, kind: str, recorder: Recorder, context: ClientContext, client: RpcClient) -> None:
+        """Prepare the workload; ``run`` starts its iterations."""
         self.kind = kind
         self.recorder = recorder
         self.context = context
@@ -169,7 +185,7 @@ class FeatureClient:
         self.rng = context.world.rng.stream(f"features/{kind}")
         self.clock = context.world.clock
         self.db: Client = OpenClient(client)  # shares the connection and the session of ``client``
-        self.checked = 0
+        self.checked = 0  # the number of checks so far
         self.iterations = 0  # the number of iterations that have ended
         #: The invocation time of the call that has just ended. All tasks of the workload share it, so read it
         #: before the next ``await``.
@@ -179,9 +195,9 @@ class FeatureClient:
         self.anomalies: list[Anomaly] = []
         #: The errors of the current iteration, each with the invocation time of its call.
         self.failed_calls: list[tuple[TercetError, int]] = []
-        self.timeout_scale = context.timeout_factor
+        self.timeout_scale = context.timeout_factor  # lengthens waits on slow real hosts
         self.known_until = inf  # true time in seconds; later responses are inconclusive
-        # verifies the state that the last iteration left
+        #: Verifies the state that the last iteration left.
         self.deferred_check: Callable[[], Awaitable[None]] | None = None
         self.is_final = False  # this is the final iteration, and all faults have healed
         self._pacer = Pacer(recorder.pacing, context)
@@ -217,7 +233,8 @@ class FeatureClient:
         components = [item for item in self._involved if item.kind == ObjectKind.COMPONENT]
         others = [item for item in self._involved if item.kind != ObjectKind.COMPONENT]
         if not any(item.kind == ObjectKind.KEY for item in others):
-            others[:0] = map(ObjectId.prefix, self._names[-_NAMES_MAX:])
+            prefixes = [ObjectId.prefix(name) for name in self._names[-_NAMES_MAX:]]
+            others = prefixes + others
         return (*reversed(others), *components)
 
     def timestamp(self) -> int:
@@ -290,25 +307,24 @@ class FeatureClient:
             Indeterminate: The outcome is unknown, or the error is transient.
         """
         await self.pace()
-        found: list[T | RpcError] = []
-        times = invoked = 0
+        outcomes: list[T | RpcError] = []  # stays empty unless the call has a conclusive outcome
+        invoked = 0
 
         def describe() -> str:
-            response = describe_response(found[0]) if found else "unknown"
+            response = describe_response(outcomes[0]) if outcomes else "unknown"
             return f"{describe_call(f, call, key, value)} -> {response}"
 
         async def act() -> int:
-            nonlocal times, invoked
-            times = times + 1
-            invoked = self.recorder.latest
-            self.recorder.descriptions[invoked] = describe
-            self.pending_calls.add(invoked)
+            """Make the call and store its outcome. Return its revision, for the history."""
+            nonlocal invoked
+            invoked = self._begin_call(describe)
             try:
-                found.append(request := await with_login(client or self.client, call))
-                return _revision_in(request)
+                response = await with_login(client or self.client, call)
+                outcomes.append(response)
+                return _revision_in(response)
             except RpcError as error:
                 if not is_inconclusive(error):
-                    found.append(error)
+                    outcomes.append(error)
                     self.failed_calls.append((error, invoked))
                 raise
             finally:
@@ -318,14 +334,19 @@ class FeatureClient:
         operation = Operation(self.context.number, f"{self.kind}.{f}", 0, key=key, value=value, member=member)
         await self.recorder.call_once(operation, act, self.context.now)  # a retry would change the response
         self.last_call = invoked
-        if not found:
+        if not outcomes:
             self._unanswered_call = invoked
             raise Indeterminate(self.recorder.last_error)
-        if times > 1:
-            raise Indeterminate("the call was retried, and the first attempt may also have taken effect")
         if self.now > self.known_until:
             raise Indeterminate("the response arrived too late to be checked")
-        return found[0]
+        return outcomes[0]
+
+    def _begin_call(self, describe: Callable[[], str]) -> int:
+        """Register the call that the recorder has just begun, and return its invocation time."""
+        invoked = self.recorder.latest
+        self.recorder.descriptions[invoked] = describe
+        self.pending_calls.add(invoked)
+        return invoked
 
     async def attempt(self, f: str, call: Callable[[], Awaitable[T]]) -> T | TercetError:
         """Make a call once, without a pause before it. Return its result or its error, of any kind."""
@@ -359,6 +380,7 @@ class FeatureClient:
         member: str = "",
         is_passive: bool = False,
     ) -> T | TercetError:
+        """Make and record a call. Return its result or error. See ``Recorder.time`` for ``is_passive``."""
         outcomes: list[T | TercetError] = []
         invoked = 0
 
@@ -367,10 +389,9 @@ class FeatureClient:
             return f"{describe_call(f, call, value)} -> {response}"
 
         async def act() -> int:
+            """Make the call and store its outcome. The history gets 0 in place of a revision."""
             nonlocal invoked
-            invoked = self.recorder.latest
-            self.recorder.descriptions[invoked] = describe
-            self.pending_calls.add(invoked)
+            invoked = self._begin_call(describe)
             try:
                 outcomes.append(await call())
             except TercetError as error:
@@ -404,9 +425,7 @@ class FeatureClient:
             raise unjustified(text, response)
 
     async def concurrently(self, *actions: Callable[[], Awaitable[object]]) -> None:
-        """Run the actions concurrently to completion, then raise one of their errors, preferring an
-        anomaly.
-        """
+        """Run all actions concurrently to their end. Then raise the first anomaly, or the first error."""
         problems: list[Exception] = []
 
         async def act(action: Callable[[], Awaitable[object]]) -> None:
@@ -420,17 +439,18 @@ class FeatureClient:
             for action in actions:
                 nursery.start_soon(act, action)
         if problems:
-            raise next((problem for problem in problems if isinstance(problem, Anomaly)), problems[0])
+            anomalies = [problem for problem in problems if isinstance(problem, Anomaly)]
+            raise anomalies[0] if anomalies else problems[0]
 
     # -- checks -----------------------------------------------------------------------------------
 
     def check_equal(
-        self, what: str, found: object, expected: object, *calls: int, objects: Sequence[ObjectId] = ()
+        self, what: str, actual: object, expected: object, *calls: int, objects: Sequence[ObjectId] = ()
     ) -> None:
         """Raise ``Anomaly`` with the first difference, ``calls`` and ``objects``, if the values differ."""
         self.checked += 1
-        if found != expected:
-            raise _anomaly_of(describe_mismatch(what, found, expected), calls, objects)
+        if actual != expected:
+            raise _anomaly_of(describe_mismatch(what, actual, expected), calls, objects)
 
     def check_events(
         self, what: str, received: Sequence[ModelEvent], expected: Sequence[ModelEvent], watch: ObjectId
@@ -506,7 +526,9 @@ class FeatureClient:
 
     async def _run_final_iteration(self, iteration: Iteration) -> None:
         """Complete an iteration, unless clock jumps, a full database or slow real hosts prevent it."""
-        self.is_final, deadline, attempts = True, self.now + _PROGRESS_SECONDS, 0
+        self.is_final = True
+        deadline = self.now + _PROGRESS_SECONDS
+        attempts = 0
         while not await self._run_iteration(iteration):
             attempts += 1
             is_full = rpc_errors.NO_SPACE.message in self._last_error  # the v2 API wraps it
@@ -531,6 +553,11 @@ class FeatureClient:
         return is_complete
 
     async def _try_iteration(self, iteration: Iteration) -> bool:
+        """Run the deferred check and an iteration. Return False if a fault can explain why they ended early.
+
+        Raises:
+            Anomaly: A check has failed, or a call has raised an error that no fault justifies.
+        """
         self._unanswered_call = 0
         try:
             await self._run_deferred_check()
@@ -549,6 +576,7 @@ class FeatureClient:
             if self.clocks_jump and cause_of(error) is ErrorCause.LEASE_EXPIRED:
                 return False
             anomaly = unjustified(str(error), error)
+            # ``concurrently`` may have held the error back while other tasks finished.
             raised_at = (time for held, time in self._held_errors if held is error)
             anomaly.seen_at = min(raised_at, default=anomaly.seen_at)
             raise anomaly from error
@@ -566,10 +594,11 @@ class FeatureClient:
 
     def record(self, f: str, *, key: str = "", value: Value = None) -> None:
         """Add a note to the history: an observation at the current time, which is not a call."""
-        begin, end = (self.recorder.time(self.context.now()) for _ in range(2))
+        begin = self.recorder.time(self.context.now())
+        end = self.recorder.time(self.context.now())
         number = self.context.number
-        unique_name = f"{self.kind}.{f}"
-        self.recorder.note(Operation(number, unique_name, begin, end, "ok", key=key, value=value))
+        qualified_name = f"{self.kind}.{f}"
+        self.recorder.note(Operation(number, qualified_name, begin, end, "ok", key=key, value=value))
 
 
 Iteration: TypeAlias = Callable[[FeatureClient], Awaitable[None]]

@@ -31,10 +31,11 @@ def describe_call(name: str, call: object, *known: object) -> str:
     """
     if isinstance(call, partial) and getattr(call.func, "__func__", None) is Client.call:
         return format_call("call", call.args, call.keywords)
-    if isinstance(call, partial) and (values := list(filter(_is_data, call.args))):
+    if isinstance(call, partial) and any(map(_is_data, call.args)):
+        values = filter(_is_data, call.args)
         named = (f"{key}={describe_response(value)}" for key, value in call.keywords.items())
         return f"{name}({', '.join([*map(describe_response, values), *named])})"
-    return format_call(name, [one for one in known if one not in (None, "")], {})
+    return format_call(name, [argument for argument in known if argument not in (None, "")], {})
 
 
 def _is_data(argument: object) -> bool:
@@ -51,7 +52,9 @@ def describe_response(value: object) -> str:
         fields = {name: getattr(value, name) for name in value.__struct_fields__}
         if header := fields.pop("header", None):
             fields["revision"] = header.revision
-        shown = (f"{name}={describe_response(one)}" for name, one in fields.items() if one or one is False)
+        shown = (
+            f"{name}={describe_response(item)}" for name, item in fields.items() if item or item is False
+        )
         return f"({', '.join(shown)})"
     if isinstance(value, tuple | list):
         more = [f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else []

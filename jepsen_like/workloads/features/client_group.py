@@ -24,10 +24,7 @@ from tercet.sim.objects import Component, ObjectId
 from ..clients.faulty_proxy import FaultyProxy, open_proxy
 from .base import Anomaly, FeatureClient, Indeterminate, OpenClient
 
-__all__ = [
-    "ClientGroup", "Follower", "Participant", "next_despite_cancellations",
-    "open_group",
-]  # fmt: skip
+__all__ = ["ClientGroup", "Follower", "Participant", "next_despite_cancellations", "open_group"]
 
 T = TypeVar("T")
 
@@ -163,18 +160,20 @@ class ClientGroup:
                 await self._compact()
 
     async def _compact(self) -> None:
+        """Try to compact all history so far. Do nothing if that would disturb another workload."""
         feature = self.feature
         # After healing, other workloads need the history to finish. An automatic compaction is only
         # checked if it is the one that removes a revision.
         if feature.context.stop.is_set() or feature.recorder.header.retention:
             return
         try:
-            await feature.compact(await self._write())
+            revision = await self._write_filler_key()
+            await feature.compact(revision)
             await feature.clock.sleep(_POLL_SECONDS)  # for the other members to apply it
         except Indeterminate:
             pass  # no check depends on the compaction
 
-    async def _write(self) -> int:
+    async def _write_filler_key(self) -> int:
         """Write an unrelated key and return the revision. Raises ``Indeterminate`` in a full database."""
         key = f"g/{self.feature.kind}/filler"
         return await self.feature.expect_ok("put", partial(self.feature.db.put, key, ""), key=key)
@@ -184,13 +183,13 @@ class ClientGroup:
         feature = self.feature
         await feature.context.stop.wait()
         while True:
-            steps = self._steps
+            steps_before = self._steps
             for seconds in _STALL_SECONDS:
                 await feature.clock.sleep(seconds * feature.timeout_scale)
-                if steps != self._steps:
+                if steps_before != self._steps:
                     break
-                await self._write()
-            if steps == self._steps:
+                await self._write_filler_key()  # ends the iteration if the cluster accepts no writes
+            if steps_before == self._steps:
                 text = f"{sum(_STALL_SECONDS):g} s after healing, a client still waits for {self._step}"
                 last_wait_began = (feature.now - _STALL_SECONDS[-1] * feature.timeout_scale) * 1e9
                 stuck = sorted(invoked for invoked in feature.pending_calls if invoked < last_wait_began)
@@ -209,26 +208,7 @@ async def open_group(
     """
     feature.involve_library()
     async with AsyncExitStack() as clients:
-        participants = []
-        for _ in range(size):
-            like = feature.context.client(request_timeout=request_timeout)
-            endpoints = list(like.endpoints)
-            feature.rng.shuffle(endpoints)
-            proxy = await clients.enter_async_context(
-                open_proxy(like.world, feature.rng, feature.context.report_fault)
-            )
-            proxy.reframed_fraction = 0  # it costs time, and the workloads of the client's API cover it
-            proxy.losses_left = _FIRST_LOSSES
-            proxy.on_call = feature.count_call
-            client = _CountingClient(
-                proxy.world,
-                endpoints,
-                request_timeout=like.request_timeout,
-                login=LOGIN,
-                keepalive=_KEEPALIVE,
-            )
-            await clients.enter_async_context(client)
-            participants.append(Participant(proxy, client))
+        participants = [await _open_participant(feature, clients, request_timeout) for _ in range(size)]
         async with trio.open_nursery() as nursery:
             group = ClientGroup(feature, participants, nursery)
             group.start(group.enforce_deadline)
@@ -245,6 +225,26 @@ async def open_group(
             )
     if group.errors:
         raise group.errors[0]
+
+
+async def _open_participant(
+    feature: FeatureClient, stack: AsyncExitStack, request_timeout: float
+) -> Participant:
+    """Open a client behind its own proxy, with the endpoints in a random order. ``stack`` closes both."""
+    template = feature.context.client(request_timeout=request_timeout)  # only provides the settings
+    endpoints = list(template.endpoints)
+    feature.rng.shuffle(endpoints)
+    proxy = await stack.enter_async_context(
+        open_proxy(template.world, feature.rng, feature.context.report_fault)
+    )
+    proxy.reframed_fraction = 0  # it costs time, and the workloads of the client's API cover it
+    proxy.losses_left = _FIRST_LOSSES
+    proxy.on_call = feature.count_call
+    client = _CountingClient(
+        proxy.world, endpoints, request_timeout=template.request_timeout, login=LOGIN, keepalive=_KEEPALIVE
+    )
+    await stack.enter_async_context(client)
+    return Participant(proxy, client)
 
 
 async def next_despite_cancellations(feature: FeatureClient, iterator: AsyncIterator[T]) -> T:
@@ -269,6 +269,7 @@ class Follower(Generic[T]):
         group.start(self._follow, observer, check)
 
     async def _follow(self, observer: AsyncIterator[T], check: Callable[[T], None]) -> None:
+        """Check and store each state. Once it has yielded one, an observer must outlast transient errors."""
         feature = self._group.feature
         while True:
             try:
@@ -284,4 +285,6 @@ class Follower(Generic[T]):
 
     async def until(self, what: str, condition: Callable[[T], object]) -> None:
         """Wait until the latest state satisfies the condition."""
-        await self._group.until(f"an observer to show {what}", lambda: any(map(condition, self.states[-1:])))
+        await self._group.until(
+            f"an observer to show {what}", lambda: self.states and condition(self.states[-1])
+        )

@@ -43,17 +43,17 @@ _PAUSE_MS: Final = 300
     confirmed=("get", "txn", "renew", "ttl"),
 )
 async def run_concurrent_calls(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Create the slots, and send bursts of calls for all of them, most to one member and some to another."""
     rng = feature.rng
     name = feature.name()
     members = [rng.randrange(len(feature.context.endpoints)) for _ in range(2)]
-    here, there = (feature.context.client(one, request_timeout=_CALL_SECONDS, login=LOGIN) for one in members)
+    first, second = (feature.context.client(member, _CALL_SECONDS, login=LOGIN) for member in members)
     slots = [_Slot(feature, f"{name}/{number}".encode(), _TTL + 100 * number) for number in range(_SLOTS)]
-    async with here, there:
-        await feature.concurrently(*(partial(slot.create, here) for slot in slots))
+    async with first, second:
+        await feature.concurrently(*(partial(slot.create, first) for slot in slots))
         for _ in range(_BURSTS):
             calls = [
-                partial(call, rng.choice((here, here, there)))
+                partial(call, rng.choice((first, first, second)))
                 for slot in slots
                 for call in rng.sample((slot.get, slot.txn, slot.put, slot.renew, slot.ttl, slot.abandon), 3)
             ]
@@ -78,8 +78,8 @@ class _Slot:
             raise response
         return response
 
-    def _expect(self, f: str, found: object, expected: object) -> None:
-        self._feature.check_equal(f"the response to the {f} for {self._key.decode()}", found, expected)
+    def _expect(self, f: str, actual: object, expected: object) -> None:
+        self._feature.check_equal(f"the response to the {f} for {self._key.decode()}", actual, expected)
 
     async def create(self, client: RpcClient) -> None:
         granted = await self._call("grant", client, partial(client.lease_grant, self._ttl))
@@ -88,27 +88,27 @@ class _Slot:
         await self._call("put", client, partial(client.put, self._key, self._key, lease=self.lease))
 
     async def get(self, client: RpcClient) -> None:
-        found = await self._call("get", client, partial(client.get, self._key))
-        self._expect("get", [(kv.value, kv.lease) for kv in found.kvs], [(self._key, self.lease)])
+        response = await self._call("get", client, partial(client.get, self._key))
+        self._expect("get", [(kv.value, kv.lease) for kv in response.kvs], [(self._key, self.lease)])
 
     async def txn(self, client: RpcClient) -> None:
-        done = await self._call("txn", client, partial(client.txn, (), (Get(self._key),)))
-        values = [kv.value for one in done.responses if isinstance(one, GetResult) for kv in one.kvs]
+        response = await self._call("txn", client, partial(client.txn, (), (Get(self._key),)))
+        values = [kv.value for part in response.responses if isinstance(part, GetResult) for kv in part.kvs]
         self._expect("txn", values, [self._key])
 
     async def put(self, client: RpcClient) -> None:
         call = partial(client.put, self._key, self._key, lease=self.lease, prev_kv=True)
         previous = (await self._call("put", client, call)).prev
-        self._expect("put", previous and previous.value, self._key)
+        self._expect("put", previous.value if previous else None, self._key)
 
     async def renew(self, client: RpcClient) -> None:
         ttl = await self._call("renew", client, partial(client.lease_keep_alive_once, self.lease))
         self._expect("renewal", ttl, self._ttl)
 
     async def ttl(self, client: RpcClient) -> None:
-        found = await self._call("ttl", client, partial(client.lease_time_to_live, self.lease, keys=True))
+        state = await self._call("ttl", client, partial(client.lease_time_to_live, self.lease, keys=True))
         self._expect(
-            "TTL query", (found.id, found.granted_ttl, found.keys), (self.lease, self._ttl, (self._key,))
+            "TTL query", (state.id, state.granted_ttl, state.keys), (self.lease, self._ttl, (self._key,))
         )
 
     async def abandon(self, client: RpcClient) -> None:

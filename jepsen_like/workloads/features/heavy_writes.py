@@ -16,10 +16,11 @@ from .base import FeatureClient
 
 __all__ = ["run_heavy_writes"]
 
-_NUMBERS: Final = 40  # writes per iteration
+_WRITES: Final = 40  # writes per iteration
 _KEYS: Final = 1000
 _BATCH: Final = 100  # puts per transaction; etcd allows 128
-_GUARD_RANGE: Final = (b"g/rush/ledger/", b"g/rush/ledger0")
+_GUARD_PREFIX: Final = b"g/rush/ledger/"
+_GUARD_END: Final = b"g/rush/ledger0"
 
 
 @feature_workload(
@@ -38,26 +39,24 @@ async def run_heavy_writes(feature: FeatureClient) -> None:
     client = feature.client
     key = feature.name()
     existing = await feature.expect_ok(
-        "count", partial(client.get, _GUARD_RANGE[0], range_end=_GUARD_RANGE[1], count_only=True)
+        "count", partial(client.get, _GUARD_PREFIX, range_end=_GUARD_END, count_only=True)
     )
     if existing.count < _KEYS:
         await _write_guard_keys(feature)
-    guard = Compare.version(_GUARD_RANGE[0], ">", 0, _GUARD_RANGE[1])
-    for number in range(1, _NUMBERS + 1):
+    guard = Compare.version(_GUARD_PREFIX, ">", 0, _GUARD_END)
+    for number in range(1, _WRITES + 1):
         put = Put(key.encode(), b"%d" % number)
         response = await feature.expect_ok(
             "write", partial(client.txn, [guard], [put]), key=key, value=number
         )
-        feature.check(
-            response.succeeded, f"keys of {_GUARD_RANGE[0].decode()} are missing", feature.last_call
-        )
-    found = (await feature.expect_ok("read", partial(client.get, key.encode()), key=key)).kvs
-    feature.check_equal(f"value and version of {key}", [(row.value, row.version) for row in found],
-               [(b"%d" % _NUMBERS, _NUMBERS)])  # fmt: skip
+        feature.check(response.succeeded, f"keys of {_GUARD_PREFIX.decode()} are missing", feature.last_call)
+    read = await feature.expect_ok("read", partial(client.get, key.encode()), key=key)
+    stored = [(row.value, row.version) for row in read.kvs]
+    feature.check_equal(f"value and version of {key}", stored, [(b"%d" % _WRITES, _WRITES)])
 
 
 async def _write_guard_keys(feature: FeatureClient) -> None:
     """Write the constant keys. Idempotent."""
     for first in range(0, _KEYS, _BATCH):
-        puts = [Put(_GUARD_RANGE[0] + b"%04d" % number, b"") for number in range(first, first + _BATCH)]
+        puts = [Put(_GUARD_PREFIX + b"%04d" % number, b"") for number in range(first, first + _BATCH)]
         await feature.expect_ok("open", partial(feature.client.txn, [], puts), value=first)

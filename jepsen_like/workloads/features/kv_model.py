@@ -12,7 +12,7 @@ from tercet.net.client.rpc.values import GetResult, KeyValue
 from tercet.sim.objects import Component, ObjectId
 
 from .base import Indeterminate
-from .mismatch import ModelEvent
+from .mismatch import ModelEvent, model_event_of
 
 if TYPE_CHECKING:
     from .base import FeatureClient
@@ -25,16 +25,19 @@ _WATCH_SECONDS = 3.0
 class KvModel:
     """A model of all keys under a prefix, following etcd's rules.
 
-    ``rows`` is the current state. ``revision`` is the revision of the last change. ``seen`` is the last
-    revision at which a read matched the model.
+    Attributes:
+        rows: The current state.
+        revision: That of the last change.
+        verified_revision: The last revision at which a read matched the model.
     """
 
     def __init__(self, feature: FeatureClient, name: str) -> None:
         self.feature = feature
         self.prefix = f"{name}/".encode()
         self.rows: dict[bytes, KeyValue[bytes]] = {}
-        self.revision = self.seen = 0
-        self._first = 0
+        self.revision = 0
+        self.verified_revision = 0
+        self._first_revision = 0  # of the first change
         self._events: list[ModelEvent] = []
 
     @property
@@ -52,37 +55,40 @@ class KvModel:
 
     def put(self, key: bytes, value: bytes | None, lease: int | None, revision: int) -> None:
         """Model a put. A ``value`` or ``lease`` of None keeps the old one."""
-        self._advance(revision, again=any(event[:2] == (revision, key) for event in self._events))
-        before = self.rows.get(key)
+        is_repeated = any(event.identity == (revision, key) for event in self._events)
+        self._advance(revision, is_repeated=is_repeated)
+        absent = KeyValue(key, b"", create_revision=revision, mod_revision=revision, version=0, lease=0)
+        old = self.rows.get(key, absent)
         row = KeyValue(
             key,
-            value if value is not None else before.value if before else b"",
-            before.create_revision if before else revision,
+            old.value if value is None else value,
+            old.create_revision,
             revision,
-            before.version + 1 if before else 1,
-            lease if lease is not None else before.lease if before else 0,
+            old.version + 1,
+            old.lease if lease is None else lease,
         )
         self.rows[key] = row
-        self._events.append((revision, key, row))
+        self._events.append(ModelEvent(revision, key, row))
 
     def delete(self, keys: Iterable[bytes], revision: int) -> None:
         """Model the deletion of these keys in one revision."""
         for key in sorted(keys):
             self._advance(revision)
             del self.rows[key]
-            self._events.append((revision, key, None))
+            self._events.append(ModelEvent(revision, key, None))
 
     def on_lease(self, lease: int) -> list[bytes]:
         """Return the keys attached to a lease, sorted."""
         return sorted(key for key, row in self.rows.items() if row.lease == lease)
 
-    def _advance(self, revision: int, again: bool = False) -> None:
+    def _advance(self, revision: int, *, is_repeated: bool = False) -> None:
+        """Move to the revision of a change. It must not be older, or change the same key a second time."""
         self.feature.check(
-            revision >= self.revision and not again,
+            revision >= self.revision and not is_repeated,
             f"revision {revision} came after {self.revision}",
             objects=[ObjectId.revision(revision), ObjectId.prefix(self.prefix)],
         )
-        self._first = self._first or revision
+        self._first_revision = self._first_revision or revision
         self.revision = revision
 
     # -- verification -----------------------------------------------------------------------------
@@ -98,26 +104,26 @@ class KvModel:
             "range", lambda: client.get(self.prefix, range_end=self.end), key=self.prefix.decode()
         )
 
-    def compare(self, found: GetResult) -> None:
+    def compare(self, response: GetResult) -> None:
         """Compare a response that covers all keys with the model."""
-        self.feature.check_equal("the keys", found.kvs, self.in_order())
+        self.feature.check_equal("the keys", response.kvs, self.in_order())
         self.feature.check_equal(
-            "the key count", found.count, len(self.rows), objects=[ObjectId.prefix(self.prefix)]
+            "the key count", response.count, len(self.rows), objects=[ObjectId.prefix(self.prefix)]
         )
-        self.seen = found.header.revision
+        self.verified_revision = response.header.revision
 
     @property
     def revisions(self) -> list[int]:
         """The revisions with changes, in order."""
-        return sorted({event[0] for event in self._events})
+        return sorted({event.revision for event in self._events})
 
     def events(self, start: bytes, end: bytes, since: int) -> list[ModelEvent]:
         """Return the expected events of a watch on [start, end) from revision ``since``."""
-        return [event for event in self._events if event[0] >= since and start <= event[1] < end]
+        return [event for event in self._events if event.revision >= since and start <= event.key < end]
 
     def at(self, revision: int) -> tuple[KeyValue[bytes], ...]:
         """Return the keys at a revision, sorted."""
-        rows = {key: row for when, key, row in self._events if when <= revision}
+        rows = {event.key: event.row for event in self._events if event.revision <= revision}
         return tuple(row for _, row in sorted(rows.items()) if row is not None)
 
     def in_order(self) -> tuple[KeyValue[bytes], ...]:
@@ -128,25 +134,15 @@ class KvModel:
         if not self._events:
             return
         received: list[ModelEvent] = []
-        since = self._first
+        since = self._first_revision
         with self.feature.clock.timeout(_WATCH_SECONDS) as scope:
             while since <= self.revision:
                 try:
                     await self._watch(since, received)
                     break
                 except Compacted as error:
-                    oldest = error.compact_revision
-                    self.feature.record("compacted", value=oldest)
-                    self.feature.check(
-                        oldest > since,
-                        f"a watch from {since} was canceled, but the compact revision is {oldest}",
-                        objects=[
-                            self.watch,
-                            ObjectId.revision(since),
-                            ObjectId.component(Component.COMPACTION),
-                        ],
-                    )
-                    since = oldest
+                    self._check_compaction(since, error.compact_revision)
+                    since = error.compact_revision
                     received.clear()
                 except (WatchCancelled, OutcomeUnknown):
                     return
@@ -156,12 +152,19 @@ class KvModel:
             f"a watch from revision {since}", received, self.events(self.prefix, self.end, since), self.watch
         )
 
+    def _check_compaction(self, since: int, compact_revision: int) -> None:
+        """Check that the compaction for which a member has canceled a watch includes the watch's start."""
+        self.feature.record("compacted", value=compact_revision)
+        self.feature.check(
+            compact_revision > since,
+            f"a watch from {since} was canceled, but the compact revision is {compact_revision}",
+            objects=[self.watch, ObjectId.revision(since), ObjectId.component(Component.COMPACTION)],
+        )
+
     async def _watch(self, since: int, received: list[ModelEvent]) -> None:
-        """Append the events from revision ``since`` on to ``received``. Propagates the errors of the
-        watch."""
+        """Append the events from revision ``since`` to ``received``, up to the model's last change."""
         client = self.feature.client
         async with client.watch(self.prefix, range_end=self.end, start_revision=since) as watch:
-            while not received or received[-1][0] < self.revision:
-                for event in (await watch.receive()).events:
-                    kv = event.kv
-                    received.append((kv.mod_revision, kv.key, kv if event.kind == "put" else None))
+            while not received or received[-1].revision < self.revision:
+                batch = await watch.receive()
+                received.extend(map(model_event_of, batch.events))

@@ -12,7 +12,7 @@ from bisect import bisect
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -65,13 +65,13 @@ _Rows = tuple[KeyValue[bytes], ...]
     },
 )
 async def run_large_range(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Create the keys, read them in each way while they change, and then save a snapshot."""
     iteration = _Iteration(feature)
     await iteration.change(_KEYS)
     for _ in range(feature.rng.randrange(*_ROUNDS)):
         await iteration.change(feature.rng.randrange(1, _KEYS // 2))
         await iteration.read_concurrently()
-        # a member defers the expensive requests of a connection that has unread responses
+        # A member defers the expensive requests of a connection that has unread responses, so use another.
         async with feature.context.client(
             request_timeout=feature.client.request_timeout, login=LOGIN
         ) as reader:
@@ -82,9 +82,7 @@ async def run_large_range(feature: FeatureClient) -> None:
 
 
 class _SlowRead:
-    """A streamed range whose client pauses after the first chunk, which applies backpressure to the
-    member.
-    """
+    """A streamed range whose client pauses after the first chunk, so that the member must wait for it."""
 
     def __init__(self, feature: FeatureClient, client: RpcClient, request: Get) -> None:
         self.feature = feature
@@ -107,6 +105,7 @@ class _SlowRead:
         return read_get(rpc.RangeStreamResponse.FromString(b"".join(self._pieces)).range_response)
 
     async def _receive(self) -> bool:
+        """Receive one chunk. Return False if the stream has ended instead."""
         assert self._call is not None
         with self.feature.clock.timeout(self.feature.client.request_timeout):
             piece = await self._call.receive()
@@ -120,7 +119,17 @@ class _SlowRead:
             self._call.cancel()
 
 
+class _CompletedRead(NamedTuple):
+    """A read that can be checked once the model has all concurrent changes."""
+
+    request: Get
+    header_revision: int
+    response: GetResult
+
+
 class _Iteration:
+    """The steps of an iteration, and the state of its keys at each revision."""
+
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
@@ -129,8 +138,7 @@ class _Iteration:
         self.serial = 0
         self._revisions: list[int] = []  # revisions with changes
         self._states: list[_Rows] = []  # the state from each of those revisions on
-        # unchecked reads: request, header revision, response
-        self._responses: list[tuple[Get, int, GetResult]] = []
+        self._unchecked: list[_CompletedRead] = []
 
     async def finish(self) -> None:
         """Verify the keys and their watch events."""
@@ -149,23 +157,23 @@ class _Iteration:
             else:
                 self.serial += 1
                 steps.append(Put(key, b"%06d" % self.serial + b"." * self.rng.choice(_PADDING)))
-        done = await self.feature.expect_ok("change", partial(self.client.txn, (), steps), value=count)
+        response = await self.feature.expect_ok("change", partial(self.client.txn, (), steps), value=count)
         for step in steps:
             if isinstance(step, Put):
-                self.keys.put(step.key, step.value, 0, done.header.revision)
+                self.keys.put(step.key, step.value, 0, response.header.revision)
             else:
-                self.keys.delete([step.key], done.header.revision)
-        self._revisions.append(done.header.revision)
+                self.keys.delete([step.key], response.header.revision)
+        self._revisions.append(response.header.revision)
         self._states.append(self.keys.in_order())
 
-    async def change_and_compact(self, *, waits: bool = True) -> None:
+    async def change_and_compact(self, *, may_be_physical: bool = True) -> None:
         """Change some keys, then compact revisions that in-flight reads still need.
 
-        If ``waits`` is true, the compaction may be physical, which blocks until those reads finish.
+        A physical compaction blocks until those reads finish.
         """
         await self.change(self.rng.randrange(1, _KEYS))
         revision = self.rng.choice((self._revisions[-1], *self._revisions[-_RECENT:]))
-        await self.feature.compact(revision, physical=waits and self.rng.random() < 0.5)
+        await self.feature.compact(revision, physical=may_be_physical and self.rng.random() < 0.5)
 
     # -- reads ------------------------------------------------------------------------------------
 
@@ -189,38 +197,38 @@ class _Iteration:
 
     async def read_slowly(self, reader: RpcClient) -> None:
         """Start several streamed reads, then finish them one by one between changes and compactions."""
-        begun: list[_SlowRead] = []
+        reads: list[_SlowRead] = []
         try:
             for _ in range(self.rng.randrange(*_SLOW_READS)):
                 revision = self.rng.choice((0, 0, *self._revisions[-2:]))
                 read = _SlowRead(
                     self.feature, reader, Get(self.keys.prefix, self.keys.end, revision=revision)
                 )
-                begun.append(read)
+                reads.append(read)
                 error = await self.feature.request("begin", read.begin, value=revision, client=reader)
                 _allow_compacted(error)
                 if error is not None:
-                    begun.pop()
-            self.rng.shuffle(begun)
-            for read in begun:
-                await self.change_and_compact(waits=False)
+                    reads.pop()
+            self.rng.shuffle(reads)
+            for read in reads:
+                await self.change_and_compact(may_be_physical=False)
                 await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
-                found = await self.feature.request("rest", read.finish, value=read.request.revision)
-                if isinstance(found, RpcError):
-                    _allow_compacted(found)
+                response = await self.feature.request("rest", read.finish, value=read.request.revision)
+                if isinstance(response, RpcError):
+                    _allow_compacted(response)
                 else:
-                    self._responses.append((read.request, found.header.revision, found))
+                    self._unchecked.append(_CompletedRead(read.request, response.header.revision, response))
         finally:
-            for read in begun:
+            for read in reads:
                 read.cancel()
         self._check_reads()
 
     async def save(self) -> None:
         """Check that a snapshot matches the state at its revision. The member that serves it may lag."""
-        found = await self.feature.request("save", partial(save_keys, self.client, self.keys.prefix))
-        if isinstance(found, RpcError):
-            raise found
-        revision, rows = found
+        saved = await self.feature.request("save", partial(save_keys, self.client, self.keys.prefix))
+        if isinstance(saved, RpcError):
+            raise saved
+        revision, rows = saved
         self.feature.check_equal(
             f"the keys of a snapshot of revision {revision}",
             rows,
@@ -233,6 +241,7 @@ class _Iteration:
         await self._read(self._some_range())
 
     async def _read(self, request: Get) -> None:
+        """Read a range, and keep the response for ``_check_reads``. A compaction may reject it."""
         call = partial(
             self.client.get,
             request.key,
@@ -243,31 +252,32 @@ class _Iteration:
             sort_order=request.sort_order,
             sort_target=request.sort_target,
         )
-        known = self._revisions[-1]
-        found = await self.feature.request("range", call, key=request.key.decode(), value=request.revision)
-        if isinstance(found, RpcError):
-            _allow_compacted(found)
+        acknowledged = self._revisions[-1]
+        response = await self.feature.request("range", call, key=request.key.decode(), value=request.revision)
+        if isinstance(response, RpcError):
+            _allow_compacted(response)
         else:
-            self._check_fresh(found.header.revision, known)
-            self._responses.append((request, found.header.revision, found))
+            self._check_fresh(response.header.revision, acknowledged)
+            self._unchecked.append(_CompletedRead(request, response.header.revision, response))
 
     async def read_in_txn(self) -> None:
         """Read several ranges in one transaction, which must see a single revision."""
-        request = [self._some_range() for _ in range(self.rng.randrange(1, 4))]
+        requests = [self._some_range() for _ in range(self.rng.randrange(1, 4))]
         # A transaction is linearizable unless all of its reads are serializable.
-        request[1:] = [msgspec.structs.replace(one, serializable=True) for one in request[1:]]
-        call = partial(self.client.txn, (), request)
-        known = self._revisions[-1]
-        found = await self.feature.request("txn", call, value=len(request))
-        if isinstance(found, RpcError):
-            _allow_compacted(found)
+        requests[1:] = [msgspec.structs.replace(request, serializable=True) for request in requests[1:]]
+        call = partial(self.client.txn, (), requests)
+        acknowledged = self._revisions[-1]
+        result = await self.feature.request("txn", call, value=len(requests))
+        if isinstance(result, RpcError):
+            _allow_compacted(result)
             return
-        self._check_fresh(found.header.revision, known)
-        for one, response in zip(request, found.responses, strict=True):
+        self._check_fresh(result.header.revision, acknowledged)
+        for request, response in zip(requests, result.responses, strict=True):
             assert isinstance(response, GetResult)
-            self._responses.append((one, found.header.revision, response))
+            self._unchecked.append(_CompletedRead(request, result.header.revision, response))
 
     def _some_range(self) -> Get:
+        """Return a read of all or some keys, at the current or a recent revision, with random options."""
         start = self.keys.prefix
         end = self.keys.end
         if self.rng.random() < 0.3:
@@ -276,34 +286,40 @@ class _Iteration:
             end = self.keys.key(f"{last:02}")
         order = self.rng.choice(("", "", "ascend", "descend"))
         return Get(
-            start, end,
+            start,
+            end,
             revision=self.rng.choice((0, *self._revisions[-_RECENT:])),
             limit=self.rng.choice(_LIMITS),
             keys_only=self.rng.random() < 0.2,
             sort_order=order,
             sort_target=self.rng.choice(("key", "value")) if order else "key",
-        )  # fmt: skip
+        )
 
     # -- checks -----------------------------------------------------------------------------------
 
     def _check_reads(self) -> None:
-        responses = self._responses
-        self._responses = []
-        for request, revision, found in responses:
-            at = request.revision or revision
-            rows = [row for row in self._rows_at(at) if request.key <= row.key < request.range_end]
+        """Compare each unchecked read with the state at its revision."""
+        reads = self._unchecked
+        self._unchecked = []
+        for request, header_revision, response in reads:
+            revision = request.revision or header_revision
+            rows = [row for row in self._rows_at(revision) if request.key <= row.key < request.range_end]
             expected = _expected(request, rows)
-            self.feature.check_equal(f"the response to {request} at revision {at}", found.kvs, expected)
-            self.feature.check_equal(f"the count of {request} at revision {at}", found.count, len(rows))
-            self.feature.check_equal(f"the more flag of {request}", found.more, len(expected) < len(rows))
+            self.feature.check_equal(
+                f"the response to {request} at revision {revision}", response.kvs, expected
+            )
+            self.feature.check_equal(
+                f"the count of {request} at revision {revision}", response.count, len(rows)
+            )
+            self.feature.check_equal(f"the more flag of {request}", response.more, len(expected) < len(rows))
 
-    def _check_fresh(self, revision: int, known: int) -> None:
+    def _check_fresh(self, revision: int, acknowledged: int) -> None:
         """Check that a response is at least as recent as the last write acknowledged before the request."""
         self.feature.check(
-            revision >= known,
-            f"revision {revision} was read after {known} was written",
+            revision >= acknowledged,
+            f"revision {revision} was read after {acknowledged} was written",
             objects=[
-                ObjectId.revision(known),
+                ObjectId.revision(acknowledged),
                 ObjectId.component(Component.READS),
                 ObjectId.prefix(self.keys.prefix),
             ],
@@ -316,13 +332,13 @@ class _Iteration:
 
 def _expected(request: Get, rows: Sequence[KeyValue[bytes]]) -> _Rows:
     """Return the expected result of a request for these rows, which are sorted by key."""
-    by = attrgetter(request.sort_target)
-    found = sorted(rows, key=by, reverse=request.sort_order == "descend")
+    sort_key = attrgetter(request.sort_target)
+    selected = sorted(rows, key=sort_key, reverse=request.sort_order == "descend")
     if request.limit:
-        found = found[: request.limit]
+        selected = selected[: request.limit]
     if request.keys_only:
-        found = [msgspec.structs.replace(row, value=b"") for row in found]
-    return tuple(found)
+        selected = [msgspec.structs.replace(row, value=b"") for row in selected]
+    return tuple(selected)
 
 
 def _allow_compacted(response: object) -> None:

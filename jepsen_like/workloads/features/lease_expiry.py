@@ -36,27 +36,30 @@ class _Lease(msgspec.Struct):
 
     id: int
     key: bytes
+    ttl: int  # as granted, in seconds
     alive_until: float = 0.0
-    gone: bool = False
+    has_ended: bool = False  # a response has shown that it has expired or was revoked
 
 
 async def run_lease_expiry(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Concurrently renew leases before, at and after their deadlines, while others come and go."""
     name = feature.name()
     races = (partial(_race_expiry, feature, name, number) for number in range(_LEASES))
     timely = (partial(_renew_in_time, feature, name, number) for number in range(_LEASES))
-    await feature.concurrently(*races, *timely, partial(_renew_late, feature, name), partial(_churn, feature))
+    await feature.concurrently(
+        *races, *timely, partial(_renew_late, feature, name), partial(_grant_and_revoke, feature)
+    )
 
 
 async def _renew_in_time(feature: FeatureClient, name: str, number: int) -> None:
     """Renew a lease shortly before its deadline and then leave it, for ``sim.checkers.lease_timing``."""
     await feature.clock.sleep(number * _TIMELY_SECONDS / _LEASES)
-    lease, _ = await _grant(feature, f"{name}/timely/{number}")
+    lease = await _grant(feature, f"{name}/timely/{number}")
     await feature.clock.sleep(_TIMELY_SECONDS)
     await _renew(feature, lease)
 
 
-async def _churn(feature: FeatureClient) -> None:
+async def _grant_and_revoke(feature: FeatureClient) -> None:
     """Grant and revoke leases, whose deadlines must not delay the expiry of the others."""
     for _ in range(_REVOKED):
         granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
@@ -64,19 +67,19 @@ async def _churn(feature: FeatureClient) -> None:
         _allow_not_found(await feature.request("revoke", call, value=granted.id))
 
 
-async def _grant(feature: FeatureClient, key: str) -> tuple[_Lease, int]:
-    """Grant a lease with one key. Also return its TTL."""
+async def _grant(feature: FeatureClient, key: str) -> _Lease:
+    """Grant a lease with one key."""
     granted = await feature.expect_ok("grant", partial(feature.client.lease_grant, _TTL), value=_TTL)
-    lease = _Lease(granted.id, key.encode())
+    lease = _Lease(granted.id, key.encode(), granted.ttl)
     put = partial(feature.client.put, lease.key, b"", lease=lease.id)
     await feature.expect_ok("put", put, key=key, value=lease.id)
-    return lease, granted.ttl
+    return lease
 
 
 async def _renew_late(feature: FeatureClient, name: str) -> None:
     """Renew an overdue lease. The leader may have failed to expire it."""
-    lease, ttl = await _grant(feature, f"{name}/overdue")
-    await feature.clock.sleep(ttl + _APART_SECONDS)
+    lease = await _grant(feature, f"{name}/overdue")
+    await feature.clock.sleep(lease.ttl + _APART_SECONDS)
     await _renew(feature, lease)
     await _verify(feature, lease)
 
@@ -84,39 +87,39 @@ async def _renew_late(feature: FeatureClient, name: str) -> None:
 async def _race_expiry(feature: FeatureClient, name: str, number: int) -> None:
     """Grant one lease and race its expiry."""
     await feature.clock.sleep(number * _APART_SECONDS)
-    lease, ttl = await _grant(feature, f"{name}/{number}")
+    lease = await _grant(feature, f"{name}/{number}")
     await _renew(feature, lease)  # the leader may have seen the grant late; a renewal fixes the deadline
-    deadline = feature.now + ttl
-    await feature.clock.sleep(max(0.0, deadline + feature.rng.uniform(*_AROUND_SECONDS) - feature.now))
+    deadline = feature.now + lease.ttl
+    renew_at = deadline + feature.rng.uniform(*_AROUND_SECONDS)
+    await feature.clock.sleep(max(0.0, renew_at - feature.now))
     await _renew(feature, lease)
     await feature.clock.sleep(_SETTLED_SECONDS)
     await _verify(feature, lease)
-    if not lease.gone:
+    if not lease.has_ended:
         await _race_revoke(feature, lease)
 
 
-async def _renew(feature: FeatureClient, lease: _Lease) -> bool:
-    """Renew the lease and return whether it is still alive."""
+async def _renew(feature: FeatureClient, lease: _Lease) -> None:
+    """Renew the lease, and record its new deadline or its end. An ended lease must not come back."""
     sent_at = feature.now
     ttl = await feature.expect_ok(
         "renew", partial(feature.client.lease_keep_alive_once, lease.id), value=lease.id
     )
     text = f"lease {lease.id} was renewed after it had ended"
-    feature.check(not ttl or not lease.gone, text, feature.last_call)
+    feature.check(not ttl or not lease.has_ended, text, feature.last_call)
     if ttl:
         lease.alive_until = sent_at + ttl * (1 - feature.fast_clocks)
     else:
-        lease.gone = True
-    return ttl > 0
+        lease.has_ended = True
 
 
 async def _verify(feature: FeatureClient, lease: _Lease) -> None:
     """Check that a renewed lease has its key and that an expired lease stays expired."""
-    found = await feature.expect_ok("get", partial(feature.client.get, lease.key), key=lease.key.decode())
-    if lease.gone:
+    response = await feature.expect_ok("get", partial(feature.client.get, lease.key), key=lease.key.decode())
+    if lease.has_ended:
         text = f"lease {lease.id} was reported as expired, but its key still exists"
         feature.check(
-            not found.count,
+            not response.count,
             text,
             feature.last_call,
             violates="final expiry",
@@ -126,7 +129,7 @@ async def _verify(feature: FeatureClient, lease: _Lease) -> None:
     elif feature.now < lease.alive_until:
         feature.check_equal(
             f"the key count of renewed lease {lease.id}",
-            found.count,
+            response.count,
             1,
             feature.last_call,
             objects=[ObjectId.lease(lease.id)],
@@ -135,16 +138,16 @@ async def _verify(feature: FeatureClient, lease: _Lease) -> None:
 
 async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     """Revoke a lease concurrently with a renewal and a put. Neither the lease nor its keys may survive."""
-    late = lease.key + b"/late"
+    late_key = lease.key + b"/late"
 
     async def put() -> None:
-        call = partial(feature.client.put, late, b"", lease=lease.id)
-        _allow_not_found(await feature.request("put", call, key=late.decode(), value=lease.id))
+        call = partial(feature.client.put, late_key, b"", lease=lease.id)
+        _allow_not_found(await feature.request("put", call, key=late_key.decode(), value=lease.id))
 
     async def revoke() -> None:
         call = partial(feature.client.lease_revoke, lease.id)
         _allow_not_found(await feature.request("revoke", call, value=lease.id))
-        lease.gone = True
+        lease.has_ended = True
 
     async def renew() -> None:
         await feature.expect_ok(
@@ -155,11 +158,11 @@ async def _race_revoke(feature: FeatureClient, lease: _Lease) -> None:
     feature.rng.shuffle(actions)
     await feature.concurrently(*actions)
     await _renew(feature, lease)
-    call = partial(feature.client.get, lease.key, range_end=late + b"\0")
-    found = await feature.expect_ok("range", call, key=lease.key.decode())
+    call = partial(feature.client.get, lease.key, range_end=late_key + b"\0")
+    response = await feature.expect_ok("range", call, key=lease.key.decode())
     feature.check_equal(
         f"the keys of revoked lease {lease.id}",
-        found.kvs,
+        response.kvs,
         (),
         feature.last_call,
         objects=[ObjectId.lease(lease.id)],

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import partial
 from math import floor, inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +32,17 @@ _SHORT_TTL: Final = 2  # TTL in seconds of a lease that is left to expire
 _STEPS: Final = (8, 24)
 _EXPIRY_FRACTION: Final = 0.3  # fraction of iterations that race a lease's expiry
 _LATE_SECONDS: Final = 3.0  # an election plus the expiry sweep interval
+_UNUSED_LEASE_ID: Final = 77
 _TTL_PATH: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
+
+
+class _TtlReport(NamedTuple):
+    """A response to a query for a lease's remaining TTL."""
+
+    member_id: int
+    term: int
+    remaining: int  # in seconds
+    sent_at: float  # the true time of the query, in seconds
 
 
 class _Lease(msgspec.Struct):
@@ -41,7 +51,7 @@ class _Lease(msgspec.Struct):
     id: int
     ttl: int
     alive_until: float = 0.0
-    seen: list[tuple[int, int, int, float]] = []  # member, term, remaining seconds, request time
+    reports: list[_TtlReport] = []  # since the last renewal
 
 
 @feature_workload(
@@ -61,7 +71,7 @@ class _Lease(msgspec.Struct):
     confirmed=("renew", "ttl", "list"),
 )
 async def run_leases(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Race the expiry of short leases, or take random steps on long leases and their keys."""
     if feature.clocks_jump:
         feature.checked += 1  # a clock jump can expire any lease at any time, so nothing can be checked
         raise Indeterminate("clocks may jump")
@@ -87,9 +97,9 @@ async def run_leases(feature: FeatureClient) -> None:
         iteration.keys.verify,
     )
     for _ in range(feature.rng.randrange(*_STEPS)):
-        await iteration.stay_alive()
+        await iteration.renew_expiring()
         await feature.rng.choice(steps)()
-    await iteration.stay_alive()
+    await iteration.renew_expiring()
     await iteration.keys.verify()
     if feature.is_final or feature.rng.random() < 0.3:
         await iteration.let_one_expire()
@@ -97,6 +107,8 @@ async def run_leases(feature: FeatureClient) -> None:
 
 
 class _Iteration:
+    """The steps of an iteration, and the model of its leases and keys."""
+
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
@@ -113,21 +125,21 @@ class _Iteration:
     def _key(self) -> bytes:
         return self.keys.key(self.rng.randrange(6))
 
-    def _any(self) -> int:
+    def _some_lease_id(self) -> int:
         """Return a random lease ID, or 0 for no lease."""
         return self.rng.choice([0, *self.leases])
 
-    def _renewed(self, lease: _Lease, sent_at: float) -> None:
+    def _record_renewal(self, lease: _Lease, sent_at: float) -> None:
         """Record a grant or renewal that was sent at time ``sent_at``."""
-        lease.seen.clear()
+        lease.reports.clear()
         self._set_deadline(lease, sent_at + lease.ttl * (1 - self.feature.fast_clocks))
 
     def _set_deadline(self, lease: _Lease, until: float) -> None:
         """Set the guaranteed lifetime. Responses after the earliest possible expiry are inconclusive."""
         lease.alive_until = until
-        self.feature.known_until = min((one.alive_until for one in self.leases.values()), default=inf)
+        self.feature.known_until = min((other.alive_until for other in self.leases.values()), default=inf)
 
-    async def stay_alive(self) -> None:
+    async def renew_expiring(self) -> None:
         """Renew the leases that could expire during the next call."""
         for lease in list(self.leases.values()):
             if lease.alive_until < self.feature.now + 2 * self.client.request_timeout + 1:
@@ -135,7 +147,7 @@ class _Iteration:
 
     async def finish(self) -> None:
         """Verify the state, then revoke all leases."""
-        await self.stay_alive()
+        await self.renew_expiring()
         await self.keys.verify()
         await self.keys.verify_events()
         for lease in list(self.leases.values()):
@@ -158,26 +170,27 @@ class _Iteration:
             f"lease ID {granted.id} was granted twice",
             objects=[ObjectId.lease(granted.id)],
         )
-        lease = self.leases[granted.id] = _Lease(granted.id, granted.ttl)
-        self._renewed(lease, sent_at)
+        lease = _Lease(granted.id, granted.ttl)
+        self.leases[lease.id] = lease
+        self._record_renewal(lease, sent_at)
         if chosen_id:
             self.feature.check_equal("the lease ID", granted.id, chosen_id)
             await self.feature.expect_error("grant", call, rpc_errors.LEASE_EXISTS, value=chosen_id)
         return lease
 
-    async def put(self, on: int | None = None) -> None:
-        """Put a key with or without a lease, which detaches it from its previous lease."""
+    async def put(self, lease_id: int | None = None) -> None:
+        """Put a key on a lease, which detaches it from its previous one. None: a random lease, or none."""
         key = self._key()
         value = self._value()
-        lease = self._any() if on is None else on
+        lease = self._some_lease_id() if lease_id is None else lease_id
         call = partial(self.client.put, key, value, lease=lease, prev_kv=True)
-        done = await self.feature.expect_ok("put", call, key=key.decode(), value=lease)
-        self.feature.check_equal("the previous value", done.prev, self.keys.rows.get(key))
-        self.keys.put(key, value, lease, done.header.revision)
+        response = await self.feature.expect_ok("put", call, key=key.decode(), value=lease)
+        self.feature.check_equal("the previous value", response.prev, self.keys.rows.get(key))
+        self.keys.put(key, value, lease, response.header.revision)
 
     async def put_on_missing_lease(self) -> None:
         """Check that a put on a missing lease is rejected."""
-        lease = self.rng.choice(self.revoked) if self.revoked else 77
+        lease = self.rng.choice(self.revoked) if self.revoked else _UNUSED_LEASE_ID
         call = partial(self.client.put, self._key(), b"lost", lease=lease)
         await self.feature.expect_error("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
 
@@ -189,50 +202,51 @@ class _Iteration:
         puts = []
         for key in chosen:
             if self.rng.random() < 0.5:
-                puts.append(Put(key, b"", self._any(), ignore_value=True))
+                puts.append(Put(key, b"", self._some_lease_id(), ignore_value=True))
             else:
                 puts.append(Put(key, self._value(), ignore_lease=True))
-        done = await self.feature.expect_ok(
+        response = await self.feature.expect_ok(
             "move", partial(self.client.txn, (), puts), key=chosen[0].decode()
         )
         self.feature.check_equal(
-            "the txn responses", [type(one) for one in done.responses], [PutResult] * len(puts)
+            "the txn responses", [type(part) for part in response.responses], [PutResult] * len(puts)
         )
         for put in puts:
-            value, lease = (None, put.lease) if put.ignore_value else (put.value, None)
-            self.keys.put(put.key, value, lease, done.header.revision)
+            value = None if put.ignore_value else put.value
+            lease = None if put.ignore_lease else put.lease
+            self.keys.put(put.key, value, lease, response.header.revision)
 
     async def compare(self) -> None:
         """Run a transaction that compares a key's lease."""
         key = self._key()
-        lease = self._any()
+        lease = self._some_lease_id()
         row = self.keys.rows.get(key)
         when = [Compare.lease(key, "=", lease)]
-        done = await self.feature.expect_ok(
+        response = await self.feature.expect_ok(
             "compare",
             partial(self.client.txn, when, [Delete(key)], [Get(key)]),
             key=key.decode(),
             value=lease,
         )
-        holds = (row.lease if row else 0) == lease
+        is_attached = (row.lease if row else 0) == lease
         self.feature.check_equal(
             f"whether {key!r} is attached to lease {lease}",
-            done.succeeded,
-            holds,
+            response.succeeded,
+            is_attached,
             objects=[ObjectId.key(key), ObjectId.lease(lease)],
         )
-        if holds and row:
-            self.keys.delete([key], done.header.revision)
+        if is_attached and row:
+            self.keys.delete([key], response.header.revision)
 
     async def delete(self) -> None:
         """Delete one key, or several."""
         key = self._key()
         end = self.keys.end if self.rng.random() < 0.2 else b""
-        found = [other for other in self.keys.rows if (other >= key if end else other == key)]
+        matching = [other for other in self.keys.rows if (other >= key if end else other == key)]
         call = partial(self.client.delete, key, range_end=end)
-        done = await self.feature.expect_ok("delete", call, key=key.decode())
-        self.feature.check_equal("deleted count", done.deleted, len(found))
-        self.keys.delete(found, done.header.revision)
+        response = await self.feature.expect_ok("delete", call, key=key.decode())
+        self.feature.check_equal("deleted count", response.deleted, len(matching))
+        self.keys.delete(matching, response.header.revision)
 
     async def revoke(self, lease: _Lease | None = None) -> None:
         """Revoke a lease, which deletes its keys."""
@@ -246,11 +260,16 @@ class _Iteration:
         await self.feature.expect_error("revoke", call, rpc_errors.LEASE_NOT_FOUND, value=lease.id)
 
     async def _await_deletion(self, lease: _Lease, timeout: float) -> bool:
-        """Watch for the atomic deletion of a lease's keys. Return False on timeout."""
-        if keys := self.keys.on_lease(lease.id):
+        """Watch for the deletion of a lease's keys, and remove the lease from the model.
+
+        Returns:
+            False if the keys still exist after ``timeout`` seconds. The model is then unchanged.
+        """
+        keys = self.keys.on_lease(lease.id)
+        if keys:
             with self.feature.clock.timeout(timeout) as scope:
                 # Start as late as possible, because members may auto-compact.
-                since = max(self.keys.rows[keys[0]].mod_revision, self.keys.seen) + 1
+                since = max(self.keys.rows[keys[0]].mod_revision, self.keys.verified_revision) + 1
                 async with self.client.watch(keys[0], start_revision=since) as watch:
                     event = (await watch.receive()).events[0]
             if scope.cancelled_caught:
@@ -284,7 +303,7 @@ class _Iteration:
         self.feature.check_equal(
             "the renewed TTL", ttl, lease.ttl, self.feature.last_call, objects=[ObjectId.lease(lease.id)]
         )
-        self._renewed(lease, sent_at)
+        self._record_renewal(lease, sent_at)
 
     async def time_to_live(self, lease: _Lease | None = None) -> None:
         """Verify a lease's keys and remaining TTL, which must not grow under the same leader."""
@@ -295,61 +314,65 @@ class _Iteration:
         request = rpc.LeaseTimeToLiveRequest(ID=lease.id, keys=True)
         read = rpc.LeaseTimeToLiveResponse.FromString
         call = partial(self.client.call, _TTL_PATH, request, read, idempotent=True)
-        found = await self.feature.expect_ok("ttl", call, value=lease.id)
+        response = await self.feature.expect_ok("ttl", call, value=lease.id)
         ttl_call = self.feature.last_call
         check_equal = self.feature.check_equal
         check_equal(
             f"the keys of lease {lease.id}",
-            list(found.keys),
+            list(response.keys),
             self.keys.on_lease(lease.id),
             ttl_call,
             objects=[ObjectId.lease(lease.id)],
         )
         check_equal(
             "the lease's ID and granted TTL",
-            (found.ID, found.grantedTTL),
+            (response.ID, response.grantedTTL),
             (lease.id, lease.ttl),
             ttl_call,
             objects=[ObjectId.lease(lease.id)],
         )
         least = floor(lease.alive_until - self.feature.now) - 1
         self.feature.check(
-            least <= found.TTL <= lease.ttl,
-            f"{found.TTL} s left, should be {least} to {lease.ttl}",
+            least <= response.TTL <= lease.ttl,
+            f"{response.TTL} s left, should be {least} to {lease.ttl}",
             ttl_call,
             objects=[ObjectId.lease(lease.id)],
         )
-        lease.seen.append((found.header.member_id, found.header.raft_term, found.TTL, sent_at))
+        header = response.header
+        lease.reports.append(_TtlReport(header.member_id, header.raft_term, response.TTL, sent_at))
         self._check_ttl_decreases(lease)
 
     def _check_ttl_decreases(self, lease: _Lease) -> None:
-        """Check that the TTL decreases. Of 3 responses from one member and term, the last 2 share a
-        leader.
-        """
-        if len(lease.seen) < 3 or len({one[:2] for one in lease.seen[-3:]}) > 1:
+        """Check that the remaining TTL falls with time. Only a new leader may raise it."""
+        # Of 3 responses from one member in one term, the last 2 come from the same leader.
+        recent = lease.reports[-3:]
+        if len(recent) < 3 or len({(report.member_id, report.term) for report in recent}) > 1:
             return
-        (_, _, before, first), (_, _, now, second) = lease.seen[-2:]
-        most = before + 1 - floor((second - first - self.client.request_timeout) * 0.9)
+        _, earlier, later = recent
+        elapsed = later.sent_at - earlier.sent_at
+        # The earlier query may have taken its whole timeout, a clock may be 10% slow, and TTLs are rounded.
+        decrease_min = floor((elapsed - self.client.request_timeout) * 0.9) - 1
         self.feature.check(
-            now <= min(before, most),
-            f"the remaining TTL was {before} s, and {second - first:.3f} s later it was {now} s",
+            later.remaining <= earlier.remaining - max(0, decrease_min),
+            f"the remaining TTL was {earlier.remaining} s, "
+            f"and {elapsed:.3f} s later it was {later.remaining} s",
             objects=[ObjectId.lease(lease.id)],
         )
 
     async def list_all(self) -> None:
         """Check that the lease list has every live lease and no revoked one."""
-        found = await self.feature.expect_ok("list", self.client.leases)
+        listed = await self.feature.expect_ok("list", self.client.leases)
         self.feature.check(
-            set(self.leases) <= set(found),
-            f"some of the leases {list(self.leases)} are missing from {found}",
-            objects=[ObjectId.lease(lease_id) for lease_id in self.leases if lease_id not in found],
+            set(self.leases) <= set(listed),
+            f"some of the leases {list(self.leases)} are missing from {listed}",
+            objects=[ObjectId.lease(lease_id) for lease_id in self.leases if lease_id not in listed],
         )
         self.feature.check(
-            not set(self.revoked) & set(found),
-            f"some of the revoked leases {self.revoked} are listed in {found}",
-            objects=[ObjectId.lease(lease_id) for lease_id in self.revoked if lease_id in found],
+            not set(self.revoked) & set(listed),
+            f"some of the revoked leases {self.revoked} are listed in {listed}",
+            objects=[ObjectId.lease(lease_id) for lease_id in self.revoked if lease_id in listed],
         )
-        self.feature.check_equal("the length of the lease list", len(found), len(set(found)))
+        self.feature.check_equal("the length of the lease list", len(listed), len(set(listed)))
 
     async def let_one_expire(self) -> None:
         """Keep a short lease alive with ``KeepAlive``, then check that it expires neither early nor late."""
@@ -360,7 +383,7 @@ class _Iteration:
         async with KeepAlive(self.client, lease.id) as keepalive:
             self._set_deadline(lease, inf)  # for as long as the keepalive task reports it alive
             await feature.clock.sleep(_SHORT_TTL * 1.5)
-            found = await self.keys.read()
+            response = await self.keys.read()
             if keepalive.lost.is_set() or feature.clock.monotonic() >= keepalive.alive_until:
                 feature.check(
                     not feature.is_final,
@@ -368,8 +391,15 @@ class _Iteration:
                     objects=[ObjectId.lease(lease.id)],
                 )
                 raise Indeterminate("the lease was lost")
-            self.keys.compare(found)
+            self.keys.compare(response)
         alive_until = feature.now + keepalive.alive_until - feature.clock.monotonic()
+        await self._check_expiry(lease, alive_until)
+        await self.renew_expiring()
+        await self.keys.verify()
+
+    async def _check_expiry(self, lease: _Lease, alive_until: float) -> None:
+        """Wait for a short lease to expire: not before ``alive_until``, and after healing, soon after it."""
+        feature = self.feature
         if not await self._await_deletion(lease, _SHORT_TTL + _LATE_SECONDS * feature.timeout_scale):
             feature.check(
                 not feature.is_final,
@@ -386,5 +416,3 @@ class _Iteration:
             expected=f"the lease lasts until {alive_until:.3f}",
             seen=f"its keys are deleted at {feature.now:.3f}",
         )
-        await self.stay_alive()
-        await self.keys.verify()

@@ -52,7 +52,7 @@ _Method: TypeAlias = Callable[..., Awaitable[Any]]
     ),
 )
 async def run_members(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Ask random members for their leader. After healing, also add and remove a learner."""
     for _ in range(feature.rng.randrange(*_STATUS_CALLS)):
         await _check_leader(feature)
     if feature.is_final:
@@ -99,7 +99,7 @@ class _MemberList:
         self.rng = feature.rng
         self.members: list[Member] = []
 
-    def _url(self) -> str:
+    def _unreachable_url(self) -> str:
         return f"http://nobody-{self.rng.getrandbits(40):x}:2380"
 
     async def _load(self) -> None:
@@ -120,16 +120,20 @@ class _MemberList:
         for leftover in [member for member in self.members if member.is_learner and not member.name]:
             await self._call(Client.remove_member, leftover.id)
             self.members.remove(leftover)
-        known = sorted(url for member in self.members for url in member.client_urls)
-        self.feature.check_equal("the members' client URLs", known, sorted(self.feature.context.endpoints))
-        url = self._url()
+        client_urls = sorted(url for member in self.members for url in member.client_urls)
+        self.feature.check_equal(
+            "the members' client URLs", client_urls, sorted(self.feature.context.endpoints)
+        )
+        url = self._unreachable_url()
         learner = await self._expect_ok(Client.add_member, url, learner=True)
         self.feature.check_equal("the added member", learner, Member(learner.id, "", (url,), (), True))
         self.members.append(learner)
         await self.verify()
-        await self._expect_error(rpc_errors.PEER_URL_EXISTS, Client.add_member, [self._url(), url])
+        await self._expect_error(
+            rpc_errors.PEER_URL_EXISTS, Client.add_member, [self._unreachable_url(), url]
+        )
         await self._expect_error(rpc_errors.LEARNER_NOT_READY, Client.promote_member, learner.id)
-        url = self._url()
+        url = self._unreachable_url()
         updated = await self._expect_ok(update_member, learner.id, url)
         self.members[-1] = msgspec.structs.replace(learner, peer_urls=(url,))
         self._compare("an update", updated)

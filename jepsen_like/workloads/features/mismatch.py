@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
 from tercet.core.errors import TercetError
-from tercet.net.client.rpc.values import KeyValue
+from tercet.net.client.rpc.values import Event, KeyValue
 from tercet.sim.objects import ObjectId, key_text
 from tercet.sim.violation import Discrepancy
 
-__all__ = ["ModelEvent", "describe_mismatch", "describe_wrong_event"]
-
-#: The revision, the key, and its new row; None for a deletion.
-ModelEvent: TypeAlias = tuple[int, bytes, KeyValue[bytes] | None]
+__all__ = ["ModelEvent", "describe_mismatch", "describe_wrong_event", "model_event_of"]
 
 _CHARACTERS_MAX: Final = 80  # of a value; a longer one is described by the part that differs
 #: The keys of feature workloads begin with one of these (``FeatureClient.name``), unlike their values.
@@ -24,23 +21,45 @@ _KEY_PREFIXES: Final = ("g/", "/g/")
 _ABSENT: Final = object()
 
 
-def describe_mismatch(what: str, found: object, expected: object) -> Discrepancy:
+class ModelEvent(NamedTuple):
+    """A change of one key, as a watch must deliver it."""
+
+    revision: int
+    key: bytes
+    row: KeyValue[bytes] | None  # None for a deletion
+
+    @property
+    def identity(self) -> tuple[int, bytes]:
+        """The revision and the key, which no other event shares."""
+        return self.revision, self.key
+
+
+def model_event_of(event: Event) -> ModelEvent:
+    """Convert an event that a watch has delivered."""
+    row = event.kv if event.kind == "put" else None
+    return ModelEvent(event.kv.mod_revision, event.kv.key, row)
+
+
+def describe_mismatch(what: str, actual: object, expected: object) -> Discrepancy:
     """Return a sentence such as "the keys[2].version: 3, should be 4". The values must differ."""
-    objects = tuple(dict.fromkeys(_differing_keys(found, expected)))
-    while max(len(repr(found)), len(repr(expected))) > _CHARACTERS_MAX:
-        difference = _first_difference(found, expected)
+    objects = tuple(dict.fromkeys(_differing_keys(actual, expected)))
+    # Descend into the part that differs, until both values are short enough to be shown in full.
+    while max(len(repr(actual)), len(repr(expected))) > _CHARACTERS_MAX:
+        difference = _first_difference(actual, expected)
         if difference is None:
             break
-        path, found, expected = difference
+        path, actual, expected = difference
         what += path
-        if found is _ABSENT:
+        if actual is _ABSENT:
             return Discrepancy(f"{what} is missing: {_short(expected)}", objects, _short(expected), "nothing")
         if expected is _ABSENT:
-            return Discrepancy(f"{what} should not exist: {_short(found)}", objects, "nothing", _short(found))
-    detail = f"{what}: {_short(found)}, should be {_short(expected)}"
-    if isinstance(found, TercetError) or isinstance(expected, TercetError):
-        return Discrepancy(detail, objects, _outcome(expected), _outcome(found))
-    return Discrepancy(detail, objects, _short(expected), _short(found))
+            return Discrepancy(
+                f"{what} should not exist: {_short(actual)}", objects, "nothing", _short(actual)
+            )
+    detail = f"{what}: {_short(actual)}, should be {_short(expected)}"
+    if isinstance(actual, TercetError) or isinstance(expected, TercetError):
+        return Discrepancy(detail, objects, _outcome(expected), _outcome(actual))
+    return Discrepancy(detail, objects, _short(expected), _short(actual))
 
 
 def _outcome(value: object) -> str:
@@ -56,24 +75,34 @@ def describe_wrong_event(
     while position < min(len(received), len(expected)) and received[position] == expected[position]:
         position += 1
 
-    def discrepancy(detail: str, revision: int, key: bytes) -> Discrepancy:
-        objects = (ObjectId.key(key), ObjectId.revision(revision))
+    def discrepancy(detail: str, event: ModelEvent) -> Discrepancy:
+        objects = (ObjectId.key(event.key), ObjectId.revision(event.revision))
         return Discrepancy(detail, objects, _event_at(expected, position), _event_at(received, position))
 
-    later = [event[:2] for event in received[position:]]
-    if later and later[0] in [event[:2] for event in received[:position]]:
-        return discrepancy(f"the event of revision {later[0][0]} was delivered twice to {watch}", *later[0])
-    if later and later[0] not in [event[:2] for event in expected]:
-        detail = f"an event of revision {later[0][0]} for {later[0][1]!r} should not have reached {watch}"
-        return discrepancy(detail, *later[0])
-    revision, key, row = expected[position]
-    if (revision, key) not in later:
-        return discrepancy(f"the event of revision {revision} is missing from {watch}", revision, key)
-    if (revision, key) != later[0]:
-        return discrepancy(f"the event of revision {revision} reached {watch} out of order", revision, key)
-    what = f"in the event of revision {revision} of {watch}, kv"
-    mismatch = describe_mismatch(what, received[position][2], row)
-    return mismatch._replace(objects=(ObjectId.key(key), ObjectId.revision(revision)))
+    if position < len(received):
+        wrong = received[position]
+        if _includes(received[:position], wrong):
+            return discrepancy(
+                f"the event of revision {wrong.revision} was delivered twice to {watch}", wrong
+            )
+        if not _includes(expected, wrong):
+            detail = (
+                f"an event of revision {wrong.revision} for {wrong.key!r} should not have reached {watch}"
+            )
+            return discrepancy(detail, wrong)
+    due = expected[position]
+    if not _includes(received[position:], due):
+        return discrepancy(f"the event of revision {due.revision} is missing from {watch}", due)
+    if due.identity != received[position].identity:
+        return discrepancy(f"the event of revision {due.revision} reached {watch} out of order", due)
+    what = f"in the event of revision {due.revision} of {watch}, kv"
+    mismatch = describe_mismatch(what, received[position].row, due.row)
+    return mismatch._replace(objects=(ObjectId.key(due.key), ObjectId.revision(due.revision)))
+
+
+def _includes(events: Sequence[ModelEvent], event: ModelEvent) -> bool:
+    """Return whether one of the events has the same revision and key, whatever its row."""
+    return any(other.identity == event.identity for other in events)
 
 
 def _event_at(events: Sequence[ModelEvent], position: int) -> str:
@@ -84,31 +113,31 @@ def _event_at(events: Sequence[ModelEvent], position: int) -> str:
     return f"event {position + 1} is the {change} of {key_text(key)!r} at revision {revision}"
 
 
-def _first_difference(found: object, expected: object) -> tuple[str, object, object] | None:
+def _first_difference(actual: object, expected: object) -> tuple[str, object, object] | None:
     """Return the path and both values of the first part that differs, or None if there are no such parts."""
-    if type(found) is not type(expected):
+    if type(actual) is not type(expected):
         return None
-    found_parts = _parts(found)
+    actual_parts = _parts(actual)
     expected_parts = _parts(expected)
-    for path in {**expected_parts, **found_parts}:
-        found_part = found_parts.get(path, _ABSENT)
+    for path in {**expected_parts, **actual_parts}:
+        actual_part = actual_parts.get(path, _ABSENT)
         expected_part = expected_parts.get(path, _ABSENT)
-        if found_part != expected_part:
-            return path, found_part, expected_part
+        if actual_part != expected_part:
+            return path, actual_part, expected_part
     return None
 
 
-def _differing_keys(found: object, expected: object) -> list[ObjectId]:
+def _differing_keys(actual: object, expected: object) -> list[ObjectId]:
     """Return the keys of the innermost parts that have one, on the way to the first difference."""
-    keys = [*_keys_of(expected), *_keys_of(found)]
-    if isinstance(found, Mapping) and isinstance(expected, Mapping):
-        differing = (key for key in {**expected, **found} if found.get(key) != expected.get(key))
+    keys = [*_keys_of(expected), *_keys_of(actual)]
+    if isinstance(actual, Mapping) and isinstance(expected, Mapping):
+        differing = (key for key in {**expected, **actual} if actual.get(key) != expected.get(key))
         keys += _keys_of(next(differing, None))
-    difference = None if isinstance(found, str | bytes) else _first_difference(found, expected)
+    difference = None if isinstance(actual, str | bytes) else _first_difference(actual, expected)
     if difference is None:
         return keys
-    _, found_part, expected_part = difference
-    return _differing_keys(found_part, expected_part) or keys
+    _, actual_part, expected_part = difference
+    return _differing_keys(actual_part, expected_part) or keys
 
 
 def _keys_of(value: object) -> Iterator[ObjectId]:

@@ -59,13 +59,13 @@ class _Session:
         self._client = client
         self._key = feature.name().encode()
         self._highest: dict[int, int] = {}  # by member ID: a replacement may take over the endpoint
-        self._done = False
+        self._has_read_ended = False
 
     async def write(self) -> None:
         """Write until ``read`` has ended."""
         feature = self._feature
         client = self._client
-        while not self._done:
+        while not self._has_read_ended:
             with suppress(Indeterminate):
                 put = await feature.request("put", partial(client.put, self._key, b"v"), client=client)
                 if not isinstance(put, RpcError):
@@ -73,8 +73,7 @@ class _Session:
             await feature.clock.sleep(feature.rng.randint(1, _WRITE_PAUSE_MS) / 1000)
 
     async def read(self) -> None:
-        """Read repeatedly. Raises ``Anomaly`` for a stale read and ``Indeterminate`` after too many
-        failures."""
+        """Read repeatedly. Raises ``Anomaly`` for a stale read, and ``Indeterminate`` if many fail."""
         feature = self._feature
         failures = 0
         try:
@@ -89,12 +88,13 @@ class _Session:
                     return
                 await feature.clock.sleep(feature.rng.randint(1, _READ_PAUSE_MS) / 1000)
         finally:
-            self._done = True
+            self._has_read_ended = True
 
     async def _read_once(self) -> None:
+        """Read serializably, and compare with the revisions that the member had returned before this read."""
         feature = self._feature
         client = self._client
-        highest = dict(self._highest)
+        highest = dict(self._highest)  # a copy, because a write that ends during the read does not count
         read = await feature.request("get", partial(client.get, self._key, serializable=True), client=client)
         if isinstance(read, RpcError):
             raise read

@@ -32,10 +32,11 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
     call = None
     try:
         with clock.timeout(client.request_timeout):
-            call = (await client.connection()).start(_PATH, client.metadata)
+            connection = await client.connection()
+            call = connection.start(_PATH, client.metadata)
             call.send(rpc.SnapshotRequest().SerializeToString(), end=True)
         # The timeout applies to each message, because other workloads determine the size of the snapshot.
-        while call is not None:
+        while call is not None:  # None: connecting has timed out
             with clock.timeout(client.request_timeout) as scope:
                 message = await call.receive()
             if scope.cancelled_caught:
@@ -50,15 +51,18 @@ async def save_keys(client: RpcClient, prefix: bytes) -> tuple[int, tuple[KeyVal
 
 
 def _keys_in(file: bytes, prefix: bytes) -> tuple[int, tuple[KeyValue[bytes], ...]]:
+    """Check the hash of a snapshot file, and return what ``save_keys`` returns."""
     if sha256(file[:-_HASH_BYTES]).digest() != file[-_HASH_BYTES:]:
         raise ValueError(f"a snapshot of {len(file)} bytes does not end with its hash")
     saved = Import(lambda offset, length: file[offset : offset + length], len(file) - _HASH_BYTES)
     newest = {record.key: record for record in saved.records() if record.key.startswith(prefix)}
-    rows = tuple(
-        KeyValue(
-            key, value_of(one.data or b""), one.create_revision, one.mod_revision, one.version, one.lease
-        )
-        for key, one in sorted(newest.items())
-        if one.version
-    )
-    return saved.last_revision(), rows
+    rows = []
+    for key, record in sorted(newest.items()):
+        if record.version:  # 0 marks a deletion
+            value = value_of(record.data or b"")
+            rows.append(
+                KeyValue(
+                    key, value, record.create_revision, record.mod_revision, record.version, record.lease
+                )
+            )
+    return saved.last_revision(), tuple(rows)

@@ -8,7 +8,7 @@ Other tasks read from that member continuously, so that a read is usually alread
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc import Get, RpcClient
@@ -21,7 +21,7 @@ from .base import FeatureClient
 
 __all__ = ["run_stale_read"]
 
-_NUMBERS: Final = (4, 12)  # writes per iteration
+_WRITES: Final = (4, 12)  # writes per iteration
 _READERS: Final = 2
 _PAUSE_MS: Final = 200
 _CALL_SECONDS: Final = 2.0
@@ -40,15 +40,22 @@ _CALL_SECONDS: Final = 2.0
     confirmed=("get",),
 )
 async def run_stale_read(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Write a new key on one random member, and read it on another."""
     count = len(feature.context.endpoints)
-    here, there = feature.rng.sample(range(count), 2) if count > 1 else (0, 0)
-    async with _at(feature, here) as writer, _at(feature, there) as reader:
+    written_member, read_member = feature.rng.sample(range(count), 2) if count > 1 else (0, 0)
+    async with _client_of(feature, written_member) as writer, _client_of(feature, read_member) as reader:
         await _Register(feature, writer, reader).run()
 
 
-def _at(feature: FeatureClient, member: int) -> RpcClient:
+def _client_of(feature: FeatureClient, member: int) -> RpcClient:
     return feature.context.client(member, request_timeout=_CALL_SECONDS, login=LOGIN)
+
+
+class _Observation(NamedTuple):
+    """A revision of the key, and the invocation time of the call that has returned it."""
+
+    revision: int
+    call: int
 
 
 class _Register:
@@ -59,42 +66,49 @@ class _Register:
         self.writer = writer
         self.reader = reader
         self.key = feature.name().encode()
-        self.acknowledged = (0, 0)  # the revision, and the call that returned it
-        self.done = False
+        self.acknowledged = _Observation(revision=0, call=0)
+        self.has_writer_ended = False
 
     async def run(self) -> None:
         """Write and read concurrently."""
         await self.feature.concurrently(self._write, *[self._read_repeatedly] * _READERS)
 
     async def _write(self) -> None:
+        """Write consecutive numbers, and read each one immediately. The other readers end with this task."""
         try:
-            for number in range(self.feature.rng.randrange(*_NUMBERS)):
+            for number in range(self.feature.rng.randrange(*_WRITES)):
                 call = partial(self.writer.put, self.key, b"%d" % number)
                 response = await self.feature.request("put", call, value=number, client=self.writer)
                 if isinstance(response, RpcError):
                     raise response
-                self.acknowledged = max(self.acknowledged, (response.header.revision, self.feature.last_call))
+                self._record(response.header.revision)
                 await self._read()
         finally:
-            self.done = True
+            self.has_writer_ended = True
 
     async def _read_repeatedly(self) -> None:
-        while not self.done:
+        while not self.has_writer_ended:
             await self._read()
             await self.feature.clock.sleep(self.feature.rng.randrange(_PAUSE_MS) / 1000)
 
     async def _read(self) -> None:
-        (known, earlier), found = self.acknowledged, await self._newest()
+        """Check that a read returns at least the revision that was acknowledged before it began."""
+        before = self.acknowledged
+        revision = await self._read_mod_revision()
         self.feature.check(
-            found >= known,
-            f"a member returned revision {found} after {known} had been acknowledged",
-            earlier,
+            revision >= before.revision,
+            f"a member returned revision {revision} after {before.revision} had been acknowledged",
+            before.call,
             self.feature.last_call,
             violates="fresh read",
         )
-        self.acknowledged = max(self.acknowledged, (found, self.feature.last_call))
+        self._record(revision)
 
-    async def _newest(self) -> int:
+    def _record(self, revision: int) -> None:
+        """Record the revision in the response of the call that has just ended."""
+        self.acknowledged = max(self.acknowledged, _Observation(revision, self.feature.last_call))
+
+    async def _read_mod_revision(self) -> int:
         """Return the key's mod revision according to the reader's member, or 0 if it has no such key."""
         end = self.feature.rng.choice((b"", prefix_end(self.key)))
 
@@ -102,9 +116,9 @@ class _Register:
             return await self.reader.get(self.key, range_end=end)
 
         async def txn_get() -> GetResult:
-            found = (await self.reader.txn((), (Get(self.key, end),))).responses[0]
-            assert isinstance(found, GetResult)
-            return found
+            result = (await self.reader.txn((), (Get(self.key, end),))).responses[0]
+            assert isinstance(result, GetResult)
+            return result
 
         call = self.feature.rng.choice((plain_get, txn_get))
         response = await self.feature.request("get", call, key=self.key.decode(), client=self.reader)

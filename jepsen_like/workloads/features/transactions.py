@@ -47,13 +47,15 @@ _TARGETS: Final = ("value", "version", "create", "mod")
     knobs={"core.mvcc.incremental.PAGE_KEYS": (1, 3, 1000)},
 )
 async def run_transactions(feature: FeatureClient) -> None:
-    """Run one iteration."""
-    grant = partial(feature.expect_ok, "grant", partial(feature.client.lease_grant, _TTL))
-    iteration = _Iteration(feature, (await grant()).id, (await grant()).id)
+    """Send rounds of concurrent transactions, each with an invalid one or, at last, with the revocation."""
+    grant = partial(feature.client.lease_grant, _TTL)
+    revoked_lease = await feature.expect_ok("grant", grant)
+    kept_lease = await feature.expect_ok("grant", grant)
+    iteration = _Iteration(feature, revoked_lease.id, kept_lease.id)
     await iteration.fill()
-    for left in reversed(range(_ROUNDS)):
-        other = iteration.send_invalid if left else iteration.revoke
-        actions = [other, *[iteration.transact] * _CONCURRENT]
+    for number in range(1, _ROUNDS + 1):
+        disturbance = iteration.revoke if number == _ROUNDS else iteration.send_invalid
+        actions = [disturbance, *[iteration.transact] * _CONCURRENT]
         feature.rng.shuffle(actions)
         await feature.concurrently(*actions)
         iteration.apply_responses()
@@ -62,7 +64,10 @@ async def run_transactions(feature: FeatureClient) -> None:
 
 
 class _Iteration:
+    """The requests of an iteration, and the state of its keys at each revision."""
+
     def __init__(self, feature: FeatureClient, lease: int, kept_lease: int) -> None:
+        """Choose new keys. The iteration revokes ``lease``, but not ``kept_lease``."""
         self.feature = feature
         self.rng = feature.rng
         self.lease = lease
@@ -71,9 +76,9 @@ class _Iteration:
         self.start = f"{name}/"
         self.end = f"{name}0"
         self.keys = [f"{self.start}{number}" for number in range(_KEYS)]
-        self.always = Request("put", f"{self.start}always")
+        self.marker_put = Request("put", f"{self.start}always")  # gives each transaction its own revision
         self.is_revoking = False
-        self.responses: list[tuple[int, Operation]] = []  # with their revisions; not in the model yet
+        self.unapplied: list[tuple[int, Operation]] = []  # the completed requests, with their revisions
         self.revisions: list[int] = [0]
         self.states: list[Store] = [{}]  # from each of those revisions on
 
@@ -86,7 +91,7 @@ class _Iteration:
     async def transact(self) -> None:
         """Send a random transaction."""
         txn = self._txn(self.keys, depth=2)
-        await self._send(Txn(txn.compare, (*txn.then, self.always), (*txn.otherwise, self.always)))
+        await self._send(Txn(txn.compare, (*txn.then, self.marker_put), (*txn.otherwise, self.marker_put)))
 
     async def revoke(self) -> None:
         """Revoke the lease."""
@@ -95,7 +100,7 @@ class _Iteration:
             call_unary, self.feature.client, "Lease/LeaseRevoke", LeaseRevokeRequest(ID=self.lease)
         )
         revoked = await self.feature.expect_ok("revoke", call)
-        self.responses.append((revoked.header.revision, Operation(0, "revoke", 0, lease=self.lease)))
+        self.unapplied.append((revoked.header.revision, Operation(0, "revoke", 0, lease=self.lease)))
 
     async def send_invalid(self) -> None:
         """Send a transaction whose last step is invalid."""
@@ -121,23 +126,26 @@ class _Iteration:
 
     async def verify(self) -> None:
         """Read all keys. None may be attached to the revoked lease."""
-        await self._send(Txn((), (self.always, Request("get", self.start, range_end=self.end))))
+        await self._send(Txn((), (self.marker_put, Request("get", self.start, range_end=self.end))))
         self.apply_responses()
         leased = [key for key, (*_, lease) in self.states[-1].items() if lease == self.lease]
         self.feature.check_equal("the keys of a revoked lease", leased, [])
 
     async def _send(self, txn: Txn) -> None:
+        """Send a valid transaction. Only a compaction, or the revocation of its lease, may reject it."""
         call = partial(perform, self.feature.client, Operation(0, "txn", 0, value=txn))
         response: Response | RpcError = await self.feature.request("txn", call)
         if isinstance(response, Response):
-            self.responses.append((response.revision, Operation(0, "txn", 0, value=txn, result=response)))
-        elif response != errors.COMPACTED and not (self.is_revoking and response == errors.LEASE_NOT_FOUND):
+            self.unapplied.append((response.revision, Operation(0, "txn", 0, value=txn, result=response)))
+            return
+        has_lost_lease = self.is_revoking and response == errors.LEASE_NOT_FOUND
+        if response != errors.COMPACTED and not has_lost_lease:
             raise response
 
     def apply_responses(self) -> None:
         """Check the responses in the order of their revisions, and update the model."""
-        responses = self.responses
-        self.responses = []
+        responses = self.unapplied
+        self.unapplied = []
         for revision, operation in sorted(responses, key=lambda pair: pair[0]):
             self.feature.check(revision > self.revisions[-1], f"{revision} followed {self.revisions[-1]}")
             effects, mismatch = execute(operation, self.states[-1], revision - 1, self._state_at)
@@ -158,14 +166,14 @@ class _Iteration:
         while keys:
             count = self.rng.randint(1, 4)
             roll = self.rng.random()
-            own = keys[:count]
+            written = keys[:count]
             keys = keys[count:]
             if roll < 0.5:
-                yield from map(self._put, own)
+                yield from map(self._put, written)
             elif roll < 0.7:
-                yield Request("delete", own[0], range_end=own[-1] + "\0", prev_kv=roll < 0.6)
+                yield Request("delete", written[0], range_end=written[-1] + "\0", prev_kv=roll < 0.6)
             elif depth > 1:
-                yield Request("txn", txn=self._txn(own, depth - 1))
+                yield Request("txn", txn=self._txn(written, depth - 1))
             if self.rng.random() < 0.5:
                 yield self._get()
 
@@ -175,18 +183,22 @@ class _Iteration:
         return Request("put", key, value, lease=lease, prev_kv=self.rng.random() < 0.3)
 
     def _get(self) -> Request:
+        """Return a read of a random range with random options, sometimes at an old revision."""
         choice = self.rng.choice
-        (start, end) = self._span()
+        start, end = self._span()
         view = View(
             limit=choice((0, 1, 3)),
             order=choice(("ascend", "descend")),
             target=choice(("key", "key", "value")),
             count_only=self.rng.random() < 0.2,
         )
-        return Request("get", start, range_end=end, view=view, at=choice((0, 0, 0, choice(self.revisions))))
+        old_revision = choice(self.revisions)
+        return Request("get", start, range_end=end, view=view, at=choice((0, 0, 0, old_revision)))
 
     def _guard(self) -> Comparison:
-        (start, end), target = self._span(), self.rng.choice(_TARGETS)
+        """Return a random comparison of a key or a range."""
+        start, end = self._span()
+        target = self.rng.choice(_TARGETS)
         operand = {"value": "8", "version": 2}.get(target, self.rng.choice(self.revisions))
         assert isinstance(operand, str | int)
         return Comparison(start, target, self.rng.choice(("!=", "!=", "<", ">", "=")), operand, end)

@@ -41,7 +41,7 @@ async def run_unusual_requests(feature: FeatureClient) -> None:
     try:
         await check(feature, key)
     except Indeterminate:
-        feature.client.rotate()
+        feature.client.rotate()  # ``_send`` bypasses the client's own failover
         raise
 
 
@@ -52,7 +52,8 @@ async def _send(feature: FeatureClient, method: str, request: Any) -> Any:
     deadline = _DEADLINES_MS[-1] if feature.is_final else feature.rng.choice(_DEADLINES_MS)
     with feature.clock.timeout(client.request_timeout):
         metadata = (*client.metadata, ("grpc-timeout", f"{deadline}m"))
-        response = await (await client.connection()).unary(path, request.SerializeToString(), metadata)
+        connection = await client.connection()
+        response = await connection.unary(path, request.SerializeToString(), metadata)
         return METHODS[path].response.FromString(response)
     raise OutcomeUnknown("request timed out")
 
@@ -62,8 +63,8 @@ def _txn(*operations: Any) -> rpc.TxnRequest:
 
 
 async def _expect_values(feature: FeatureClient, key: bytes, values: list[bytes]) -> None:
-    found = await feature.expect_ok("get", partial(_send, feature, "Range", rpc.RangeRequest(key=key)))
-    feature.check_equal(f"the value of {key!r}", [one.value for one in found.kvs], values)
+    response = await feature.expect_ok("get", partial(_send, feature, "Range", rpc.RangeRequest(key=key)))
+    feature.check_equal(f"the value of {key!r}", [kv.value for kv in response.kvs], values)
 
 
 async def _write_twice(feature: FeatureClient, key: bytes) -> None:
@@ -71,8 +72,8 @@ async def _write_twice(feature: FeatureClient, key: bytes) -> None:
     put = {"request_put": {"key": key}}
     delete = {"request_delete_range": {"key": key}}
     request = _txn({"request_txn": _txn(put)}, {"request_txn": _txn(delete)})
-    done = await feature.expect_ok("txn", partial(_send, feature, "Txn", request), key=key.decode())
-    deleted = done.responses[1].response_txn.responses[0].response_delete_range.deleted
+    response = await feature.expect_ok("txn", partial(_send, feature, "Txn", request), key=key.decode())
+    deleted = response.responses[1].response_txn.responses[0].response_delete_range.deleted
     feature.check_equal("the count of deleted keys", deleted, 1)
     feature.deferred_check = partial(_expect_values, feature, key, [])
 

@@ -9,7 +9,6 @@ keys through a faulty proxy (``client_api.streams``).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -22,10 +21,11 @@ from tercet.net.client.rpc.watch import Watch
 from tercet.sim.objects import ObjectId
 
 from ..workload import feature_workload
-from .base import FeatureClient, Indeterminate
+from .base import FeatureClient, Indeterminate, retry_if_unknown
 from .client_api.session import Session, open_session
 from .client_api.streams import KEEPALIVE, Streams
 from .kv_model import KvModel
+from .mismatch import model_event_of
 
 __all__ = ["check_streams", "run_watchers"]
 
@@ -38,7 +38,6 @@ _PADDINGS: Final = ((0,), (0, 0, 250))  # choices of padding bytes, so that an i
 _WATCHES_MAX: Final = (4, 14)  # enough for every rotation in the member's interval tree
 _OPEN_ENDED_FRACTION: Final = 0.06  # of the ranges; they also receive the events of other workloads
 _SHARED_FRACTION: Final = 0.3  # of the ranges equal that of another watch
-_WRITE_ATTEMPTS: Final = 3
 _SILENCE_SECONDS: Final = 0.2  # idle time before a progress request
 _TIMEOUT_SECONDS: Final = 3.0
 
@@ -73,7 +72,7 @@ class _Watcher(msgspec.Struct):
     explanation="A watch must deliver every change in its range exactly once, complete and in order.",
 )
 async def run_watchers(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Change new keys under low-level watches and the public client's streams, and verify all of them."""
     iteration = _Iteration(feature)
     async with open_session(feature, keepalive=KEEPALIVE) as session:
         streams = Streams(session, iteration.keys, iteration.put)
@@ -91,7 +90,7 @@ async def check_streams(feature: FeatureClient, session: Session) -> None:
     rng = feature.rng
     iteration = _Iteration(feature)
     streams = Streams(session, iteration.keys, iteration.put)
-    steps = (iteration.put_some, iteration.delete, streams.glance, streams.follow, streams.resume)
+    steps = (iteration.put_some, iteration.delete, streams.read_briefly, streams.follow, streams.resume)
     try:
         for _ in range(2):
             await streams.open(iteration.keys.prefix + rng.choice(_PREFIXES))
@@ -104,6 +103,7 @@ async def check_streams(feature: FeatureClient, session: Session) -> None:
 
 
 async def _run_steps(feature: FeatureClient, iteration: _Iteration, streams: Streams) -> None:
+    """Open watches and streams, take random steps, and then require that all of them catch up."""
     rng = feature.rng
 
     async def open_stream() -> None:
@@ -111,7 +111,7 @@ async def _run_steps(feature: FeatureClient, iteration: _Iteration, streams: Str
 
     steps: tuple[Callable[[], Awaitable[object]], ...] = (
         iteration.put_some, iteration.put_some, iteration.delete, iteration.open,
-        iteration.open, iteration.leave, iteration.leave, open_stream, streams.glance, streams.follow,
+        iteration.open, iteration.leave, iteration.leave, open_stream, streams.read_briefly, streams.follow,
         streams.follow, streams.resume, streams.resume,
     )  # fmt: skip
     for _ in range(iteration.watches_max - 2):
@@ -127,7 +127,10 @@ async def _run_steps(feature: FeatureClient, iteration: _Iteration, streams: Str
 
 
 class _Iteration:
+    """The writes and the low-level watches of an iteration."""
+
     def __init__(self, feature: FeatureClient) -> None:
+        """Choose new keys, the size of their values, and the number of watches."""
         self.feature = feature  # records the calls
         self.rng = feature.rng  # draws the steps
         self.client = feature.client  # writes, and has the low-level watches
@@ -154,15 +157,12 @@ class _Iteration:
         """Apply operations exactly once, so that the watches outlive a fault. Return the revision."""
         unchanged = Compare.mod_revision(self._guard, "=", self._guard_revision)
         call = partial(self.client.txn, [unchanged], [*operations, Put(self._guard)], [Get(self._guard)])
-        for _ in range(_WRITE_ATTEMPTS - 1):
-            with suppress(Indeterminate):
-                done = await self.feature.expect_ok(f, call)
-                break
+        response = await retry_if_unknown(partial(self.feature.expect_ok, f, call))
+        last_result = response.responses[-1]
+        if isinstance(last_result, GetResult):  # an earlier attempt has been applied
+            self._guard_revision = last_result.kvs[0].mod_revision
         else:
-            done = await self.feature.expect_ok(f, call)
-        self._guard_revision = done.header.revision
-        if isinstance(guard := done.responses[-1], GetResult):  # an earlier attempt has been applied
-            self._guard_revision = guard.kvs[0].mod_revision
+            self._guard_revision = response.header.revision
         return self._guard_revision
 
     async def put(self, *keys: bytes) -> int:
@@ -194,15 +194,7 @@ class _Iteration:
         """Start a watch at the current revision or at a revision with a change."""
         if len(self.watchers) == self.watches_max:
             await self.leave()
-        first, last = sorted(self.rng.sample(_NAMES, 2))
-        start = self.keys.prefix + first
-        end = self.rng.choice((b"", start + b"\0", prefix_end(start), *[self.keys.prefix + last] * 4))
-        if self.rng.random() < _OPEN_ENDED_FRACTION:
-            end = b"\0"
-        elif self.watchers and self.rng.random() < _SHARED_FRACTION:
-            other = self.rng.choice(self.watchers)
-            start = other.start
-            end = other.end
+        start, end = self._draw_range()
         since = self.rng.choice((0, 0, *self.keys.revisions[-3:]))
         watch = self.client.watch(
             start, range_end=end, start_revision=since, prev_kv=True, progress_notify=True
@@ -216,8 +208,24 @@ class _Iteration:
             await watch.__aexit__()
             raise Indeterminate("timed out creating a watch")
         self.feature.record("watch", key=f"{start!r}..{end!r}", value=watch.next_revision)
-        bound = self.keys.end if end == b"\0" else end or start + b"\0"
-        self.watchers.append(_Watcher(watch, start, bound, watch.next_revision))
+        # The model needs an explicit end.
+        if end == b"\0":
+            end = self.keys.end
+        elif not end:
+            end = start + b"\0"
+        self.watchers.append(_Watcher(watch, start, end, watch.next_revision))
+
+    def _draw_range(self) -> tuple[bytes, bytes]:
+        """Return the ``key`` and the ``range_end`` of a new watch. Some equal those of an open watch."""
+        first, last = sorted(self.rng.sample(_NAMES, 2))
+        start = self.keys.prefix + first
+        end = self.rng.choice((b"", start + b"\0", prefix_end(start), *[self.keys.prefix + last] * 4))
+        if self.rng.random() < _OPEN_ENDED_FRACTION:
+            return start, b"\0"
+        if self.watchers and self.rng.random() < _SHARED_FRACTION:
+            other = self.rng.choice(self.watchers)
+            return other.start, other.end
+        return start, end
 
     async def leave(self) -> None:
         """Close a random watch, possibly verifying it first."""
@@ -233,14 +241,7 @@ class _Iteration:
         """Wait until a watch reports that it has caught up, then verify its events."""
         watch = ObjectId.watch_of_range(watcher.start, watcher.end)
         with self.feature.clock.timeout(_TIMEOUT_SECONDS) as scope:
-            while watcher.watch.next_revision <= self.keys.revision:
-                with self.feature.clock.timeout(_SILENCE_SECONDS) as silence:
-                    try:
-                        watcher.received += (await watcher.watch.receive()).events
-                    except (Compacted, WatchCancelled) as error:
-                        raise Indeterminate(str(error)) from None
-                if silence.cancelled_caught:
-                    await watcher.watch.request_progress()
+            await self._catch_up(watcher)
         if scope.cancelled_caught:
             self.feature.check(
                 not self.feature.is_final,
@@ -249,11 +250,20 @@ class _Iteration:
             )
             raise Indeterminate("timed out waiting for watch events")
         received = [
-            (event.kv.mod_revision, event.kv.key, event.kv if event.kind == "put" else None)
-            for event in watcher.received
-            if event.kv.key.startswith(self.keys.prefix)
+            model_event_of(event) for event in watcher.received if event.kv.key.startswith(self.keys.prefix)
         ]
         expected = self.keys.events(watcher.start, watcher.end, watcher.since)
         self.feature.check_events(
             f"the watch from {watcher.start!r} to {watcher.end!r}", received, expected, watch
         )
+
+    async def _catch_up(self, watcher: _Watcher) -> None:
+        """Receive until the watch has passed the last change. Request progress whenever it is silent."""
+        while watcher.watch.next_revision <= self.keys.revision:
+            with self.feature.clock.timeout(_SILENCE_SECONDS) as silence:
+                try:
+                    watcher.received += (await watcher.watch.receive()).events
+                except (Compacted, WatchCancelled) as error:
+                    raise Indeterminate(str(error)) from None
+            if silence.cancelled_caught:
+                await watcher.watch.request_progress()

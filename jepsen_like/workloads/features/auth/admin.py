@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
-from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.jepsen_like.workloads.clients.gateway import via_gateway
 from tercet.net.client.rpc import RpcClient
@@ -17,7 +16,7 @@ from tercet.sim.objects import ObjectId
 
 from ..base import FeatureClient
 from ..kv_model import KvModel
-from .model import KINDS, READ, READWRITE, ROOT, WRITE, Grants, Need, covered
+from .model import KINDS, READ, READWRITE, ROOT, WRITE, AuthStatus, Grants, Need, covered
 
 __all__ = ["AuthAdmin", "tokens_in"]
 
@@ -34,6 +33,7 @@ class AuthAdmin:
     """Changes one user and a few roles, and keeps a model of their permissions."""
 
     def __init__(self, feature: FeatureClient) -> None:
+        """Choose new names for the user and its keys. ``open`` or ``create_user`` then creates the user."""
         self.feature = feature
         self.rng = feature.rng
         name = feature.name()
@@ -41,23 +41,23 @@ class AuthAdmin:
         self.user = name.replace("/", "-")
         feature.involve(ObjectId.user(self.user))
         self.password = "first"
-        self.stale_tokens: list[
-            tuple[tuple[str, str], ...]
-        ] = []  # tokens issued for the user's previous passwords
+        #: The metadata of clients whose tokens were issued for the user's previous passwords.
+        self.stale_tokens: list[tuple[tuple[str, str], ...]] = []
         self.roles: dict[str, Grants] = {}
-        self.held: list[str] = []  # roles of the user
+        self.user_roles: list[str] = []
         self.lease = 0  # a lease with keys attached
-        self.changed = self.span()  # the range granted or revoked last, where responses should change
+        self.changed_span = self.span()  # granted or revoked last, so responses should change there
 
     async def step(self) -> None:
-        """Grant if the user has few permissions, else grant or revoke, so about half of its calls are
-        denied.
-        """
+        """Make a random change that keeps about half of the user's calls denied."""
         keys = [self.keys.key(letter) for letter in _KEYS]
-        allowed = sum(self.is_allowed([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
-        more = (self.grant, self.grant_related, self.grant, self.grant_role, self.add_role)
-        less = (self.revoke, self.revoke, self.revoke, self.take, self.delete_role, self.verify)
-        await self.rng.choice(more if allowed < len(keys) else (*more[2:], *less))()
+        allowed_count = sum(self.is_allowed([(kind, key, b"")]) for key in keys for kind in (READ, WRITE))
+        grants = (self.grant, self.grant_role, self.add_role)
+        revocations = (self.revoke, self.revoke, self.revoke, self.revoke_role, self.delete_role)
+        if allowed_count < len(keys):  # fewer than half of the reads and writes
+            await self.rng.choice((self.grant, self.grant_related, *grants))()
+        else:
+            await self.rng.choice((*grants, *revocations, self.verify))()
 
     def user_client(self, endpoint: int | None = None) -> RpcClient:
         """Return a gRPC or gateway client that logs in as the user. ``endpoint`` pins it to one member."""
@@ -71,7 +71,7 @@ class AuthAdmin:
 
     def is_allowed(self, needs: list[Need]) -> bool:
         """Return whether the user has these permissions."""
-        return ROOT in self.held or covered(needs, [self.roles[role] for role in self.held])
+        return ROOT in self.user_roles or covered(needs, [self.roles[role] for role in self.user_roles])
 
     async def call(self, method: str, expected_error: RpcError | None = None, **fields: Any) -> Any:
         """Call the Auth service. The call must succeed, or fail with ``expected_error`` if that is given."""
@@ -83,22 +83,22 @@ class AuthAdmin:
             return await self.feature.expect_ok(method, call)
         return await self.feature.expect_error(method, call, expected_error)
 
-    async def status(self) -> tuple[bool, int]:
-        """Return whether authentication is enabled, and the auth revision."""
-        found = await self.call("AuthStatus")
-        return found.enabled, found.authRevision
+    async def status(self) -> AuthStatus:
+        """Return the cluster's current state of authentication."""
+        response = await self.call("AuthStatus")
+        return AuthStatus(response.enabled, response.authRevision)
 
     async def wait_for_auth(self) -> None:
         """Wait until authentication is enabled or the run stops."""
-        while not (self.feature.context.stop.is_set() or (await self.status())[0]):
+        while not (self.feature.context.stop.is_set() or (await self.status()).is_enabled):
             await self.feature.clock.sleep(_POLL_SECONDS)
 
     async def create_user(self) -> None:
         """Create the user with read and write access to its own keys only."""
         await self.call("UserAdd", name=self.user, password=self.password)
         await self.call("RoleAdd", name=self.user)
-        own = {"permType": READWRITE, "key": self.keys.prefix, "range_end": self.keys.end}
-        await self.call("RoleGrantPermission", name=self.user, perm=own)
+        permission = {"permType": READWRITE, "key": self.keys.prefix, "range_end": self.keys.end}
+        await self.call("RoleGrantPermission", name=self.user, perm=permission)
         await self.call("UserGrantRole", user=self.user, role=self.user)
 
     async def delete_user(self) -> None:
@@ -115,13 +115,13 @@ class AuthAdmin:
         await self.grant()
         await self.grant_related()
         client = self.feature.client
-        call = self.feature.expect_ok
-        self.lease = (await call("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
+        expect_ok = self.feature.expect_ok
+        self.lease = (await expect_ok("lease", partial(client.lease_grant, _LEASE_SECONDS))).id
         for letter in _KEYS[::2]:
             key = self.keys.key(letter)
             lease = self.lease if letter in _ON_LEASE else 0
-            done = await call("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
-            self.keys.put(key, b"0", lease, done.header.revision)
+            response = await expect_ok("put", partial(client.put, key, b"0", lease=lease), key=key.decode())
+            self.keys.put(key, b"0", lease, response.header.revision)
 
     async def close(self) -> None:
         """Remove the lease, the permissions, the roles and the user, one by one."""
@@ -143,25 +143,27 @@ class AuthAdmin:
     def span(self) -> tuple[bytes, bytes]:
         """Return a random span: one key, a bounded range, a prefix, or an unbounded range."""
         start, end = self._bounds(2)
-        kind = self.rng.randrange(10)
-        if kind < 4:
+        roll = self.rng.randrange(10)
+        if roll < 4:
             return start, b""
-        if kind < 7:
+        if roll < 7:
             return start, end
-        return (start, prefix_end(start)) if kind < 9 else (start, b"\0")
+        if roll < 9:
+            return start, prefix_end(start)
+        return start, b"\0"
 
     async def add_role(self) -> None:
+        """Add a role without permissions, unless there are enough. Adding an existing one must fail."""
         name = f"{self.user}-{len(self.roles)}"
         if name in self.roles:
             await self.call("RoleAdd", rpc_errors.ROLE_EXISTS, name=name)
-        if name in self.roles or len(self.roles) == _ROLES_MAX:
-            return
-        await self.call("RoleAdd", name=name)
-        self.roles[name] = Grants()
+        elif len(self.roles) < _ROLES_MAX:
+            await self.call("RoleAdd", name=name)
+            self.roles[name] = Grants()
 
     def _role_to_change(self) -> str:
         """Pick a role to change, usually one that the user has."""
-        held = [role for role in self.held if role != ROOT]
+        held = [role for role in self.user_roles if role != ROOT]
         return self.rng.choice(held if held and self.rng.random() < 0.8 else list(self.roles))
 
     async def grant(self) -> None:
@@ -172,26 +174,25 @@ class AuthAdmin:
         """Grant ranges that nest, overlap, touch or just miss each other, which the member must merge."""
         a, b, c, d = self._bounds(4)
         spans = self.rng.choice((
-            ((a, d), (b, c)),
-            ((a, b"\0"), (b, c)),
-            ((a, c), (b, d)),
-            ((a, b), (b, c), (c, d)),
-            ((a, b), (b, b""), (b + b"\0", d)),
-            ((a, b), (b + b"\0", d)),
+            ((a, d), (b, c)),  # nested
+            ((a, b"\0"), (b, c)),  # nested in an unbounded range
+            ((a, c), (b, d)),  # overlapping
+            ((a, b), (b, c), (c, d)),  # touching
+            ((a, b), (b, b""), (b + b"\0", d)),  # joined by a single key
+            ((a, b), (b + b"\0", d)),  # separated by a single key
         ))  # fmt: skip
         for key, end in self.rng.sample(spans, len(spans)):
             await self._grant(key, end, READWRITE)
-        self.changed = a, d
+        self.changed_span = a, d
 
     async def _grant(self, key: bytes, end: bytes, kind: int) -> None:
         if not self.roles:
             return
         name = self._role_to_change()
-        request = rpc.AuthRoleGrantPermissionRequest(name=name)
-        request.perm.permType, request.perm.key, request.perm.range_end = kind, key, end  # type: ignore[assignment]
-        await self.call("RoleGrantPermission", name=name, perm=request.perm)
+        permission = {"permType": kind, "key": key, "range_end": end}
+        await self.call("RoleGrantPermission", name=name, perm=permission)
         self.roles[name].kinds[key, end] = kind
-        self.changed = key, end
+        self.changed_span = key, end
 
     async def revoke(self) -> None:
         """Revoke a range that may or may not be granted."""
@@ -200,10 +201,10 @@ class AuthAdmin:
         name = self._role_to_change()
         granted = self.roles[name].kinds
         key, end = self.rng.choice(list(granted)) if granted and self.rng.random() < 0.8 else self.span()
-        missing = None if (key, end) in granted else rpc_errors.PERMISSION_NOT_GRANTED
-        await self.call("RoleRevokePermission", missing, role=name, key=key, range_end=end)
+        expected_error = None if (key, end) in granted else rpc_errors.PERMISSION_NOT_GRANTED
+        await self.call("RoleRevokePermission", expected_error, role=name, key=key, range_end=end)
         granted.pop((key, end), None)
-        self.changed = key, end
+        self.changed_span = key, end
 
     def _some_role(self) -> str:
         """Pick one of the workload's roles, or occasionally root."""
@@ -214,15 +215,15 @@ class AuthAdmin:
         if self.roles:
             role = self._some_role()
             await self.call("UserGrantRole", user=self.user, role=role)
-            self.held = sorted({*self.held, role})
+            self.user_roles = sorted({*self.user_roles, role})
 
-    async def take(self) -> None:
+    async def revoke_role(self) -> None:
         """Revoke a role from the user."""
         if self.roles:
-            role = ROOT if ROOT in self.held else self._some_role()
-            missing = None if role in self.held else rpc_errors.ROLE_NOT_GRANTED
-            await self.call("UserRevokeRole", missing, name=self.user, role=role)
-            self.held = [other for other in self.held if other != role]
+            role = ROOT if ROOT in self.user_roles else self._some_role()
+            expected_error = None if role in self.user_roles else rpc_errors.ROLE_NOT_GRANTED
+            await self.call("UserRevokeRole", expected_error, name=self.user, role=role)
+            self.user_roles = [other for other in self.user_roles if other != role]
 
     async def delete_role(self, role: str = "") -> None:
         """Delete a role, which also removes it from its users."""
@@ -231,7 +232,7 @@ class AuthAdmin:
             await self.call("RoleDelete", role=role)
             await self.call("RoleGet", rpc_errors.ROLE_NOT_FOUND, role=role)
             del self.roles[role]
-            self.held = [other for other in self.held if other != role]
+            self.user_roles = [other for other in self.user_roles if other != role]
 
     async def verify(self) -> None:
         """Verify the user and the roles against the model."""
@@ -239,12 +240,14 @@ class AuthAdmin:
         check_equal(
             "the user's roles",
             list((await self.call("UserGet", name=self.user)).roles),
-            self.held,
+            self.user_roles,
             objects=[ObjectId.user(self.user)],
         )
         for name, role in self.roles.items():
-            found = (await self.call("RoleGet", role=name)).perm
-            returned = sorted((one.key, one.range_end, int(one.permType)) for one in found)
+            permissions = (await self.call("RoleGet", role=name)).perm
+            returned = sorted(
+                (granted.key, granted.range_end, int(granted.permType)) for granted in permissions
+            )
             check_equal(
                 f"the permissions of {name}",
                 returned,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-__all__ = ["KINDS", "READ", "READWRITE", "ROOT", "WRITE", "Grants", "Need", "covered"]
+__all__ = ["KINDS", "READ", "READWRITE", "ROOT", "WRITE", "AuthStatus", "Grants", "Need", "covered"]
 
 READ = 0
 WRITE = 1
@@ -15,11 +15,19 @@ READWRITE = 2
 KINDS: Final = (READ, WRITE, READWRITE)
 #: The role that has all permissions.
 ROOT: Final = "root"
+_NO_END: Final = b"\0"  # the end of a range that has all keys from its start
 
 #: A key and a range end, as in requests.
 _Span: TypeAlias = tuple[bytes, bytes]
 #: A required permission: READ or WRITE on every key in a range.
 Need: TypeAlias = tuple[int, bytes, bytes]
+
+
+class AuthStatus(NamedTuple):
+    """The state of authentication. No value recurs after a change, so equal values prove there was none."""
+
+    is_enabled: bool
+    revision: int
 
 
 class Grants(msgspec.Struct):
@@ -28,28 +36,33 @@ class Grants(msgspec.Struct):
     kinds: dict[_Span, int] = {}
 
     def allowing(self, kind: int) -> list[_Span]:
+        """Return the ranges in which the role may READ, or WRITE."""
         return [span for span, given in self.kinds.items() if given in (kind, READWRITE)]
 
 
 def covered(needs: Iterable[Need], roles: Iterable[Grants]) -> bool:
     """Return whether these roles together have all required permissions."""
-    known = list(roles)
-    return all(
-        _holds((key, end), [span for role in known for span in role.allowing(kind)])
-        for kind, key, end in needs
-    )
+    roles = list(roles)
+    for kind, key, end in needs:
+        granted = [span for role in roles for span in role.allowing(kind)]
+        if not _is_covered((key, end), granted):
+            return False
+    return True
 
 
 def _contains(span: _Span, key: bytes) -> bool:
     start, end = span
-    return key == start if not end else start <= key and (end == b"\0" or key < end)
+    if not end:
+        return key == start
+    return start <= key and (end == _NO_END or key < end)
 
 
-def _holds(wanted: _Span, spans: list[_Span]) -> bool:
-    """Return whether a range is covered: its first key is, and so is each key at which a grant ends."""
-    edges = [wanted[0], *(end if end else start + b"\0" for start, end in spans if end != b"\0")]
-    inside = [edge for edge in edges if _contains(wanted, edge)]
-    endless = wanted[1] == b"\0"
-    return all(any(_contains(span, edge) for span in spans) for edge in inside) and (
-        not endless or any(end == b"\0" for _, end in spans)
-    )
+def _is_covered(wanted: _Span, granted: list[_Span]) -> bool:
+    """Return whether the granted ranges together contain every key of the wanted range."""
+    wanted_start, wanted_end = wanted
+    if wanted_end == _NO_END and not any(end == _NO_END for _, end in granted):
+        return False
+    # A gap can begin only at the first wanted key, or at the first key after a grant.
+    gap_starts = [wanted_start]
+    gap_starts += [end or start + b"\0" for start, end in granted if end != _NO_END]
+    return all(any(_contains(span, key) for span in granted) for key in gap_starts if _contains(wanted, key))

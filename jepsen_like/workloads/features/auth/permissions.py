@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import count
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
@@ -36,8 +36,22 @@ __all__ = ["run_permissions"]
 _ROUNDS: Final = (3, 6)
 _TRIES: Final = (4, 9)
 
-#: A user's call: its name, the required permissions, the call, and the model update if it is allowed.
-_Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Callable[[Any], None]]
+
+class _Attempt(NamedTuple):
+    """A call that the user tries."""
+
+    name: str
+    needs: list[Need]
+    call: Callable[[], Awaitable[Any]]
+    update_model: Callable[[Any], None] | None = None  # gets the response of an allowed write
+
+
+class _Outcome(NamedTuple):
+    """The result of an attempt."""
+
+    attempt: _Attempt
+    was_denied: bool
+    invoked: int  # the time of the call in the history
 
 
 @feature_workload(
@@ -57,7 +71,7 @@ _Attempt: TypeAlias = tuple[str, list[Need], Callable[[], Awaitable[Any]], Calla
     ),
 )
 async def run_permissions(feature: FeatureClient) -> None:
-    """Run one iteration, after waiting for authentication to be enabled."""
+    """Once authentication is enabled, alternate between changes of a new user's rights and its calls."""
     admin = AuthAdmin(feature)
     await admin.wait_for_auth()
     await admin.open()
@@ -102,33 +116,41 @@ class _User:
     async def try_all(self) -> None:
         """Make a few calls, and check the outcomes if the auth state did not change meanwhile."""
         before = await self.admin.status()
-        if not before[0]:
+        if not before.is_enabled:
             return
-        done: list[tuple[str, list[Need], bool, int]] = []
         kinds = (
             self._get, self._put, self._put, self._delete, self._txn, self._txn, self._txn, self._watch,
             self._administrate, self._renew, self._lease_keys,
         )  # fmt: skip
+        outcomes = []
         for _ in range(self.rng.randrange(*_TRIES)):
-            name, needs, call, update_model = self.rng.choice(kinds)()
-            response = await self.feature.request(name, call, client=self.client)
-            denied = isinstance(response, RpcError)
-            if isinstance(response, RpcError) and response != rpc_errors.PERMISSION_DENIED:
-                raise Indeterminate(str(response))
-            if not denied:
-                update_model(response)
-            done.append((f"{name} {needs}", needs, denied, self.feature.last_call))
+            draw_attempt = self.rng.choice(kinds)
+            outcomes.append(await self._try(draw_attempt()))
         if await self.admin.status() == before:
-            held = {role: self.admin.roles.get(role) for role in self.admin.held}
-            objects = [ObjectId.user(self.admin.user), *map(ObjectId.role, held)]
-            for text, needs, denied, invoked in done:
-                self.feature.check_equal(
-                    f"whether {text} was denied, with {held}",
-                    denied,
-                    not self.admin.is_allowed(needs),
-                    invoked,
-                    objects=objects,
-                )
+            self._check_outcomes(outcomes)
+
+    async def _try(self, attempt: _Attempt) -> _Outcome:
+        """Make a call, and update the model if it succeeds. Any error but a denial ends the iteration."""
+        response = await self.feature.request(attempt.name, attempt.call, client=self.client)
+        was_denied = isinstance(response, RpcError)
+        if was_denied and response != rpc_errors.PERMISSION_DENIED:
+            raise Indeterminate(str(response))
+        if not was_denied and attempt.update_model is not None:
+            attempt.update_model(response)
+        return _Outcome(attempt, was_denied, self.feature.last_call)
+
+    def _check_outcomes(self, outcomes: list[_Outcome]) -> None:
+        """Check that exactly those calls were denied that the user's current roles do not cover."""
+        roles = {role: self.admin.roles.get(role) for role in self.admin.user_roles}
+        objects = [ObjectId.user(self.admin.user), *map(ObjectId.role, roles)]
+        for attempt, was_denied, invoked in outcomes:
+            self.feature.check_equal(
+                f"whether {attempt.name} {attempt.needs} was denied, with {roles}",
+                was_denied,
+                not self.admin.is_allowed(attempt.needs),
+                invoked,
+                objects=objects,
+            )
 
     def _value(self) -> bytes:
         return b"%d" % next(self.serials)
@@ -140,75 +162,87 @@ class _User:
         are needed to cover it.
         """
         roll = self.rng.random()
-        grants = [span for role in self.admin.roles.values() for span in role.kinds if span[1] > span[0]]
-        if roll < 0.3 and len(grants) > 1:
-            (start, _), (_, end) = sorted(self.rng.sample(grants, 2))
+        bounded_grants = [
+            (start, end) for role in self.admin.roles.values() for start, end in role.kinds if end > start
+        ]
+        if roll < 0.3 and len(bounded_grants) > 1:
+            (start, _), (_, end) = sorted(self.rng.sample(bounded_grants, 2))
             return start, end if end > start else b""
         if roll < 0.6:
             return self.admin.span()
-        key, end = self.admin.changed
+        key, end = self.admin.changed_span
         return key, self.rng.choice((end, b""))
 
     def _get(self) -> _Attempt:
         key, end = self._range()
-        return "get", [(READ, key, end)], partial(self.client.get, key, range_end=end), _nothing
+        return _Attempt("get", [(READ, key, end)], partial(self.client.get, key, range_end=end))
 
     def _put(self) -> _Attempt:
         """Return a put. Attaching a key to a lease requires write access to all keys of that lease."""
-        key = self._range()[0]
+        key, _ = self._range()
         value = self._value()
-        show = self.rng.random() < 0.3
+        reads_previous = self.rng.random() < 0.3
         lease = self.admin.lease if self.rng.random() < 0.3 else 0
-        needs = [(WRITE, key, b""), *([(READ, key, b"")] if show else [])]
-        needs += self._keys_on_lease(WRITE) if lease else []
+        needs = [(WRITE, key, b"")]
+        if reads_previous:
+            needs.append((READ, key, b""))
+        if lease:
+            needs += self._keys_on_lease(WRITE)
 
         def update_model(response: Any) -> None:
             self.keys.put(key, value, lease, response.header.revision)
 
-        return "put", needs, partial(self.client.put, key, value, lease=lease, prev_kv=show), update_model
+        return _Attempt(
+            "put",
+            needs,
+            partial(self.client.put, key, value, lease=lease, prev_kv=reads_previous),
+            update_model,
+        )
 
     def _keys_on_lease(self, kind: int) -> list[Need]:
         return [(kind, key, b"") for key in self.keys.on_lease(self.admin.lease)]
 
     def _renew(self) -> _Attempt:
         call = partial(self.client.lease_keep_alive_once, self.admin.lease)
-        return "renew", self._keys_on_lease(WRITE), call, _nothing
+        return _Attempt("renew", self._keys_on_lease(WRITE), call)
 
     def _lease_keys(self) -> _Attempt:
         call = partial(self.client.lease_time_to_live, self.admin.lease, keys=True)
-        return "ask-for-keys", self._keys_on_lease(READ), call, _nothing
+        return _Attempt("ask-for-keys", self._keys_on_lease(READ), call)
 
     def _delete(self) -> _Attempt:
+        """Return a deletion of a key or a range. It requires no permission to read."""
         key, end = self._range()
         if end == b"\0":  # that would delete other workloads' keys
             end = self.keys.end
         needs = [(WRITE, key, end)]
 
         def update_model(response: Any) -> None:
-            gone = [one for one in self.keys.rows if (key <= one < end if end else one == key)]
-            self.keys.delete(gone, response.header.revision)
+            deleted = [other for other in self.keys.rows if (key <= other < end if end else other == key)]
+            self.keys.delete(deleted, response.header.revision)
 
-        return "delete", needs, partial(self.client.delete, key, range_end=end), update_model
+        return _Attempt("delete", needs, partial(self.client.delete, key, range_end=end), update_model)
 
     def _txn(self) -> _Attempt:
         """Return a txn. It requires the permissions of both branches, whichever is taken."""
         compared, written, read = (self._range()[0] for _ in range(3))
         value = self._value()
-        new = self.rng.random() < 0.5
+        only_reads_otherwise = self.rng.random() < 0.5
         when = [Compare.version(compared, "=", 0)]
         then = [Put(written, value)]
-        otherwise: list[Step] = [Get(read)] if new else [Get(read), Delete(written)]
+        otherwise: list[Step] = [Get(read)] if only_reads_otherwise else [Get(read), Delete(written)]
         needs = [(READ, compared, b""), (WRITE, written, b""), (READ, read, b"")]
 
         def update_model(response: Any) -> None:
             if response.succeeded:
                 self.keys.put(written, value, 0, response.header.revision)
-            elif not new and written in self.keys.rows:
+            elif not only_reads_otherwise and written in self.keys.rows:
                 self.keys.delete([written], response.header.revision)
 
-        return "txn", needs, partial(self.client.txn, when, then, otherwise), update_model
+        return _Attempt("txn", needs, partial(self.client.txn, when, then, otherwise), update_model)
 
     def _watch(self) -> _Attempt:
+        """Return the creation of a watch. It raises the error of a denied call if the member denies it."""
         key, end = self._range()
 
         async def begin() -> None:
@@ -220,14 +254,10 @@ class _User:
                     raise rpc_errors.PERMISSION_DENIED.with_traceback(None) from None
                 raise Indeterminate(str(error)) from None
 
-        return "watch", [(READ, key, end)], begin, _nothing
+        return _Attempt("watch", [(READ, key, end)], begin)
 
     def _administrate(self) -> _Attempt:
         """Return an admin call. It requires root; no key permission allows it."""
         read = rpc.AuthUserListResponse.FromString
         call = partial(self.client.call, "/etcdserverpb.Auth/UserList", rpc.AuthUserListRequest(), read)
-        return "administrate", [(WRITE, b"\0", b"\0")], call, _nothing
-
-
-def _nothing(_: object) -> None:
-    """Leave the model unchanged."""
+        return _Attempt("administrate", [(WRITE, b"\0", b"\0")], call)

@@ -24,7 +24,7 @@ from tercet.sim.objects import ObjectId
 from ...accepted_errors import ErrorCause, cause_of, is_inconclusive
 from ..base import FeatureClient, Indeterminate
 from .admin import tokens_in
-from .model import READ, WRITE
+from .model import READ, WRITE, AuthStatus
 
 if TYPE_CHECKING:
     from .admin import AuthAdmin
@@ -46,15 +46,18 @@ _TIMEOUT_SECONDS: Final = 2.0
 _LEASE_SECONDS: Final = 600
 _LOGIN_SECONDS: Final = 0.01  # approximate duration of a login
 _STALE_TOKENS_TRIED: Final = 3
+# The IDs of the watch that loses its permission, and of the other one on its stream.
+_REVOKED_WATCH: Final = 1
+_OTHER_WATCH: Final = 2
 
 
 class _TwoWatches:
-    """Two watches on one stream. ``values`` holds each watch's values, and ``ended`` its cancel reason."""
+    """Watches on one stream, numbered from 1, with the values and the cancel reason of each."""
 
     def __init__(self, call: Call, *keys: bytes) -> None:
         self._call = call
         self.values: dict[int, list[bytes]] = {}
-        self.ended: dict[int, str] = {}
+        self.cancel_reasons: dict[int, str] = {}
         for number, key in enumerate(keys, 1):
             self.values[number] = []
             create = rpc.WatchCreateRequest(key=key, watch_id=number)
@@ -69,7 +72,7 @@ class _TwoWatches:
                 raise Indeterminate("the stream has ended")
             self.values.setdefault(response.watch_id, []).extend(event.kv.value for event in response.events)
             if response.canceled:
-                self.ended[response.watch_id] = response.cancel_reason
+                self.cancel_reasons[response.watch_id] = response.cancel_reason
 
 
 async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
@@ -81,54 +84,72 @@ async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     role = f"{admin.user}-watch"
     key = admin.keys.key(_KEY)
     other = admin.keys.key(_OTHER)
-    enabled, revision = await admin.status()
-    if not enabled:
+    before = await admin.status()
+    if not before.is_enabled:
         return
     await admin.call("RoleAdd", name=role)
-    for one in (key, other):
-        await admin.call("RoleGrantPermission", name=role, perm={"permType": READ, "key": one})
+    for readable in (key, other):
+        await admin.call("RoleGrantPermission", name=role, perm={"permType": READ, "key": readable})
     await admin.call("UserGrantRole", user=admin.user, role=role)
-    # ensures that the member has applied the grant
-    await feature.request("log-in", client.log_in, client=client)
-    call = (await client.connection()).start(WATCH_PATH, client.metadata)
+    await feature.request("log-in", client.log_in, client=client)  # ensures that the member has the grant
+    connection = await client.connection()
+    call = connection.start(WATCH_PATH, client.metadata)
     with feature.clock.timeout(_TIMEOUT_SECONDS) as scope:
         try:
             watches = _TwoWatches(call, key, other)
-            await watches.receive(1)
-            await watches.receive(2)
-            await _put(admin, key, b"seen")
-            await watches.receive(1)
-            await admin.call("RoleRevokePermission", role=role, key=key)
-            if feature.rng.random() < _OTHER_FIRST:
-                await _put(admin, other, b"first")
-                await watches.receive(2)
-            await _put(admin, key, b"secret")
-            await watches.receive(1)
-            await _put(admin, other, b"last")
-            await watches.receive(2)
+            await _write_around_revocation(admin, watches, role)
         except TercetError as error:
             raise Indeterminate(str(error)) from error
         finally:
             call.cancel()
     await admin.call("RoleDelete", role=role)
-    if scope.cancelled_caught or await admin.status() != (True, revision + 6):
+    # The role was added, got two permissions, was granted, lost one permission, and was deleted.
+    expected_status = AuthStatus(is_enabled=True, revision=before.revision + 6)
+    if scope.cancelled_caught or await admin.status() != expected_status:
         raise Indeterminate("timed out, or another client changed the auth state")
+    _check_watches_after_revocation(admin, watches, role)
+
+
+async def _write_around_revocation(admin: AuthAdmin, watches: _TwoWatches, role: str) -> None:
+    """Write the watched keys before and after ``role`` loses one of them. Receive a response after each."""
+    key = admin.keys.key(_KEY)
+    other = admin.keys.key(_OTHER)
+    # The first response of each watch confirms its creation.
+    await watches.receive(_REVOKED_WATCH)
+    await watches.receive(_OTHER_WATCH)
+    await _put(admin, key, b"seen")
+    await watches.receive(_REVOKED_WATCH)
+    await admin.call("RoleRevokePermission", role=role, key=key)
+    if admin.rng.random() < _OTHER_FIRST:
+        await _put(admin, other, b"first")
+        await watches.receive(_OTHER_WATCH)
+    await _put(admin, key, b"secret")
+    await watches.receive(_REVOKED_WATCH)
+    await _put(admin, other, b"last")
+    await watches.receive(_OTHER_WATCH)
+
+
+def _check_watches_after_revocation(admin: AuthAdmin, watches: _TwoWatches, role: str) -> None:
+    """Check that the first watch has ended, unless another role allows it, and that the other has not."""
+    feature = admin.feature
+    key = admin.keys.key(_KEY)
+    other = admin.keys.key(_OTHER)
     allowed = admin.is_allowed([(READ, key, b"")])
     feature.check_equal(
         "the values that the watch delivered",
-        watches.values[1],
+        watches.values[_REVOKED_WATCH],
         [b"seen", b"secret"] if allowed else [b"seen"],
         objects=[ObjectId.watch("", key), ObjectId.role(role), ObjectId.user(admin.user)],
     )
     feature.check_equal(
         "whether the watch was canceled",
-        "permission denied" in watches.ended.get(1, ""),
+        "permission denied" in watches.cancel_reasons.get(_REVOKED_WATCH, ""),
         not allowed,
         objects=[ObjectId.watch("", key), ObjectId.role(role), ObjectId.user(admin.user)],
     )
     feature.check_equal(
         "the last value of the other watch",
-        watches.values[2][-1:],
+        watches.values[_OTHER_WATCH][-1:],
         [b"last"],
         objects=[ObjectId.watch("", other), ObjectId.watch("", key), ObjectId.role(role)],
     )
@@ -136,22 +157,24 @@ async def check_watch_revoked(admin: AuthAdmin, client: RpcClient) -> None:
 
 async def _put(admin: AuthAdmin, key: bytes, value: bytes) -> None:
     feature = admin.feature
-    done = await feature.expect_ok("put", partial(feature.client.put, key, value), key=key.decode())
-    admin.keys.put(key, value, 0, done.header.revision)
+    response = await feature.expect_ok("put", partial(feature.client.put, key, value), key=key.decode())
+    admin.keys.put(key, value, 0, response.header.revision)
 
 
 async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
     """Check that the old password, the old token and anonymous requests are rejected."""
     feature = admin.feature
     key = admin.keys.key(_KEY)
-    enabled, revision = await admin.status()
-    if not enabled:
+    before = await admin.status()
+    if not before.is_enabled:
         return
     await feature.request("log-in", client.log_in, client=client)
-    anonymous, old = (feature.context.client(request_timeout=_TIMEOUT_SECONDS) for _ in range(2))
+    anonymous = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
+    old = feature.context.client(request_timeout=_TIMEOUT_SECONDS)
     old.metadata = client.metadata
     await admin.change_password("last")
     async with anonymous, old, admin.user_client() as new:
+        # By credentials: the name of a call, the call, and the error that it must get.
         attempts: dict[str, tuple[str, Callable[[], Awaitable[object]], RpcError | None]] = {
             "the old password": ("log-in", client.log_in, rpc_errors.AUTH_FAILED),
             "the new password": ("log-in", new.log_in, None),
@@ -162,12 +185,12 @@ async def check_token_revoked(admin: AuthAdmin, client: RpcClient) -> None:
         for what, (f, call, expected) in attempts.items():
             error = await error_of(feature, f, call)
             errors[what] = (error, expected, feature.last_call)
-    if await admin.status() != (True, revision + 1):
+    if await admin.status() != AuthStatus(is_enabled=True, revision=before.revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
     admin.stale_tokens.append(new.metadata)  # becomes invalid when the user is deleted
-    if errors["the old token"][0] == rpc_errors.AUTH_OLD_REVISION:  # the error for signed tokens
-        del errors["the old token"]
     for what, (error, expected, invoked) in errors.items():
+        if what == "the old token" and error == rpc_errors.AUTH_OLD_REVISION:
+            continue  # the error for signed tokens
         feature.check_equal(
             f"the error for {what}", error, expected, invoked, objects=[ObjectId.user(admin.user)]
         )
@@ -181,12 +204,12 @@ async def race_password_change(admin: AuthAdmin, client: RpcClient) -> None:
     async def log_in() -> None:
         await feature.clock.sleep(feature.rng.random() * _LOGIN_SECONDS)
         with suppress(TercetError):
-            await feature.observe("log-in", late.log_in)
+            await feature.observe("log-in", racer.log_in)
 
-    async with admin.user_client() as late:
+    async with admin.user_client() as racer:
         change = partial(admin.change_password, feature.name())
         await feature.concurrently(change, log_in)
-        admin.stale_tokens += [one.metadata for one in (client, late) if one.metadata]
+        admin.stale_tokens += [holder.metadata for holder in (client, racer) if holder.metadata]
 
 
 async def check_stale_tokens(admin: AuthAdmin) -> None:
@@ -202,10 +225,11 @@ async def check_stale_tokens(admin: AuthAdmin) -> None:
         async with client:
             rejection = await error_of(feature, "get", partial(client.get, key), client)
             get_call = feature.last_call
-        # the new user has no permissions, and members ignore tokens while authentication is disabled
-        known = rejection == rpc_errors.PERMISSION_DENIED
+        # The new user has no permissions, so a member that accepts the token denies the read. A success
+        # proves nothing, because members ignore tokens while authentication is disabled.
+        was_token_accepted = rejection == rpc_errors.PERMISSION_DENIED
         feature.check(
-            not known,
+            not was_token_accepted,
             f"member {member} accepted an invalidated token",
             get_call,
             objects=[*tokens_in(token), ObjectId.user(admin.user)],
@@ -214,9 +238,10 @@ async def check_stale_tokens(admin: AuthAdmin) -> None:
 
 async def check_renewal_denied(admin: AuthAdmin) -> None:
     """Check that an open keepalive stream is denied once the lease has a key that the user may not write."""
-    feature, key = admin.feature, admin.keys.prefix[:-1] + b"-leased"  # outside the user's prefix
-    enabled, revision = await admin.status()
-    if not enabled:
+    feature = admin.feature
+    key = admin.keys.prefix[:-1] + b"-leased"  # outside the user's prefix
+    before = await admin.status()
+    if not before.is_enabled:
         return
     lease = (await feature.expect_ok("lease", partial(feature.client.lease_grant, _LEASE_SECONDS))).id
     renewal = rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString()
@@ -246,7 +271,7 @@ async def check_renewal_denied(admin: AuthAdmin) -> None:
                 call.cancel()
             last_renewal = feature.last_call
     await feature.expect_ok("revoke", partial(feature.client.lease_revoke, lease))
-    if scope.cancelled_caught or await admin.status() != (True, revision):
+    if scope.cancelled_caught or await admin.status() != before:
         raise Indeterminate("timed out, or another client changed the auth state")
     expected = None if admin.is_allowed([(WRITE, key, b"")]) else rpc_errors.PERMISSION_DENIED
     feature.check_equal(

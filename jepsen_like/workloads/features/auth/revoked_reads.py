@@ -18,6 +18,7 @@ from tercet.sim.objects import ObjectId
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
 from .admin import AuthAdmin
+from .model import AuthStatus
 
 __all__ = ["run_revoked_reads"]
 
@@ -36,11 +37,11 @@ _HEAD_START_SECONDS: Final = 0.02
     explanation="A read must be authorized at the revision that it reads, not when it arrives.",
 )
 async def run_revoked_reads(feature: FeatureClient) -> None:
-    """Run one iteration, after waiting for authentication to be enabled."""
+    """Once authentication is enabled, race a new user's reads against a revocation and a later write."""
     admin = AuthAdmin(feature)
     rng = feature.rng
     await admin.wait_for_auth()
-    if not (await admin.status())[0]:  # the run has stopped
+    if not (await admin.status()).is_enabled:  # the run has stopped
         feature.checked += 1
         return
     await admin.create_user()
@@ -68,17 +69,17 @@ async def run_revoked_reads(feature: FeatureClient) -> None:
             partial(client.get, key, range_end=end, serializable=True),
             partial(client.txn, (), [Get(key)]),
         )
-        enabled, revision = await admin.status()
+        before = await admin.status()
         reads = [partial(read, rng.choice(calls)) for _ in range(rng.randrange(*_READS))]
         await feature.concurrently(*reads, revoke)
-    status = await admin.status()
+    after = await admin.status()
     await admin.delete_user()
-    if enabled and status != (True, revision + 1):
+    if before.is_enabled and after != AuthStatus(is_enabled=True, revision=before.revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
-    leaked = [response for response in responses if enabled and _SECRET.decode() in repr(response)]
+    has_leaked = before.is_enabled and any(_SECRET.decode() in repr(response) for response in responses)
     text = f"user {admin.user} read a value that was written after its permission was revoked"
     feature.check(
-        not leaked,
+        not has_leaked,
         text,
         violates="no reads after revocation",
         objects=[ObjectId.key(key), ObjectId.user(admin.user), ObjectId.role(admin.user)],

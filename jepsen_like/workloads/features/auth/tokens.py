@@ -25,8 +25,9 @@ from tercet.sim.objects import ObjectId
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
-from ..mismatch import ModelEvent
+from ..mismatch import ModelEvent, model_event_of
 from .admin import AuthAdmin, tokens_in
+from .model import AuthStatus
 from .revoke import error_of
 
 __all__ = ["TOKEN_TTL_SECONDS", "run_tokens"]
@@ -66,7 +67,7 @@ _WATCH_SECONDS: Final = 3.0
     explanation="An expired token must be rejected, and a client must renew its token transparently.",
 )
 async def run_tokens(feature: FeatureClient) -> None:
-    """Run one iteration, after waiting for authentication to be enabled."""
+    """Once authentication is enabled, let two new users work, and let a token expire on each member."""
     admins = AuthAdmin(feature), AuthAdmin(feature)
     await admins[0].wait_for_auth()
     # A token takes half of a run to expire, and faults leave only some members up for so long.
@@ -79,40 +80,40 @@ async def run_tokens(feature: FeatureClient) -> None:
 async def _use_expired_token(feature: FeatureClient, member: int) -> None:
     """Use a token before and after it expires, on a member that stays up."""
     context = feature.context
-    async with context.client(member, login=LOGIN) as owner, context.client(member) as finder:
+    async with context.client(member, login=LOGIN) as owner, context.client(member) as borrower:
 
-        async def status() -> tuple[bool, int]:
-            found = await call_unary(owner, "Auth/AuthStatus", AuthStatusRequest())
-            return found.enabled, found.authRevision
+        async def status() -> AuthStatus:
+            response = await call_unary(owner, "Auth/AuthStatus", AuthStatusRequest())
+            return AuthStatus(response.enabled, response.authRevision)
 
         await feature.request("log-in", owner.log_in, client=owner)
-        finder.metadata, owner.metadata = owner.metadata, ()  # each use of a simple token would extend it
-        get = partial(finder.get, b"g/tokens")
-        if not finder.metadata or await error_of(feature, "get", get, finder):
-            return
-        connection = await finder.connection()
+        # Each use of a simple token extends it, so the owner must not keep it. The borrower cannot log in.
+        borrower.metadata = owner.metadata
+        owner.metadata = ()
+        get = partial(borrower.get, b"g/tokens")
+        if not borrower.metadata or await error_of(feature, "get", get, borrower):
+            return  # there is no valid token to begin with
+        connection = await borrower.connection()
         expired_at = feature.now + TOKEN_TTL_SECONDS * _LATE
-        while (left := expired_at - feature.now) > 0.001:  # a leap of this client's clock ends a sleep early
-            await feature.clock.sleep(left)
+        while expired_at - feature.now > 0.001:  # a leap of this client's clock ends a sleep early
+            await feature.clock.sleep(expired_at - feature.now)
         before = await status()
-        late = await error_of(feature, "get", get, finder)
+        late_error = await error_of(feature, "get", get, borrower)
         late_call = feature.last_call
         after = await status()
+        if before != after or not before.is_enabled:
+            return
         # A member that has restarted issues the tokens in its log again.
-        if (
-            before == after
-            and before[0]
-            and connection is await finder.connection()
-            and not feature.clocks_jump
-        ):
-            expected = rpc_errors.INVALID_AUTH_TOKEN
-            feature.check_equal(
-                "the error for an expired token",
-                late,
-                expected,
-                late_call,
-                objects=tokens_in(finder.metadata),
-            )
+        may_have_restarted = connection is not await borrower.connection()
+        if may_have_restarted or feature.clocks_jump:
+            return
+        feature.check_equal(
+            "the error for an expired token",
+            late_error,
+            rpc_errors.INVALID_AUTH_TOKEN,
+            late_call,
+            objects=tokens_in(borrower.metadata),
+        )
 
 
 async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) -> None:
@@ -120,16 +121,19 @@ async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) 
         users = []
         for admin in admins:
             await admin.create_user()
-            users.append(_User(admin, await stack.enter_async_context(admin.user_client())))
-            await users[-1].begin()
+            client = await stack.enter_async_context(admin.user_client())
+            user = _User(admin, client)
+            await user.begin()
+            users.append(user)
         await _make_calls(feature, users)
 
 
 async def _make_calls(feature: FeatureClient, users: list[_User]) -> None:
+    """Let random users make calls, after pauses in which their tokens may expire."""
     for _ in range(feature.rng.randrange(*_STEPS)):
-        one, other = feature.rng.sample(users, 2)
+        user, other = feature.rng.sample(users, 2)
         steps: list[Callable[[], Awaitable[None]]] = [
-            one.put, one.read, one.watch, one.watch, one.renew, partial(one.intrude, other),
+            user.put, user.read, user.watch, user.watch, user.renew, partial(user.write_foreign_key, other),
         ]  # fmt: skip
         # After the stop, time is short and authentication is disabled.
         with feature.clock.timeout(TOKEN_TTL_SECONDS * feature.rng.choice(_PAUSES)):
@@ -166,8 +170,8 @@ class _User:
         self.serial += 1
         key = self.keys.key(self.rng.choice(_NAMES))
         value = b"%d" % self.serial
-        done = await self._expect_ok("put", partial(self.client.put, key, value, lease=self.lease))
-        self.keys.put(key, value, self.lease, done.header.revision)
+        response = await self._expect_ok("put", partial(self.client.put, key, value, lease=self.lease))
+        self.keys.put(key, value, self.lease, response.header.revision)
 
     async def read(self) -> None:
         """Read and verify all of the user's keys."""
@@ -176,8 +180,8 @@ class _User:
 
     async def renew(self) -> None:
         """Renew the user's lease."""
-        left = await self._expect_ok("renew", partial(self.client.lease_keep_alive_once, self.lease))
-        is_alive = left > 0 or self.feature.clocks_jump
+        ttl = await self._expect_ok("renew", partial(self.client.lease_keep_alive_once, self.lease))
+        is_alive = ttl > 0 or self.feature.clocks_jump
         self.feature.check(is_alive, "a 10-minute lease expired immediately", self.feature.last_call)
 
     async def watch(self) -> None:
@@ -188,17 +192,16 @@ class _User:
         self.feature.check_events("a watch of the user's keys", received, expected, self.keys.watch)
 
     async def _receive_events(self, since: int) -> list[ModelEvent]:
+        """Watch from ``since`` to the last change. If the member cancels the watch, raise an ``RpcError``."""
         received: list[ModelEvent] = []
         with self.feature.clock.timeout(_WATCH_SECONDS):
             try:
                 async with self.client.watch(
                     self.keys.prefix, range_end=self.keys.end, start_revision=since
                 ) as watch:
-                    while not received or received[-1][0] < self.keys.revision:
-                        received += [
-                            (one.kv.mod_revision, one.kv.key, one.kv if one.kind == "put" else None)
-                            for one in (await watch.receive()).events
-                        ]
+                    while not received or received[-1].revision < self.keys.revision:
+                        batch = await watch.receive()
+                        received.extend(map(model_event_of, batch.events))
                     return received
             except Compacted as error:
                 raise Indeterminate("another client compacted the events") from error
@@ -208,7 +211,7 @@ class _User:
                 raise RpcRejected(Code.UNKNOWN, str(error)) from error
         raise Indeterminate("timed out waiting for watch events")
 
-    async def intrude(self, other: _User) -> None:
+    async def write_foreign_key(self, other: _User) -> None:
         """Try to write another user's key."""
         key = other.keys.key(self.rng.choice(_NAMES))
         before = await self.admin.status()
@@ -216,7 +219,7 @@ class _User:
         put_call = self.feature.last_call
         if not isinstance(response, RpcError):
             other.keys.put(key, b"not mine", 0, response.header.revision)
-        if before[0] and await self.admin.status() == before:
+        if before.is_enabled and await self.admin.status() == before:
             what = "the response to a write of another user's key"
             self.feature.check_equal(
                 what,

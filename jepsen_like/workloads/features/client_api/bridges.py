@@ -68,12 +68,12 @@ async def run_client_bridges(feature: FeatureClient) -> None:
     feature.involve_library()
     rng = feature.rng
     if feature.is_final:
-        checks = [(kind, _check_eviction) for kind in _APPLICATIONS]
+        checks = [(application_class, _check_eviction) for application_class in _APPLICATIONS]
         checks.append((rng.choice(_APPLICATIONS), _contend))
     else:
         checks = [(rng.choice(_APPLICATIONS), rng.choice(_CHECKS))]
-    for kind, check in checks:
-        async with kind(rng).running() as application:
+    for application_class, check in checks:
+        async with application_class(rng).running() as application:
             await check(feature, application)
 
 
@@ -98,16 +98,16 @@ async def _contend(feature: FeatureClient, application: Application) -> None:
     name = f"g/{feature.kind}/{kind}"
     feature.involve(ObjectId.prefix(name))
     wait = LAST_SECONDS if feature.is_final else rng.choice(_WAIT_SECONDS)
-    limit = max(_CANCEL_SECONDS) if feature.is_final else rng.choice(_CANCEL_SECONDS)
-    factor = 1 if feature.is_final else rng.choice(_HOLD_FACTORS)
+    cancel_after = max(_CANCEL_SECONDS) if feature.is_final else rng.choice(_CANCEL_SECONDS)
+    hold_factor = 1 if feature.is_final else rng.choice(_HOLD_FACTORS)
 
     async def work(db: Client, seconds: float) -> None:
-        end = feature.now + seconds * factor
+        end = feature.now + seconds * hold_factor
         await _work(feature, application, db, until=lambda: feature.now >= end)
 
     async def contend() -> None:
         async with (
-            application.timeout(limit),
+            application.timeout(cancel_after),
             application.connect(partial(_create_client, feature)) as db,
             acquire(db, name, kind, str(feature.context.number), wait) as held,
         ):
@@ -175,11 +175,13 @@ class _ApplicationStreams:
 
     Args:
         db: The application's open client.
-        like: A client with the same settings, which is never opened.
+        template: A client with the same settings, which is never opened.
     """
 
-    def __init__(self, feature: FeatureClient, application: Application, db: Client, like: Client) -> None:
-        self._rpc = rpc_client_of(like)
+    def __init__(
+        self, feature: FeatureClient, application: Application, db: Client, template: Client
+    ) -> None:
+        self._rpc = rpc_client_of(template)
         self._stream = partial(_ApplicationStream, feature, application)
         self._db = db
 

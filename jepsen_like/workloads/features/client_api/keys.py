@@ -10,7 +10,7 @@ import operator
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Rejected, TercetError
@@ -41,6 +41,14 @@ _CONCURRENT_FAULTS: Final = (*BEFORE_REQUEST, CallFault.DRAIN, CallFault.CLOSE, 
 _FAILOVER_CALLS: Final = 3  # a client may be paused during one call, and must not be during all
 
 
+class _TxnStep(NamedTuple):
+    """An operation of a txn, and what the model expects of it."""
+
+    operation: TxnOp
+    change: Change | None  # None for a read
+    result_on: Callable[[Rows], object]  # returns its result, given the keys before it
+
+
 @feature_workload(
     "client-api",
     checks="client API semantics",
@@ -57,19 +65,25 @@ _FAILOVER_CALLS: Final = 3  # a client may be paused during one call, and must n
     ),
 )
 async def run_client_api(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Create keys under a new prefix, and take a random selection of steps on them."""
     async with open_session(feature) as session:
         keys = Keys(session)
         iteration = _Iteration(keys)
         transaction = partial(check_transaction, keys)
         steps: list[Callable[[], Awaitable[None]]] = [
-            iteration.put, iteration.write_concurrently, iteration.write_concurrently,
-            iteration.put_if, iteration.delete, iteration.txn, iteration.txn,
-            iteration.write_idempotently, iteration.write_idempotently, iteration.get, iteration.range,
-            iteration.range,
-            iteration.pages, iteration.pages, transaction, transaction, transaction, transaction,
-            iteration.describe_cluster, iteration.fail_over,
-        ]  # fmt: skip
+            iteration.put,
+            *[iteration.write_concurrently] * 2,
+            iteration.put_if,
+            iteration.delete,
+            *[iteration.txn] * 2,
+            *[iteration.write_idempotently] * 2,
+            iteration.get,
+            *[iteration.range] * 2,
+            *[iteration.pages] * 2,
+            *[transaction] * 4,
+            iteration.describe_cluster,
+            iteration.fail_over,
+        ]
         await iteration.fill()
         for step in feature.rng.sample(steps, feature.rng.randrange(*_STEPS)):
             await step()
@@ -111,9 +125,8 @@ class _Iteration:
         value = self.keys.value()
         row = self.keys.rows.get(key)
         current = row.mod_revision if row else 0
-        wanted = self.rng.choice(
-            (current, current, current, 0, current + 1, row.create_revision if row else 0)
-        )
+        created = row.create_revision if row else 0
+        wanted = self.rng.choice((current, current, current, 0, current + 1, created))
         call = partial(self.db.put, key, value, if_revision=wanted, idempotent=self.rng.random() < 0.7)
         if wanted != current:
             outcome = await self.session.attempt("put-if", call)
@@ -157,10 +170,9 @@ class _Iteration:
 
         faults = self.rng.choices(_CONCURRENT_FAULTS, k=_CONCURRENT_WRITES)
         with self.session.proxy.failing_calls(WRITES, faults):
-            await self.feature.concurrently(
-                *(partial(create, prefix + b"%d" % n) for n in range(len(faults)))
-            )
-        read = partial(self.feature.client.get, prefix, range_end=prefix + b":")
+            keys = [prefix + b"%d" % number for number in range(_CONCURRENT_WRITES)]
+            await self.feature.concurrently(*(partial(create, key) for key in keys))
+        read = partial(self.feature.client.get, prefix, range_end=prefix + b":")  # ":" follows the digits
         versions = {row.key: row.version for row in (await self.feature.expect_ok("witness", read)).kvs}
         for key, outcome in outcomes.items():
             version = versions.get(key, 0)
@@ -182,10 +194,11 @@ class _Iteration:
         else:
             await self.feature.expect_ok("witness", partial(self.feature.client.put, key, b"1"))
             call = partial(self.db.delete, key, idempotent=True)
-        first = self.rng.choice((*AFTER_REQUEST, CallFault.CLOSE, CallFault.OUTAGE))
-        with self.session.proxy.failing_calls(WRITES, (first, *self.rng.choice(_AT_RETRY))):
+        first_fault = self.rng.choice((*AFTER_REQUEST, CallFault.CLOSE, CallFault.OUTAGE))
+        with self.session.proxy.failing_calls(WRITES, (first_fault, *self.rng.choice(_AT_RETRY))):
             outcome = await self.session.attempt("idempotent", call, is_idempotent=True)
-        has_effect = (await self.session.stored(key) is not None) == is_put
+        exists = await self.session.stored(key) is not None
+        has_effect = exists if is_put else not exists
         if isinstance(outcome, Rejected):
             self.session.check_definite("an idempotent write", outcome, has_effect, ObjectId.key(key))
             abandon("an idempotent write", outcome)
@@ -203,31 +216,35 @@ class _Iteration:
         drawn = [self._condition() for _ in range(self.rng.choice((0, 12, 12, 12)))]
         conditions = [condition for condition, is_true in drawn if is_true]
         # With at most one false condition, each of them can decide the branch.
-        false = [condition for condition, is_true in drawn if not is_true][: self.rng.randrange(2)]
-        conditions += false
-        holds = not false
+        false_conditions = [condition for condition, is_true in drawn if not is_true]
+        false_conditions = false_conditions[: self.rng.randrange(2)]
+        conditions += false_conditions
+        holds = not false_conditions
         then = self._branch()
         otherwise = self._branch()
         taken = then if holds else otherwise
-        changes = [change for _, change, _ in taken if change is not None]
+        changes = [step.change for step in taken if step.change is not None]
         call = partial(
             self.db.txn,
             when=conditions,
-            then=[operation for operation, _, _ in then],
-            otherwise=[operation for operation, _, _ in otherwise],
+            then=[step.operation for step in then],
+            otherwise=[step.operation for step in otherwise],
         )
-        done = await self.keys.write("txn", call, changes)
-        if done is None:
+        outcome = await self.keys.write("txn", call, changes)
+        if outcome is None:
             return
-        self.feature.check_equal(f"whether {conditions} hold", (bool(done), done.succeeded), (holds, holds))
+        self.feature.check_equal(
+            f"whether {conditions} hold", (bool(outcome), outcome.succeeded), (holds, holds)
+        )
         expected = []
         rows = self.keys.rows
-        for _, change, result_of in taken:
-            expected.append(result_of(rows))
-            rows = applied(rows, [change] if change else [], done.revision)
-        results = [list(result) if isinstance(result, Listing) else result for result in done.results]
+        for step in taken:
+            expected.append(step.result_on(rows))
+            if step.change is not None:
+                rows = applied(rows, [step.change], outcome.revision)
+        results = [list(result) if isinstance(result, Listing) else result for result in outcome.results]
         self.feature.check_equal("the results of a txn", results, expected)
-        self.keys.commit(changes, done.revision)
+        self.keys.commit(changes, outcome.revision)
 
     def _condition(self) -> tuple[Compare, bool]:
         """Return a random condition, and whether it holds."""
@@ -248,16 +265,16 @@ class _Iteration:
         bound = actual + self.rng.choice((-1, 0, 0, 1))
         return relation(getattr(key, field), bound), relation(actual, bound)
 
-    def _branch(self) -> list[tuple[TxnOp, Change | None, Callable[[Rows], object]]]:
-        """Return operations, each with its change and a function from the keys before it to its result."""
+    def _branch(self) -> list[_TxnStep]:
+        """Return 2 to 4 of a put, a deletion, a read of the put's key and a range, in a random order."""
         keys = self.keys
         written = keys.key()
         deleted = keys.some_prefix()
         prefix = keys.some_prefix()
-        sample = keys.argument(b"")
+        sample = keys.argument(b"")  # chooses between str and bytes
         value = keys.value()
 
-        def count(change: Change, rows: Rows) -> int:
+        def deleted_count(change: Change, rows: Rows) -> int:
             return len(rows) - len(applied(rows, [change], 0))
 
         def entry(rows: Rows) -> object:
@@ -267,13 +284,16 @@ class _Iteration:
         deletion = Change(deleted, is_prefix=True)
         delete = Prefix(deleted).delete()
         if written.startswith(deleted) or self.rng.random() < 0.5:
-            deletion = Change(self.rng.choice([keys.prefix + n for n in NAMES if keys.prefix + n != written]))
+            other_keys = [keys.prefix + name for name in NAMES if keys.prefix + name != written]
+            deletion = Change(self.rng.choice(other_keys))
             delete = Key(deletion.key).delete()
-        steps: list[tuple[TxnOp, Change | None, Callable[[Rows], object]]] = [
-            (Key(written).put(keys.argument(value)), Change(written, value), lambda _: None),
-            (delete, deletion, partial(count, deletion)),
-            (Key(as_type_of(sample, written)).get(), None, entry),
-            (Prefix(as_type_of(sample, prefix)).range(), None, lambda rows: listed(rows, prefix, sample)),
+        steps = [
+            _TxnStep(Key(written).put(keys.argument(value)), Change(written, value), lambda _: None),
+            _TxnStep(delete, deletion, partial(deleted_count, deletion)),
+            _TxnStep(Key(as_type_of(sample, written)).get(), None, entry),
+            _TxnStep(
+                Prefix(as_type_of(sample, prefix)).range(), None, lambda rows: listed(rows, prefix, sample)
+            ),
         ]
         return self.rng.sample(steps, self.rng.randint(2, len(steps)))
 
@@ -309,22 +329,25 @@ class _Iteration:
         limit = self.rng.choice((0, 0, 1, 2, 3))
         after = self.rng.choice((None, self.keys.key(), self.keys.prefix))
         call = partial(
-            self.db.range, prefix=argument, limit=limit, revision=revision,
+            self.db.range,
+            prefix=argument,
+            limit=limit,
+            revision=revision,
             after=None if after is None else as_type_of(argument, after),
             serializable=revision > 0 and self.rng.random() < 0.3,
-        )  # fmt: skip
-        with suppress(RpcError):
+        )
+        with suppress(RpcError):  # only the accepted errors
             accepted = _NO_SUCH_REVISION if revision else ()
             fault = None if limit else CallFault.TRUNCATE  # without a limit, the response is a stream
             listing = await self.session.read("range", call, accepted=accepted, fault=fault)
-            expected = listed(
-                {key: row for key, row in rows.items() if key > (after or b"")}, prefix, argument
-            )
+            later_rows = {key: row for key, row in rows.items() if key > (after or b"")}
+            expected = listed(later_rows, prefix, argument)
             self._check_listing(f"the range {call.keywords}", listing, expected, limit)
             if revision:
                 self.feature.check_equal("the revision of a range", listing.revision, revision)
 
     def _check_listing(self, what: str, listing: Listing[Any], remaining: list[Any], limit: int) -> None:
+        """Check that a listing has the first ``limit`` of the remaining keys, or all of them for 0."""
         expected = remaining[:limit] if limit else remaining
         self.feature.check_equal(what, (list(listing), listing.more), (expected, expected != remaining))
         self.feature.check_equal(
@@ -355,6 +378,7 @@ class _Iteration:
                 await self._disturb_pages(next_page)
 
     async def _disturb_pages(self, next_page: Callable[[], Awaitable[object]]) -> None:
+        """Sometimes change the last key, or make a read fail. Neither may affect the later pages."""
         roll = self.rng.random()
         if roll < 0.5:
             last = max(self.keys.rows, default=self.keys.key())
@@ -384,12 +408,13 @@ class _Iteration:
         if len(self.session.rpc.endpoints) == 1:
             return
         endpoint = proxy.current_endpoint
-        dials = len(proxy.dialed)
+        earlier_dials = len(proxy.dialed)
         fault = self.rng.choice(list(EndpointFault))
         with proxy.failing_endpoint(fault, endpoint):
             for _ in range(_FAILOVER_CALLS):
                 await self.session.attempt("get", partial(self.db.get, self.keys.key()), is_idempotent=True)
-                if {proxy.current_endpoint, *proxy.dialed[dials:]} - {endpoint}:
+                tried = {proxy.current_endpoint, *proxy.dialed[earlier_dials:]}
+                if tried != {endpoint}:
                     return
         text = f"the client tried only {endpoint} in {_FAILOVER_CALLS} calls, although that was {fault.name}"
         self.feature.check(not proxy.calls, text, violates="progress")  # no calls are counted with TLS

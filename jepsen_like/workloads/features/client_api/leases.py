@@ -71,12 +71,16 @@ async def run_client_leases(feature: FeatureClient) -> None:
     if feature.is_final:
         faults = rng.sample([*EndpointFault, CallFault.CLOSE, CallFault.FAIL, CallFault.STALL], 2)
         parts: list[_Part] = [partial(_survive, fault) for fault in faults]
-        parts += rng.sample(
-            (partial(_notice_revocation, True), partial(_notice_revocation, False), _release), 2
+        endings = (
+            partial(_notice_revocation, waits=True),
+            partial(_notice_revocation, waits=False),
+            _release,
         )
+        parts += rng.sample(endings, 2)
         await feature.concurrently(*(partial(_require, feature, part) for part in parts))
         return
-    ending = rng.choice((_cut_off, _cut_off, _block, partial(_survive, rng.choice(list(EndpointFault)))))
+    survive = partial(_survive, rng.choice(list(EndpointFault)))
+    ending = rng.choice((_cut_off, _cut_off, _block, survive))
     await feature.concurrently(partial(_run, feature, ending), partial(_run, feature, _write_with_leases))
 
 
@@ -239,6 +243,7 @@ async def _survive(fault: CallFault | EndpointFault, session: Session) -> str | 
             with _disturbed(session, fault):
                 for _ in range(2):
                     deadline = clock.monotonic() + lease.remaining
+                    # Wait for a renewal, which moves the deadline.
                     while clock.monotonic() + lease.remaining < deadline + _POLL_SECONDS:
                         await clock.sleep(_POLL_SECONDS)
                         lease.check()
@@ -248,7 +253,7 @@ async def _survive(fault: CallFault | EndpointFault, session: Session) -> str | 
     return None
 
 
-async def _notice_revocation(waits: bool, session: Session) -> str | None:
+async def _notice_revocation(session: Session, *, waits: bool) -> str | None:
     """Revoke a lease as the witness. A renewal must notice that if the body ``waits``, and else the exit."""
     feature = session.feature
     has_finished = False
@@ -285,6 +290,7 @@ async def _release(session: Session) -> str | None:
 
 
 async def _write_with_leases(session: Session) -> None:
+    """Put a key with a TTL, and then make two fenced writes."""
     await _put_with_ttl(session)
     async with session.db.lease(_LONG_TTL) as lease:
         for _ in range(2):

@@ -63,12 +63,16 @@ def listed(rows: Rows, prefix: bytes, sample: str | bytes, *, exact: bool = Fals
     """Return the keys with a prefix, or with ``exact`` only that key, sorted, in the type of ``sample``."""
     return [
         KeyValue(
-            as_type_of(sample, key), as_type_of(sample, row.value), row.create_revision, row.mod_revision,
-            row.version, row.lease,
+            as_type_of(sample, key),
+            as_type_of(sample, row.value),
+            row.create_revision,
+            row.mod_revision,
+            row.version,
+            row.lease,
         )
         for key, row in sorted(rows.items())
         if key == prefix or (key.startswith(prefix) and not exact)
-    ]  # fmt: skip
+    ]
 
 
 class Keys:
@@ -110,22 +114,25 @@ class Keys:
     async def write_as_witness(self, *changes: Change) -> int:
         """Put or delete single keys without the public client, and return the revision."""
         operations = [Delete(key) if value is None else Put(key, value) for key, value, _ in changes]
-        done = await self.feature.expect_ok("interfere", partial(self.feature.client.txn, (), operations))
-        self.commit(changes, done.header.revision)
-        return done.header.revision
+        response = await self.feature.expect_ok("interfere", partial(self.feature.client.txn, (), operations))
+        self.commit(changes, response.header.revision)
+        return response.header.revision
 
     async def verify(self, f: str, changes: Sequence[Change] = ()) -> None:
         """Check that the call ``f`` has applied exactly these changes, and apply them to the model."""
-        self._adopt(f, changes, await self._read())
+        self._check_and_adopt(f, changes, await self._read())
 
     async def _read(self) -> Rows:
+        """Read all keys as the witness, and add them to ``history``."""
         read = partial(self.feature.client.get, self.prefix, range_end=self.prefix[:-1] + b"0")
         response = await self.feature.expect_ok("witness", read)
         rows = {row.key: row for row in response.kvs}
         self.history[response.header.revision] = rows
         return rows
 
-    def _adopt(self, f: str, changes: Sequence[Change], stored: Rows) -> None:
+    def _check_and_adopt(self, f: str, changes: Sequence[Change], stored: Rows) -> None:
+        """Check that ``stored`` is the model after the changes of the call ``f``, and make it the model."""
+        # Only a put needs the revision of the changes, and then it has the newest key.
         revision = max((row.mod_revision for row in stored.values()), default=0)
         expected = applied(self.rows, changes, revision)
         for key in sorted({*stored, *expected}):
@@ -140,7 +147,8 @@ class Keys:
             fail; the model is then up to date.
         """
         # If a write changes nothing, no read can show that it is no longer in flight.
-        faults = self.session.write_faults() if applied(self.rows, changes, 0) != self.rows else []
+        changes_something = applied(self.rows, changes, 0) != self.rows
+        faults = self.session.write_faults() if changes_something else []
         with self.session.proxy.failing_calls(WRITES, faults):
             outcome = await self.session.attempt(f, call)
         if isinstance(outcome, TercetError):
@@ -160,7 +168,8 @@ class Keys:
         elif stored == self.rows:
             raise Indeterminate(f"{f} may still be applied: {error}")
         else:
-            self._adopt(f"{f}, whose outcome was unknown", changes, stored)
+            self._check_and_adopt(f"{f}, whose outcome was unknown", changes, stored)
         is_expected = CallFault.REJECT in faults if isinstance(error, Rejected) else bool(faults)
-        if not is_expected or set(faults) <= {*BEFORE_REQUEST, CallFault.DRAIN}:
+        client_must_hide_faults = set(faults) <= {*BEFORE_REQUEST, CallFault.DRAIN}
+        if not is_expected or client_must_hide_faults:
             abandon(f, error)

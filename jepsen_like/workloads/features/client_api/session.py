@@ -71,9 +71,14 @@ async def open_session(
             db = connect(timeout=timeout, world=proxy.world)
         else:
             db = connect(
-                urls[0], urls[1:], timeout=timeout, user=LOGIN[0], password=LOGIN[1],
-                insecure_skip_tls_verify=False, world=proxy.world,
-            )  # fmt: skip
+                urls[0],
+                urls[1:],
+                timeout=timeout,
+                user=LOGIN[0],
+                password=LOGIN[1],
+                insecure_skip_tls_verify=False,
+                world=proxy.world,
+            )
         async with db:
             yield Session(feature, db, proxy, timeout)
 
@@ -145,8 +150,8 @@ class Session:
         await self.feature.pace()
         deadline = clock.monotonic() + self.timeout * 0.99  # timers are rounded
         outcome = await self.feature.attempt(f, call)
-        is_retried = isinstance(outcome, NotProcessed | Unreachable)
-        if is_retried or (is_idempotent and isinstance(outcome, ConnectionLost)):
+        was_not_processed = isinstance(outcome, NotProcessed | Unreachable)
+        if was_not_processed or (is_idempotent and isinstance(outcome, ConnectionLost)):
             text = f"{f} failed before its timeout with an error that the client must retry: {outcome!r}"
             is_late = clock.monotonic() >= deadline
             self.feature.check(is_late, text, self.feature.last_call, violates="progress")

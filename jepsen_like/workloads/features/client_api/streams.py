@@ -35,7 +35,7 @@ __all__ = ["KEEPALIVE", "Streams"]
 KEEPALIVE: Final = KeepaliveParams(dial=0.5, ping_after=0.4, ping_timeout=0.4, wait_for_settings=True)
 _STREAMS_MAX: Final = 3
 _HEALED_SECONDS: Final = 10.0  # for a stream to catch up, after all faults have healed
-_GLANCES_SECONDS: Final = (0.0005, 0.002, 0.02, 0.101, 0.103, 0.15)  # a watch reconnects after 0.1 s
+_BRIEF_READ_SECONDS: Final = (0.0005, 0.002, 0.02, 0.101, 0.103, 0.15)  # a watch reconnects after 0.1 s
 _OPENING_FAULTS: Final = (*AFTER_REQUEST, *BEFORE_REQUEST, CallFault.STALL)
 _FAR_AHEAD: Final = 1_000_000_000  # revisions
 
@@ -43,7 +43,7 @@ _FAR_AHEAD: Final = 1_000_000_000  # revisions
 class _Stream(ABC):
     """A watch or a view of one key or prefix, and its position in the model."""
 
-    def __init__(self, session: Session, keys: KvModel, key: bytes, is_prefix: bool) -> None:
+    def __init__(self, session: Session, keys: KvModel, key: bytes, *, is_prefix: bool) -> None:
         self.feature = session.feature  # checks the results
         self.keys = keys  # the model
         self.key = key  # or the prefix
@@ -83,6 +83,7 @@ class _Stream(ABC):
         await self._checked(self._receive)
 
     async def _checked(self, step: Callable[[], Awaitable[object]]) -> None:
+        """Run a step of the stream. An error ends the stream, and must be one that the client may raise."""
         try:
             with about(self.id):
                 await step()
@@ -93,6 +94,7 @@ class _Stream(ABC):
             self.has_ended = True
 
     def _may_raise(self, error: TercetError) -> bool:
+        """Return whether the client may give up with this error, instead of reconnecting."""
         if isinstance(error, Unreachable):
             return not self.is_open
         if isinstance(error, WatchCancelled):  # a member may reject several new tokens in a row
@@ -104,9 +106,9 @@ class _Watch(_Stream):
     """A ``WatchStream``, which starts after the revision ``since``; None: now."""
 
     def __init__(
-        self, session: Session, keys: KvModel, key: bytes, is_prefix: bool, since: int | None
+        self, session: Session, keys: KvModel, key: bytes, *, is_prefix: bool, since: int | None
     ) -> None:
-        super().__init__(session, keys, key, is_prefix)
+        super().__init__(session, keys, key, is_prefix=is_prefix)
         if is_prefix:
             self.stream = session.db.watch(prefix=self.argument, since=since)  # under test
         else:
@@ -120,14 +122,14 @@ class _Watch(_Stream):
         return f"the watch of {self.key.decode(errors='backslashreplace')!r} since {self.since}"
 
     def _expected(self) -> list[Event[Any]]:
-        return [
-            Event(
-                as_type_of(self.argument, key), None if row is None else as_type_of(self.argument, row.value),
-                revision, row is not None and row.version == 1,
-            )
-            for revision, key, row in self.keys.events(self.keys.prefix, self.keys.end, self.since + 1)
-            if self.covers(key)
-        ]  # fmt: skip
+        """Return all events that the watch must deliver, as ``str`` or ``bytes`` like its argument."""
+        events = []
+        for revision, key, row in self.keys.events(self.keys.prefix, self.keys.end, self.since + 1):
+            if self.covers(key):
+                value = None if row is None else as_type_of(self.argument, row.value)
+                is_created = row is not None and row.version == 1
+                events.append(Event(as_type_of(self.argument, key), value, revision, is_created))
+        return events
 
     @property
     def is_behind(self) -> bool:
@@ -155,6 +157,7 @@ class _Watch(_Stream):
         self.received.append(event)
 
     def _may_raise(self, error: TercetError) -> bool:
+        """Also allow ``Compacted``, if the compaction can include an event that is not delivered yet."""
         if not isinstance(error, Compacted) or isinstance(error, ClusterRestored):
             return super()._may_raise(error)
         if self.received:
@@ -166,7 +169,7 @@ class _View(_Stream):
     """An ``Observer`` of ``Client.views``."""
 
     def __init__(self, session: Session, keys: KvModel, prefix: bytes) -> None:
-        super().__init__(session, keys, prefix, True)
+        super().__init__(session, keys, prefix, is_prefix=True)
         self._observer = session.db.views(prefix=self.argument)  # under test
         self._last: dict[Any, Any] | None = None  # None: it has yielded nothing
 
@@ -220,7 +223,7 @@ class Streams:
         if self._keys.revisions and rng.random() < 0.6:
             since = rng.choice(self._keys.revisions[-3:]) - rng.randrange(2)
         is_prefix = key == self._keys.prefix or rng.random() < 0.7
-        watch = _Watch(self._session, self._keys, key, is_prefix, since)
+        watch = _Watch(self._session, self._keys, key, is_prefix=is_prefix, since=since)
         self._streams.append(watch)
         if since is None or rng.random() < 0.5:  # otherwise the first read establishes it
             await watch.open()
@@ -234,14 +237,14 @@ class Streams:
         alive = [stream for stream in self._streams if not stream.has_ended]
         return self._rng.choice(alive) if alive else None
 
-    async def glance(self) -> None:
+    async def read_briefly(self) -> None:
         """Read a stream for a moment, and cancel the read."""
         stream = self._some_stream()
         if stream is not None:
-            await self._glance(stream)
+            await self._read_briefly(stream)
 
-    async def _glance(self, stream: _Stream) -> None:
-        with self._feature.clock.timeout(self._rng.choice(_GLANCES_SECONDS)):
+    async def _read_briefly(self, stream: _Stream) -> None:
+        with self._feature.clock.timeout(self._rng.choice(_BRIEF_READ_SECONDS)):
             while not stream.has_ended:
                 await stream.receive()
 
@@ -252,7 +255,7 @@ class Streams:
             return
         await self._catch_up(stream)
         if self._rng.random() < 0.4:
-            await self._glance(stream)
+            await self._read_briefly(stream)
         await self._put(stream.some_key)
         await self._catch_up(stream)
 
@@ -272,10 +275,9 @@ class Streams:
         if rng.random() < 0.3:  # the watch may have delivered everything before this revision, or not
             await self._feature.compact(revision)
         if rng.random() < 0.4:
-            await self._glance(stream)
-        with self._proxy.failing_calls(
-            ("Watch", "Range"), rng.sample(_OPENING_FAULTS, rng.choice((0, 0, 1)))
-        ):
+            await self._read_briefly(stream)
+        faults = rng.sample(_OPENING_FAULTS, rng.choice((0, 0, 1)))
+        with self._proxy.failing_calls(("Watch", "Range"), faults):
             if rng.random() < 0.25 and len(self._session.rpc.endpoints) > 1:
                 await self._catch_up_elsewhere(stream)
             else:
@@ -283,10 +285,9 @@ class Streams:
 
     def _break_streams(self) -> None:
         proxy = self._proxy
-        self._rng.choice((
-            proxy.close_connections, proxy.close_connections, proxy.end_streams, proxy.end_streams,
-            proxy.stall_connections,
-        ))()  # fmt: skip
+        faults = [proxy.close_connections] * 2 + [proxy.end_streams] * 2 + [proxy.stall_connections]
+        inject_fault = self._rng.choice(faults)
+        inject_fault()
 
     async def _catch_up_elsewhere(self, stream: _Stream) -> None:
         with self._proxy.failing_endpoint(
@@ -305,6 +306,11 @@ class Streams:
                 await stream.receive()
 
     async def _report_stall(self, stream: _Stream, describe: Callable[[], str]) -> None:
+        """Raise ``Anomaly`` some time after healing. The caller cancels this once the stream has caught up.
+
+        Raises:
+            Indeterminate: The cluster has other members by then, which the client may not know.
+        """
         feature = self._feature
         await feature.context.stop.wait()
         endpoints = feature.context.endpoints
@@ -327,7 +333,7 @@ class Streams:
         """Require that an idle watch moves past the changes of other keys, which may be compacted."""
         if self._feature.timeout_scale > 1:  # an old release of etcd sends progress only every 10 minutes
             return
-        watch = _Watch(self._session, self._keys, self._keys.key("idle"), False, None)
+        watch = _Watch(self._session, self._keys, self._keys.key("idle"), is_prefix=False, since=None)
         self._streams.append(watch)
         await watch.open()
         revision = await self._put(self._keys.key("a"))
@@ -344,7 +350,7 @@ class Streams:
         revision = await self._put(key)
         evidence = self._rng.choice(("a lower revision", "another cluster ID", "another event"))
         since = revision + _FAR_AHEAD if evidence == "a lower revision" else revision - 1
-        watch = _Watch(self._session, self._keys, key, False, since)
+        watch = _Watch(self._session, self._keys, key, is_prefix=False, since=since)
         self._streams.append(watch)
         if evidence != "a lower revision":
             await self._catch_up(watch)
@@ -354,7 +360,7 @@ class Streams:
             self._proxy.replacement = await self._replacement(evidence, key)
             await self._put(key)
         watch.has_ended = True
-        watches = self._proxy.calls["Watch"]
+        watches_before = self._proxy.calls["Watch"]
         try:
             async with in_background(
                 partial(self._report_stall, watch, lambda: f"{watch} has not noticed {evidence}")
@@ -367,9 +373,10 @@ class Streams:
             self._feature.check(
                 isinstance(again, ClusterRestored), f"{watch} continued with {again!r}", objects=[watch.id]
             )
-        elif (
-            self._proxy.replaced and self._proxy.calls["Watch"] == watches + 1
-        ):  # no other stream replaced it
+            return
+        # The changed response may belong to another stream, unless only this watch has reconnected.
+        has_seen_evidence = self._proxy.replaced and self._proxy.calls["Watch"] == watches_before + 1
+        if has_seen_evidence:
             self._feature.check(
                 isinstance(outcome, TercetError), f"{watch} has not noticed {evidence}", objects=[watch.id]
             )

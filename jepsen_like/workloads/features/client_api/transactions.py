@@ -64,7 +64,7 @@ async def check_transaction(keys: Keys) -> None:
         outcome = await keys.session.attempt("transaction", partial(keys.session.db.transaction, function))
     if function.is_interfering:  # the other read has failed, which cancels a write that may still apply
         raise Indeterminate("the witness's write was cancelled")
-    allowed = 1 + has_conflict + function.compactions
+    allowed = 1 + int(has_conflict) + function.compactions  # each of these justifies one more attempt
     feature.check(function.attempts <= allowed, f"a transaction ran {function.attempts} times, not {allowed}")
     if isinstance(outcome, TercetError):
         await keys.resolve("a transaction", outcome, function.writes, faults)
@@ -93,6 +93,7 @@ class _Function:
         self._has_conflict = has_conflict  # the witness writes during the first attempt
 
     async def __call__(self, txn: Transaction) -> int:
+        """Run one attempt, and check that its reads match the state before or after the witness's write."""
         self.attempts += 1
         self.reads = []
         self.writes = []
@@ -103,7 +104,8 @@ class _Function:
             else:
                 await self._run_steps(txn, self._rng.randrange(*_STEPS))
         except RpcError as error:
-            self.compactions += error == rpc_errors.COMPACTED
+            if error == rpc_errors.COMPACTED:
+                self.compactions += 1
             raise
         if self.must_change:
             self._put(txn)
@@ -114,6 +116,7 @@ class _Function:
         return self.attempts
 
     async def _run_with_conflict(self, txn: Transaction) -> None:
+        """Run random steps, in the middle of which the witness changes a key that they have read."""
         rng = self._rng
         if rng.random() < _RACE_FRACTION:
             await self._race_first_reads(txn)
@@ -122,11 +125,9 @@ class _Function:
         await self._read(txn)
         target = rng.choice(self.reads)
         names = [self._keys.prefix + name for name in NAMES]
-        key = (
-            rng.choice([name for name in names if name.startswith(target.key)])
-            if target.is_prefix
-            else target.key
-        )
+        key = target.key
+        if target.is_prefix:
+            key = rng.choice([name for name in names if name.startswith(target.key)])
         is_deleted = key in self._keys.rows and rng.random() < 0.5
         changes = [Change(key, None if is_deleted else self._keys.value())]
         if rng.random() < 0.3:  # a later read must not see this key either
@@ -157,6 +158,7 @@ class _Function:
             await self._keys.feature.concurrently(*(partial(read, key) for key in keys))
 
     async def _run_steps(self, txn: Transaction, count: int) -> None:
+        """Make ``count`` random reads, puts and deletions, and record them in ``reads`` and ``writes``."""
         for _ in range(count):
             roll = self._rng.random()
             if roll < 0.45:
@@ -164,11 +166,13 @@ class _Function:
             elif roll < 0.7:
                 self._put(txn)
             elif roll < 0.85:
-                self.writes.append(Change(self._keys.key()))
-                txn.delete(self._keys.argument(self.writes[-1].key))
+                key = self._keys.key()
+                self.writes.append(Change(key))
+                txn.delete(self._keys.argument(key))
             else:
-                self.writes.append(Change(self._keys.some_prefix(), is_prefix=True))
-                txn.delete(prefix=self._keys.argument(self.writes[-1].key))
+                prefix = self._keys.some_prefix()
+                self.writes.append(Change(prefix, is_prefix=True))
+                txn.delete(prefix=self._keys.argument(prefix))
                 if self._rng.random() < 0.7:  # the client must split the deletion at this key
                     self._put(txn, self._keys.prefix + self._rng.choice((b"a", b"b")))
 
@@ -185,7 +189,9 @@ class _Function:
         prefix = self._keys.some_prefix()
         argument = self._keys.argument(prefix)
         result = [(row.key, row.value) for row in await txn.range(prefix=argument)]
-        self.reads.append(_Read(prefix, True, tuple(self.writes), result, argument[:0]))
+        self.reads.append(
+            _Read(prefix, is_prefix=True, buffered=tuple(self.writes), result=result, sample=argument[:0])
+        )
 
     def _some_key(self, writes: Sequence[Change]) -> bytes:
         """Draw a key, often one that the transaction has written."""
@@ -196,4 +202,6 @@ class _Function:
         argument = self._keys.argument(key)
         value = await txn.get(argument)
         result = [] if value is None else [(argument, value)]
-        self.reads.append(_Read(key, False, tuple(self.writes), result, argument[:0]))
+        self.reads.append(
+            _Read(key, is_prefix=False, buffered=tuple(self.writes), result=result, sample=argument[:0])
+        )

@@ -32,6 +32,8 @@ class _PartyFailedError(Exception):
 
 
 class _Party:
+    """One client's passage through the barrier."""
+
     def __init__(self, participant: Participant, fails: bool) -> None:
         self.participant = participant
         self.fails = fails  # its body raises an exception
@@ -43,13 +45,15 @@ class _Party:
 
 
 async def check_barrier(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Check a barrier with a random number of parties and rounds."""
     size, rounds = feature.rng.choice(_SHAPES)
     async with open_group(feature, size * rounds) as group, following_leadership(group):
         await _BarrierModel(group, size).run()
 
 
 class _BarrierModel:
+    """Leads the parties through a barrier that admits ``size`` of them in each round."""
+
     def __init__(self, group: ClientGroup, size: int) -> None:
         self.group = group
         self.feature = group.feature
@@ -59,12 +63,19 @@ class _BarrierModel:
         self.parties: list[_Party] = []  # those that have arrived
 
     async def run(self) -> None:
-        group = self.group
+        """Let all parties enter and leave, and then check their rounds."""
         if self.rng.random() < 0.3:
             await self._check_evicted_party()
         if self.rng.random() < 0.3:  # applications may keep other keys below the prefix
             key = f"{self.name}/setting"
             await self.feature.expect_ok("put", partial(self.feature.db.put, key, "x"), key=key)
+        await self._let_all_enter()
+        await self._let_all_leave()
+        self._check_rounds()
+
+    async def _let_all_enter(self) -> None:
+        """Start the parties, the last one while the others may be offline. Wait until all have entered."""
+        group = self.group
         *early, last = group.participants
         is_crowded = self.rng.random() < 0.5  # more parties wait than one round admits
         for participant in early:
@@ -75,15 +86,21 @@ class _BarrierModel:
             self._arrive(last)
             await group.pause()
         await group.until(f"a round of {self.name}", lambda: all(party.round for party in self.parties))
+
+    async def _let_all_leave(self) -> None:
+        """End the bodies in a random order, while a party that waits to leave may be offline."""
+        group = self.group
         for party in self.rng.sample(self.parties, len(self.parties)):
             finished = [other.participant for other in self.parties if other.has_finished]
-            if sum(other.round == party.round and not other.has_finished for other in self.parties) == 1:
+            unfinished_in_round = sum(
+                other.round == party.round and not other.has_finished for other in self.parties
+            )
+            if unfinished_in_round == 1:
                 await self.feature.clock.sleep(0.25)  # enough for another party to leave too early
             async with group.disturbing(*finished[-1:]):
                 party.release.set()
                 await group.pause()
         await group.until(f"the end of {self.name}", lambda: all(party.has_left for party in self.parties))
-        self._check_rounds()
 
     def _arrive(self, participant: Participant) -> None:
         party = _Party(participant, fails=self.rng.random() < 0.15)
@@ -91,6 +108,7 @@ class _BarrierModel:
         self.group.start(self._take_part, party)
 
     async def _take_part(self, party: _Party) -> None:
+        """Pass the barrier as one party. At its entry, check that enough parties have arrived."""
         with suppress(_PartyFailedError):
             async with party.participant.db.barrier(self.name, self.size, ttl=_TTL) as party.round:
                 self.feature.record("enter", key=self.name, value=party.round)
@@ -105,6 +123,7 @@ class _BarrierModel:
         party.has_left = True
 
     def _check_rounds(self) -> None:
+        """Check that each round was full, and that no party left before its round had finished."""
         sizes = Counter(party.round for party in self.parties)
         self.feature.check_equal("the sizes of the rounds", list(sizes.values()), [self.size] * len(sizes))
         for party in self.parties:
@@ -123,6 +142,7 @@ class _BarrierModel:
             has_failed.set()
 
         async def evict() -> bool:
+            """Revoke the party's lease. Return False if it has not arrived yet."""
             rows = await self.feature.db.range(prefix=f"{name}/")
             for row in rows:
                 await revoke(self.feature, row.lease)

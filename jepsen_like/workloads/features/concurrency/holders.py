@@ -37,11 +37,11 @@ class Hold(NamedTuple):
 
 
 @contextmanager
-def recording_hold(feature: FeatureClient, name: str, held: LockHandle, way: str) -> Iterator[Hold]:
-    """Record the body as an operation that holds ``name``. ``way`` names the API that acquired it."""
+def recording_hold(feature: FeatureClient, name: str, held: LockHandle, api: str) -> Iterator[Hold]:
+    """Record the body as an operation that holds ``name``. ``api`` names the API that acquired it."""
     number = feature.context.number
     token = held.revision
-    text = f"holds {name} through {way}, with key {held.key.decode()} and token {token}"
+    text = f"holds {name} through {api}, with key {held.key.decode()} and token {token}"
     operation = Operation(number, f"{feature.kind}.hold", 0, key=name, value=token, description=text)
     with feature.recorder.interval(operation, feature.context.now) as since:
         yield Hold(since, number, token)
@@ -66,13 +66,14 @@ class Holder(Generic[Handle]):
 
     Args:
         name: The object that the scope holds, for the history.
-        way: The API that acquires it, such as "db.lock()".
+        api: The API that acquires it, such as "db.lock()".
     """
 
-    def __init__(self, feature: FeatureClient, name: str, way: str) -> None:
+    def __init__(self, feature: FeatureClient, name: str, api: str) -> None:
+        """Start outside the scope; ``hold`` enters it."""
         self._feature = feature
         self._name = name
-        self._way = way
+        self._api = api
         self.operation: Hold  # from the start of the body
         #: The handle, from the start of the body.
         self.handle: Handle | None = None
@@ -99,7 +100,7 @@ class Holder(Generic[Handle]):
                 self.handle = handle
                 self.is_inside = True
                 try:
-                    with recording_hold(feature, self._name, handle, self._way) as self.operation:
+                    with recording_hold(feature, self._name, handle, self._api) as self.operation:
                         yield handle
                 finally:
                     self.is_inside = False
@@ -122,6 +123,7 @@ class Holder(Generic[Handle]):
         return [ObjectId.key(self.handle.key), ObjectId.lease(self.handle.lease.id)]
 
     def _check_loss(self, error: LeaseLost) -> None:
+        """Check that an eviction, a failed read or a possible expiry explains why the scope has raised."""
         feature = self._feature
         is_unconfirmed = error.__cause__ is not None  # the read at the exit has failed
         may_have_expired = feature.clocks_jump or feature.clock.monotonic() >= self._valid_until

@@ -11,7 +11,8 @@ from bisect import bisect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Final, TypeAlias
+from itertools import pairwise
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 import trio
@@ -49,9 +50,16 @@ LAST_SECONDS: Final = 9.0  # after healing, every client must acquire the lock w
 _HOLD_MS: Final = 600
 _KINDS: Final = ("lock", "election", "lock", "semaphore", "lock", "election", "count")
 _SLOT_SECONDS: Final = 1.5  # all clients contend for the same object for this long
-_OBSERVERS: Final = 0.3  # fraction of election iterations that only observe
-_EVICTIONS: Final = 0.25  # the fraction of iterations that begin with an eviction
+_OBSERVER_FRACTION: Final = 0.3  # fraction of election iterations that only observe
+_EVICTION_FRACTION: Final = 0.25  # the fraction of iterations that begin with an eviction
 _COUNTERS: Final = 3
+
+
+class _FencedWrite(NamedTuple):
+    """A successful write of a holder. These sort by revision."""
+
+    revision: int
+    token: int
 
 
 class _LockState(msgspec.Struct):
@@ -59,9 +67,9 @@ class _LockState(msgspec.Struct):
 
     size: int = 1  # maximum number of holders
     inside: dict[int, Hold] = {}  # by client
-    highest: int = 0
-    writes: list[tuple[int, int]] = []  # revision, token
-    counts: set[int] = set()
+    highest_token: int = 0
+    writes: list[_FencedWrite] = []  # sorted
+    counts: set[int] = set()  # the numbers that increments of the counter have returned
     proclaimed: dict[int, set[str]] = {}  # token -> values that this leader may have proclaimed
     acknowledged: dict[int, str] = {}  # token -> its last acknowledged proclamation
 
@@ -86,15 +94,15 @@ async def run_lock(feature: FeatureClient) -> None:
     """Run one iteration: hold a lock, a semaphore or leadership, count, or observe an election."""
     rng = feature.rng
     if feature.context.number == 0 and not feature.iterations:
-        await _check_wait_queues(feature, [1, rng.choice((2, 2, 3))])
+        await _check_wait_queues(feature, sizes=[1, rng.choice((2, 2, 3))])
         return
-    if feature.is_final or rng.random() < _EVICTIONS:
+    if feature.is_final or rng.random() < _EVICTION_FRACTION:
         await run_eviction(feature)
     if feature.is_final and not feature.clocks_jump:
         await run_lock_cancel(feature)
         await run_waiter_eviction(feature)
-    kind = "lock" if feature.is_final else _KINDS[_slot(feature) % len(_KINDS)]
-    if kind == "election" and rng.random() < _OBSERVERS:
+    kind = "lock" if feature.is_final else _KINDS[_time_slot(feature) % len(_KINDS)]
+    if kind == "election" and rng.random() < _OBSERVER_FRACTION:
         kind = "observe"
     name = f"g/lock/{'election' if kind == 'observe' else kind}"
     feature.involve(ObjectId.prefix(name))
@@ -104,25 +112,36 @@ async def run_lock(feature: FeatureClient) -> None:
     async with Client(client) as db:
         if kind == "observe":
             await _observe(feature, db, name, state)
-            return
-        if kind == "count":
+        elif kind == "count":
             await _count_concurrently(feature, db, name, state)
-            return
-        with feature.clock.timeout(
-            LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
-        ) as waiting:
-            by_service = rng.random() < 0.4
-            async with _enter(db, client, name, kind, f"{feature.context.number}", by_service) as held:
-                waiting.deadline = float("inf")
-                way = "etcd's service" if by_service and kind != "semaphore" else "the client library"
-                await check_hold(feature, db, name, kind, held, way, feature.clock.sleep)
-        if waiting.cancelled_caught:
-            feature.check(
-                not feature.is_final,
-                f"{name} could not be acquired within {LAST_SECONDS:g} s",
-                objects=[ObjectId.prefix(name)],
-            )
-            raise Indeterminate("another client held the lock")
+        else:
+            await _contend(feature, db, client, name, kind)
+
+
+async def _contend(feature: FeatureClient, db: Client, client: RpcClient, name: str, kind: str) -> None:
+    """Acquire through the library or through etcd's service, and hold. After healing, this must succeed."""
+    rng = feature.rng
+    timeout = LAST_SECONDS * feature.timeout_scale if feature.is_final else rng.choice(_TIMEOUTS)
+    with feature.clock.timeout(timeout) as waiting:
+        by_service = rng.random() < 0.4 and kind != "semaphore"  # etcd has no service for semaphores
+        value = str(feature.context.number)
+        if not by_service:
+            scope = acquire(db, name, kind, value)
+        elif kind == "lock":
+            scope = _lock_by_service(client, name)
+        else:
+            scope = _lead_by_service(client, name, value)
+        async with scope as held:
+            waiting.deadline = float("inf")  # the timeout applies only to the wait
+            api = "etcd's service" if by_service else "the client library"
+            await check_hold(feature, db, name, kind, held, api, feature.clock.sleep)
+    if waiting.cancelled_caught:
+        feature.check(
+            not feature.is_final,
+            f"{name} could not be acquired within {LAST_SECONDS:g} s",
+            objects=[ObjectId.prefix(name)],
+        )
+        raise Indeterminate("another client held the lock")
 
 
 async def _check_wait_queues(feature: FeatureClient, sizes: list[int]) -> None:
@@ -137,7 +156,7 @@ async def _check_wait_queues(feature: FeatureClient, sizes: list[int]) -> None:
     feature.deferred_check = None
 
 
-def _slot(feature: FeatureClient) -> int:
+def _time_slot(feature: FeatureClient) -> int:
     """Return the current time slot, which is the same for all clients."""
     first: int = feature.recorder.shared.setdefault("g/lock/first", feature.rng.randrange(len(_KINDS)))
     return first + int(feature.now / _SLOT_SECONDS)
@@ -147,14 +166,6 @@ def _state_of(feature: FeatureClient, name: str, kind: str) -> _LockState:
     new_state = _LockState(size=2 if kind == "semaphore" else 1)
     state: _LockState = feature.recorder.shared.setdefault(name, new_state)
     return state
-
-
-def _enter(
-    db: Client, client: RpcClient, name: str, kind: str, value: str, by_service: bool
-) -> AbstractAsyncContextManager[LockHandle]:
-    if by_service and kind != "semaphore":
-        return _lock_by_service(client, name) if kind == "lock" else _lead_by_service(client, name, value)
-    return acquire(db, name, kind, value)
 
 
 def acquire(
@@ -175,15 +186,16 @@ async def _lock_by_service(client: RpcClient, name: str) -> AsyncIterator[LockHa
         request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
         read = lockpb.LockResponse.FromString
         key = (await client.call("/v3lockpb.Lock/Lock", request, read, LAST_SECONDS)).key
-        found = await client.get(key)
-        if found.kvs:
-            yield LockHandle(key, found.kvs[0].create_revision, lease)
+        stored = await client.get(key)
+        if stored.kvs:
+            yield LockHandle(key, stored.kvs[0].create_revision, lease)
         unlock = lockpb.UnlockRequest(key=key)
         await client.call("/v3lockpb.Lock/Unlock", unlock, lockpb.UnlockResponse.FromString)
 
 
 @asynccontextmanager
 async def _lead_by_service(client: RpcClient, name: str, value: str) -> AsyncIterator[LockHandle]:
+    """Campaign with ``value`` through the Election service, and resign after the body."""
     async with open_lease(client, _TTL) as lease:
         request = electionpb.CampaignRequest(name=name.encode(), lease=lease.id, value=value.encode())
         read = electionpb.CampaignResponse.FromString
@@ -199,10 +211,11 @@ class _ServiceLeaderHandle(LeaderHandle):
     def __init__(self, held: LockHandle, client: RpcClient, leader: electionpb.LeaderKey) -> None:
         super().__init__(held, client)
         self._leader = leader
-        self._own_client = client
+        self._service_client = client
 
     async def proclaim(self, value: str | bytes) -> None:
-        call = self._own_client.call
+        """Publish a value, and read it back. Raises ``Conflict`` if this is no longer the leader."""
+        call = self._service_client.call
         leader = self._leader
         data = value if isinstance(value, bytes) else value.encode()
         request = electionpb.ProclaimRequest(leader=leader, value=data)
@@ -213,17 +226,17 @@ class _ServiceLeaderHandle(LeaderHandle):
                 raise Conflict(str(error)) from None
             raise
         leader_request = electionpb.LeaderRequest(name=leader.name)
-        found = await call(
+        current = await call(
             "/v3electionpb.Election/Leader", leader_request, electionpb.LeaderResponse.FromString
         )
-        if found.kv.key == leader.key and found.kv.value != data:
-            raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {found.kv.value!r}")
+        if current.kv.key == leader.key and current.kv.value != data:
+            raise Anomaly(f"the leader proclaimed {data!r}, but the service returned {current.kv.value!r}")
 
 
 async def check_hold(
-    feature: FeatureClient, db: Client, name: str, kind: str, held: LockHandle, way: str, work: Work
+    feature: FeatureClient, db: Client, name: str, kind: str, held: LockHandle, api: str, work: Work
 ) -> None:
-    """Hold the lock for a while and make fenced writes. ``way`` names the API that acquired it.
+    """Hold the lock for a while and make fenced writes. ``api`` names the API that acquired it.
 
     It awaits only ``db``, ``held`` and ``work``, so it also runs on asyncio and in a blocking thread.
     """
@@ -232,13 +245,13 @@ async def check_hold(
     token = held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
-    with recording_hold(feature, name, held, way) as hold:
+    with recording_hold(feature, name, held, api) as hold:
         state.inside[number] = hold
         try:
             if not feature.clocks_jump:
                 _check_acquisition(feature, name, token, state)
-            state.highest = max(state.highest, token)
-            await _use(feature, db, name, held, state, work)
+            state.highest_token = max(state.highest_token, token)
+            await _work_as_holder(feature, db, name, held, state, work)
         finally:
             del state.inside[number]
 
@@ -248,48 +261,53 @@ def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _Lo
     holds = [hold for hold in state.inside.values() if not feature.context.is_paused(hold.client)]
     check_exclusion(feature, name, state.size, holds)
     feature.check(
-        token > state.highest or state.size > 1,
-        f"fencing token {token} of {name} is not above the previous token {state.highest}",
+        token > state.highest_token or state.size > 1,
+        f"fencing token {token} of {name} is not above the previous token {state.highest_token}",
         objects=[ObjectId.prefix(name)],
     )
 
 
-async def _use(
+async def _work_as_holder(
     feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState, work: Work
 ) -> None:
+    """Proclaim, write, work and count. A fenced write may fail only if the lease may have expired."""
     number = feature.context.number
     token = held.revision
     try:
         if hasattr(held, "proclaim"):  # a ``LeaderHandle``, or the proxy of a bridge for one
             values = state.proclaimed.setdefault(token, {str(number)})
-            values.add(value := f"{number}, busy")
+            value = f"{number}, busy"
+            values.add(value)
             await held.proclaim(value)
             state.acknowledged[token] = value
         if state.size == 1:
-            await _write(feature, db, name, held, state)
+            await _write_fenced(feature, db, name, held, state)
         # In the final iteration, all clients arrive at about the same time and must wait.
-        await work((_HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)) / 1000)
+        hold_ms = _HOLD_MS if feature.is_final else feature.rng.randrange(_HOLD_MS)
+        await work(hold_ms / 1000)
         await _count(feature, db, name, held, state)
     except Conflict as error:
-        lost = feature.clocks_jump or not held.lease.remaining
+        may_have_expired = feature.clocks_jump or not held.lease.remaining
         feature.check(
-            lost,
+            may_have_expired,
             f"client {number} holds {name}, but its fenced write was rejected: {error}",
             objects=[ObjectId.key(held.key), ObjectId.lease(held.lease.id)],
         )
 
 
-async def _write(feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState) -> None:
+async def _write_fenced(
+    feature: FeatureClient, db: Client, name: str, held: LockHandle, state: _LockState
+) -> None:
     """Make a fenced write, and check that writes are ordered by token."""
-    done = (await db.put(f"{name}.last", str(held.revision), held=held), held.revision)
-    position = bisect(state.writes, done)
-    before = state.writes[:position][-1:]
-    after = state.writes[position:][:1]
-    state.writes.insert(position, done)
-    for earlier, later in (*((one, done) for one in before), *((done, one) for one in after)):
+    revision = await db.put(f"{name}.last", str(held.revision), held=held)
+    write = _FencedWrite(revision, token=held.revision)
+    position = bisect(state.writes, write)
+    state.writes.insert(position, write)
+    with_neighbors = state.writes[max(position - 1, 0) : position + 2]
+    for earlier, later in pairwise(with_neighbors):
         feature.check(
-            earlier[1] <= later[1],
-            f"{name}: a write with stale token {later[1]} succeeded after one with token {earlier[1]}",
+            earlier.token <= later.token,
+            f"{name}: a write with stale token {later.token} succeeded after one with token {earlier.token}",
             objects=[ObjectId.prefix(name)],
         )
 
@@ -318,7 +336,7 @@ async def _count(
 ) -> None:
     """Increment the counter in a transaction. No number may be returned twice."""
 
-    async def one_more(txn: Transaction) -> int:
+    async def increment_key(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
         txn.put(f"{name}.count", str(count))
         feature.check_equal(
@@ -326,13 +344,14 @@ async def _count(
         )
         return count
 
-    async def one_row_more(txn: Transaction) -> int:
+    async def add_row(txn: Transaction) -> int:
         """Count by adding a row to a range, which detects phantoms."""
-        count = -1 - len(await txn.range(prefix=f"{name}.rows/"))
+        rows = await txn.range(prefix=f"{name}.rows/")
+        count = -1 - len(rows)  # negative, so that it differs from the counts of ``increment_key``
         txn.put(f"{name}.rows/{count}", "")
         return count
 
-    count = await db.transaction(feature.rng.choice((one_more, one_row_more)), held=held)
+    count = await db.transaction(feature.rng.choice((increment_key, add_row)), held=held)
     feature.check(count not in state.counts, f"two holders of {name} got the same count {count}")
     state.counts.add(count)
 
@@ -344,24 +363,26 @@ async def _observe(feature: FeatureClient, db: Client, name: str, state: _LockSt
     """
     by_service = feature.rng.random() < 0.5
     leaders = _leaders_by_service(feature, name) if by_service else _leaders_by_library(db, name)
-    last = 0
+    last_token = 0
     last_value = ""
     with feature.clock.timeout(feature.rng.randrange(1, 4)):
         async for token, value in leaders:
             feature.check(
-                token >= last, f"the leader with token {token} was observed after the one with token {last}"
+                token >= last_token,
+                f"the leader with token {token} was observed after the one with token {last_token}",
             )
-            if by_service and token > last:
+            if by_service and token > last_token:
                 feature.check_equal(
-                    f"the last observed value of leader {last}",
+                    f"the last observed value of leader {last_token}",
                     last_value,
-                    state.acknowledged.get(last, last_value),
+                    state.acknowledged.get(last_token, last_value),
                 )
-            last = token
+            last_token = token
             last_value = value
-            known = state.proclaimed.get(token)  # None: it does not know yet that it was elected
+            proclaimed = state.proclaimed.get(token)  # None: it does not know yet that it was elected
             feature.check(
-                known is None or value in known, f"leader {token} proclaimed {known}, not {value!r}"
+                proclaimed is None or value in proclaimed,
+                f"leader {token} proclaimed {proclaimed}, not {value!r}",
             )
 
 
@@ -374,13 +395,12 @@ async def _leaders_by_library(db: Client, name: str) -> AsyncIterator[tuple[int,
 
 async def _leaders_by_service(feature: FeatureClient, name: str) -> AsyncIterator[tuple[int, str]]:
     """Like ``_leaders_by_library``, but through the Election service."""
-    call = (await feature.client.connection()).start(
-        "/v3electionpb.Election/Observe", feature.client.metadata
-    )
+    connection = await feature.client.connection()
+    call = connection.start("/v3electionpb.Election/Observe", feature.client.metadata)
     try:
         call.send(electionpb.LeaderRequest(name=name.encode()).SerializeToString(), end=False)
         while (message := await call.receive()) is not None:
-            found = electionpb.LeaderResponse.FromString(message).kv
-            yield found.create_revision, found.value.decode()
+            leader = electionpb.LeaderResponse.FromString(message).kv
+            yield leader.create_revision, leader.value.decode()
     finally:
         call.cancel()

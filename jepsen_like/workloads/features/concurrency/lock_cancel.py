@@ -58,13 +58,25 @@ async def _offer_job(client: RpcClient, db: Client, name: str) -> AsyncIterator[
     await db.queue(name).put("job")
 
 
+def _take_job(client: RpcClient, db: Client, name: str) -> AbstractAsyncContextManager[object]:
+    return db.queue(name).take(ttl=_TTL)
+
+
+def _lock(client: RpcClient, db: Client, name: str) -> AbstractAsyncContextManager[object]:
+    return db.lock(name, ttl=_TTL)
+
+
+def _lead(client: RpcClient, db: Client, name: str) -> AbstractAsyncContextManager[object]:
+    return db.election(name).campaign("", ttl=_TTL)
+
+
 #: Pairs of how the first client holds the object and how the others wait for it.
 _RECIPES: Final[tuple[tuple[_Acquire, _Acquire], ...]] = (
     (_lock_by_service, _lock_by_service),
     (_lead_by_service, _lead_by_service),
-    (lambda _, db, name: db.lock(name, ttl=_TTL),) * 2,
-    (lambda _, db, name: db.election(name).campaign("", ttl=_TTL),) * 2,
-    (_offer_job, lambda _, db, name: db.queue(name).take(ttl=_TTL)),
+    (_lock, _lock),
+    (_lead, _lead),
+    (_offer_job, _take_job),
 )
 
 
@@ -76,16 +88,16 @@ async def run_lock_cancel(feature: FeatureClient) -> None:
     held = trio.Event()
     releasing = trio.Event()
     released = trio.Event()
-    through = "etcd's service" if hold in (_lock_by_service, _lead_by_service) else "the client library"
+    api = "etcd's service" if hold in (_lock_by_service, _lead_by_service) else "the client library"
 
-    async def enter(timeout: float, stay: float = 0.0, *, is_first: bool = False) -> bool:
-        """Try to acquire within the timeout, then keep the connection for ``stay``. Return the success."""
-        acquire = hold if is_first else wait
+    async def enter(timeout: float, stay: float = 0.0, *, is_holder: bool = False) -> bool:
+        """Try to acquire in time, and return whether it did. Stay connected for ``stay`` more seconds."""
+        acquire = hold if is_holder else wait
         client = feature.context.client(request_timeout=2.0, login=LOGIN)
         async with Client(client) as db:
             with clock.timeout(timeout) as scope:
                 async with acquire(client, db, name):
-                    if is_first:
+                    if is_holder:
                         held.set()
                         try:
                             await clock.sleep(_HOLD_SECONDS)
@@ -93,32 +105,32 @@ async def run_lock_cancel(feature: FeatureClient) -> None:
                             releasing.set()
                     feature.check(
                         releasing.is_set(),
-                        f"a waiter acquired {name} before its holder had released it ({through})",
+                        f"a waiter acquired {name} before its holder had released it ({api})",
                         violates="mutual exclusion",
                     )
             await clock.sleep(stay)
         return not scope.cancelled_caught
 
-    async def first() -> None:
+    async def holder() -> None:
         try:
-            if await enter(_TTL, is_first=True):
+            if await enter(_TTL, is_holder=True):
                 released.set()
-        finally:
+        finally:  # the waiters must not wait for a holder that has failed
             releasing.set()
             held.set()
 
-    async def second() -> None:
+    async def impatient_waiter() -> None:
         await held.wait()
         stay = feature.rng.choice((0.0, _HOLD_SECONDS + _SOON_SECONDS))
         await enter(feature.rng.choice(_TIMEOUTS), stay)
 
-    async def third() -> None:
+    async def patient_waiter() -> None:
         await held.wait()
         await clock.sleep(feature.rng.choice(_ARRIVALS))
         acquired = await enter(_HOLD_SECONDS + _SOON_SECONDS * feature.timeout_scale)
-        late = released.is_set() and not acquired
+        was_blocked = released.is_set() and not acquired
         feature.check(
-            not late, f"a waiter for {name} was blocked by an earlier waiter that had canceled ({through})"
+            not was_blocked, f"a waiter for {name} was blocked by an earlier waiter that had canceled ({api})"
         )
 
-    await feature.concurrently(first, second, third)
+    await feature.concurrently(holder, impatient_waiter, patient_waiter)

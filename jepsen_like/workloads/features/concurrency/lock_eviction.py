@@ -63,18 +63,21 @@ async def check_eviction(
     """
     name = feature.name()
     feature.involve_library()
-    stay = _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAYS)
+    stay_seconds = _CANCEL_SECONDS * feature.timeout_scale if feature.is_final else feature.rng.choice(_STAYS)
     async with client as db:
         try:
             async with _acquire(feature, db, name) as held:
-                await evict_and_stay(db, held, stay)
+                await evict_and_stay(db, held, stay_seconds)
                 feature.check(
-                    not feature.is_final, f"the holder of {name} still runs {stay:g} s after its eviction"
+                    not feature.is_final,
+                    f"the holder of {name} still runs {stay_seconds:g} s after its eviction",
                 )
-            reported = False
+            has_reported_loss = False
         except LeaseLost:
-            reported = True
-    feature.check(reported, f"the holder of {name} was evicted, but its scope ended without an error")
+            has_reported_loss = True
+    feature.check(
+        has_reported_loss, f"the holder of {name} was evicted, but its scope ended without an error"
+    )
 
 
 async def run_waiter_eviction(feature: FeatureClient) -> None:
@@ -95,7 +98,8 @@ async def run_waiter_eviction(feature: FeatureClient) -> None:
 
     async def wait() -> None:
         if by_service:
-            if key := await _lock_by_service(client, name):
+            key = await _lock_by_service(client, name)
+            if key:
                 await check_key(key)
         else:
             with suppress(LeaseLost):
@@ -115,7 +119,8 @@ async def run_waiter_eviction(feature: FeatureClient) -> None:
 
 async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
     """Acquire through the Lock service and return the key; None if the service reports its loss."""
-    request = lockpb.LockRequest(name=name.encode(), lease=(await client.lease_grant(_WAITER_TTL)).id)
+    lease = await client.lease_grant(_WAITER_TTL)
+    request = lockpb.LockRequest(name=name.encode(), lease=lease.id)
     try:
         return (await client.call("/v3lockpb.Lock/Lock", request, lockpb.LockResponse.FromString)).key
     except RpcError as error:
@@ -125,6 +130,7 @@ async def _lock_by_service(client: RpcClient, name: str) -> bytes | None:
 
 
 def _acquire(feature: FeatureClient, db: Client, name: str) -> AbstractAsyncContextManager[LockHandle]:
+    """Return the scope of a lock, a semaphore or a leadership, chosen at random. It does not wait."""
     match feature.rng.randrange(3):
         case 0:
             return db.lock(name, ttl=_TTL, wait=0)

@@ -30,10 +30,12 @@ _LONG_WAIT_SECONDS: Final = 1e6  # it never passes, even if clocks jump
 
 
 class _Contender(Holder[LockHandle]):
+    """One attempt of a participant to acquire and hold."""
+
     def __init__(
-        self, feature: FeatureClient, name: str, way: str, participant: Participant, value: str
+        self, feature: FeatureClient, name: str, api: str, participant: Participant, value: str
     ) -> None:
-        super().__init__(feature, name, way)
+        super().__init__(feature, name, api)
         self.participant = participant
         self.value = value  # what it publishes; "" unless it campaigns
         self.release = trio.Event()  # ends the body
@@ -46,7 +48,10 @@ async def check_waiters(feature: FeatureClient, size: int) -> None:
 
 
 class _WaitQueueModel:
+    """Passes a lock, a leadership or the slots of a semaphore along its contenders."""
+
     def __init__(self, group: ClientGroup, size: int) -> None:
+        """Choose a new name. The group's last participant observes, and the others contend."""
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
@@ -60,6 +65,7 @@ class _WaitQueueModel:
         self.follower: Follower[KeyValue[str] | None] | None = None  # only of an election
 
     async def run(self) -> None:
+        """Queue up all contenders, and end one holder after another until none is left."""
         group = self.group
         db = self.observer.db
         if self.size == 1:
@@ -97,21 +103,22 @@ class _WaitQueueModel:
             await self._evict_waiter()
 
     def _start(self, participant: Participant, wait: float | None) -> _Contender:
+        """Start a contender that uses a random fitting API and waits ``wait`` seconds; None: forever."""
         db = participant.db
         name = self.rng.choice((self.name, self.name.encode()))
         value = ""
         scope: AbstractAsyncContextManager[LockHandle]
         if self.size > 1:
-            way = "db.semaphore()"
+            api = "db.semaphore()"
             scope = db.semaphore(name, self.size, ttl=_TTL, wait=wait)
         elif self.rng.random() < 0.4:
-            way = "db.lock()"
+            api = "db.lock()"
             scope = db.lock(name, ttl=_TTL, wait=wait)
         else:
-            way = "Election.campaign()"
+            api = "Election.campaign()"
             value = f"candidate {len(self.contenders)}"
             scope = db.election(self.name).campaign(value, ttl=_TTL, wait=wait)
-        contender = _Contender(self.feature, self.name, way, participant, value)
+        contender = _Contender(self.feature, self.name, api, participant, value)
         may_time_out = len(self.contenders) >= self.size and wait not in (None, _LONG_WAIT_SECONDS)
         self.contenders.append(contender)
         self.group.start(self._contend, contender, scope, may_time_out)
@@ -128,6 +135,7 @@ class _WaitQueueModel:
             self.feature.check(may_time_out, f"a contender for {self.name} gave up without a reason: {error}")
 
     def _check_acquisition(self, contender: _Contender, token: int) -> None:
+        """Check that a new holder has a free slot, was not evicted while waiting, and has a new token."""
         check = self.feature.check
         since = contender.operation.since
         holds = [other.operation for other in self.contenders if other.is_owner]
@@ -156,7 +164,7 @@ class _WaitQueueModel:
             return
         tokens = [other.handle.revision for other in self.contenders if other.handle and other.is_owner]
         if len(tokens) < self.size or last.create_revision <= max(tokens):
-            return
+            return  # the key may belong to a holder
         ahead = [other for other in self.contenders if other.is_owner]
         waiters = [other for other in self.contenders if other.handle is None]
         for waiter in waiters:  # if a holder loses its lease now, the waiter can acquire before its eviction
@@ -174,6 +182,7 @@ class _WaitQueueModel:
         return [contender for contender in self.contenders if contender.is_inside]
 
     def _is_settled(self) -> bool:
+        """Return whether every slot has a holder, or no contender is left to take it."""
         remaining = sum(not contender.has_ended for contender in self.contenders)
         return len(self._holders()) >= min(self.size, remaining)
 
@@ -216,9 +225,11 @@ class _WaitQueueModel:
         def is_current(leader: KeyValue[str] | None) -> bool:
             return not holder.is_owner or (leader is not None and (leader.key, leader.value) == expected)
 
-        is_stale = self.rng.random() < 0.2
-        leader = await self.observer.db.election(self.name).leader(serializable=is_stale)
-        self.feature.check(is_stale or is_current(leader), f"the leader is {leader}, should be {expected}")
+        is_serializable = self.rng.random() < 0.2
+        leader = await self.observer.db.election(self.name).leader(serializable=is_serializable)
+        self.feature.check(
+            is_serializable or is_current(leader), f"the leader is {leader}, should be {expected}"
+        )
         await self.follower.until(f"the leader {expected}", is_current)
 
     async def _check_fencing(self, evicted: _Contender) -> None:

@@ -60,7 +60,10 @@ async def _check_queue(feature: FeatureClient) -> None:
 
 
 class _QueueModel:
+    """A producer and its workers, and what is known about each job."""
+
     def __init__(self, group: ClientGroup) -> None:
+        """Choose a new queue. The group's first participant produces, and the others work."""
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
@@ -74,9 +77,10 @@ class _QueueModel:
         self.removed: set[str] = set()  # the jobs whose scope has ended normally
         self.holders: list[Holder[Job[str]]] = []  # one for each call of ``take``
         self.may_work = trio.Event()  # until it is set, the workers only hold their first jobs
-        self.mishaps_left = 2  # the number of deliveries that may still fail on purpose
+        self.failures_left = 2  # the number of deliveries that may still fail on purpose
 
     async def run(self) -> None:
+        """Add jobs before and while the workers run. All must be finished, and first claimed in order."""
         group = self.group
         for _ in range(self.rng.choice((2, 2, 3))):
             await self._put()
@@ -95,7 +99,7 @@ class _QueueModel:
         await group.read_until(f"the queue {self.name} to become empty", self._is_empty)
         # After a failed call or an early expiry, the first claim of a job may have had no body.
         if not (self.feature.clocks_jump or any(worker.client.failed_calls for worker in self.workers)):
-            claimed = sorted(self.added, key=self.first_tokens.__getitem__)
+            claimed = sorted(self.added, key=lambda job: self.first_tokens[job])
             self.feature.check_equal("the order in which the jobs were first claimed", claimed, self.added)
 
     async def _put(self) -> None:
@@ -116,15 +120,19 @@ class _QueueModel:
         return await self.queue.size() == 0
 
     async def _check_size(self) -> None:
-        is_stale = self.rng.random() < 0.2
-        most = len(self.attempted) - (0 if is_stale else len(self.removed))
-        size = await self.queue.size(serializable=is_stale)
-        least = 0 if is_stale else len(set(self.added) - self.finished)
+        """Check the queue's size against the jobs that certainly exist and those that may exist."""
+        is_serializable = self.rng.random() < 0.2
+        most = len(self.attempted)
+        if not is_serializable:
+            most -= len(self.removed)
+        size = await self.queue.size(serializable=is_serializable)
+        least = 0 if is_serializable else len(set(self.added) - self.finished)
         self.feature.check(
             least <= size <= most, f"{self.name} has {size} jobs, should have {least} to {most}"
         )
 
     async def _work(self, worker: Participant) -> None:
+        """Take and process one job after another, until cancelled."""
         queue = worker.db.queue(self.name)
         while True:
             holder: Holder[Job[str]] = Holder(self.feature, f"a job of {self.name}", "Queue.take()")
@@ -139,6 +147,7 @@ class _QueueModel:
                     self.feature.record("done", key=self.name, value=job.value)
 
     def _check_delivery(self, holder: Holder[Job[str]], job: Job[str]) -> None:
+        """Check that a job was added and, if this claim is valid, is neither done nor claimed twice."""
         check = self.feature.check
         self.feature.record("take", key=self.name, value=job.value)
         check(job.value in self.attempted, f"{job.value!r} was never added to {self.name}")
@@ -150,11 +159,12 @@ class _QueueModel:
             check_exclusion(self.feature, f"{job.value!r} of {self.name}", 1, holds)
 
     async def _process(self, holder: Holder[Job[str]]) -> None:
+        """Work on a job for a while. Sometimes fail instead of finishing it, or lose the claim."""
         await self.may_work.wait()
         await self.feature.clock.sleep(self.rng.choice(_WORK_SECONDS))
-        if not self.mishaps_left or self.rng.random() < 0.6:
+        if not self.failures_left or self.rng.random() < 0.6:
             return
-        self.mishaps_left -= 1
+        self.failures_left -= 1
         if self.rng.random() < 0.4:
             raise _JobFailedError
         # The eviction cancels this body, and must not be cancelled with it while its outcome is unknown.

@@ -22,6 +22,8 @@ _TTL: Final = 3
 
 
 class _Instance:
+    """A service that registers itself."""
+
     def __init__(self, name: str, participant: Participant) -> None:
         self.name = name
         self.participant = participant
@@ -36,13 +38,16 @@ class _Instance:
 
 
 async def check_registry(feature: FeatureClient) -> None:
-    """Run one iteration."""
-    async with open_group(feature, 3) as group:
+    """Check a new registry with an observer and two instances."""
+    async with open_group(feature, size=3) as group:
         await _RegistryModel(group).run()
 
 
 class _RegistryModel:
+    """Changes two instances step by step, and knows which entries the registry may and must have."""
+
     def __init__(self, group: ClientGroup) -> None:
+        """Choose a new registry, and start to observe it."""
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
@@ -56,14 +61,15 @@ class _RegistryModel:
         self.follower = Follower(group, self.registry.changes(), self._check_entries)
 
     async def run(self) -> None:
+        """Let the instances join, change their health, lose an entry and leave, in this order."""
         self.group.start(self._serve, self.checked)
         await self.group.until("the body of an unhealthy instance", lambda: self.checked.has_started)
         await self._join()
-        await self._set_health(True)
+        await self._set_health(is_healthy=True)
         await self._evict(self.rng.choice((self.plain, self.checked)))
-        await self._set_health(False)
+        await self._set_health(is_healthy=False)
         if self.rng.random() < 0.5:
-            await self._set_health(True)
+            await self._set_health(is_healthy=True)
             await self._leave(self.checked)
         await self._leave(self.plain)
         if self.rng.random() < 0.3:
@@ -74,7 +80,7 @@ class _RegistryModel:
         self.feature.check(entries.items() <= self.allowed.items(), text)
 
     async def _wait_for_observer(self) -> None:
-        await self.follower.until(f"the instances {self.expected}", self.expected.__eq__)
+        await self.follower.until(f"the instances {self.expected}", lambda entries: entries == self.expected)
         await self.group.pause()
 
     def _draw_options(self, instance: _Instance) -> dict[str, Any]:
@@ -93,6 +99,11 @@ class _RegistryModel:
         return options
 
     async def _serve(self, instance: _Instance) -> None:
+        """Stay registered until ``release``.
+
+        An instance without a health check may fail only before its body begins. One with a health check
+        registers in the background, so it must never get a transient error.
+        """
         options = self._draw_options(instance)
         if instance is self.plain:
             self._expect(instance)
@@ -115,19 +126,21 @@ class _RegistryModel:
         self.expected[instance.name] = instance.value
 
     async def _join(self) -> None:
+        """Register the instance without a health check. Readers and the observer must then list it."""
         feature = self.feature
         began = feature.now
         async with self.group.disturbing(self.observer):
             self.group.start(self._serve, self.plain)
             await self.group.until("the registration of an instance", lambda: self.plain.has_started)
-        is_stale = self.rng.random() < 0.2
-        entries = await self.registry.instances(serializable=is_stale)
+        is_serializable = self.rng.random() < 0.2
+        entries = await self.registry.instances(serializable=is_serializable)
         self._check_entries(entries)
-        if not (is_stale or feature.clocks_jump) and feature.now < began + _TTL / 2:
+        may_have_expired = feature.clocks_jump or feature.now >= began + _TTL / 2
+        if not is_serializable and not may_have_expired:
             feature.check_equal("the instances after a registration", entries, self.expected)
         await self._wait_for_observer()
 
-    async def _set_health(self, is_healthy: bool) -> None:
+    async def _set_health(self, *, is_healthy: bool) -> None:
         if is_healthy:
             self._expect(self.checked)
         else:

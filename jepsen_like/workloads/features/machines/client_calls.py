@@ -114,11 +114,11 @@ class _CallModel:
     """Makes the calls of one iteration, and tracks how often each may have run.
 
     Each call has a unique number, its token, under which ``Journal`` counts its runs. A call that has
-    returned must have run once, a rejected call never, and any other call at most once. The calls are made by
-    the client under test, whose connections go through a proxy that injects faults.
+    returned must have run once, a rejected call never, and any other call at most once.
     """
 
     def __init__(self, group: ClientGroup) -> None:
+        """Use the group's only participant as the client under test."""
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
@@ -210,9 +210,9 @@ class _CallModel:
         self.proxy.losses_left = 0
         self.proxy.ignored_method = ""
         if fault == "lost responses":
-            self.proxy.losses_left = 3  # the proxy may lose up to this many responses
+            self.proxy.losses_left = 3
         elif fault == "no response":
-            self.proxy.ignored_method = "CallMany"  # the proxy drops the response to the next batch
+            self.proxy.ignored_method = "CallMany"
 
     async def _go_offline_briefly(self) -> None:
         """Cut the client off while a batch of calls waits for its response, so that it must retry them.
@@ -220,8 +220,7 @@ class _CallModel:
         This tests that a retry does not run a call again. If this run has a low limit on sessions, the
         client's session also expires while it is offline.
         """
-        # Make the proxy drop the response to the next batch, which is sent as the RPC "CallMany". Then give
-        # the concurrent callers time to send one: usually 30 ms, and sometimes only 2 ms.
+        # Drop the response to the next batch, and give the concurrent callers time to send one.
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
         with self.proxy.offline():
@@ -397,8 +396,7 @@ class _CallModel:
 
         The query randomly names its method by object or by string, and is sometimes only serializable.
         """
-        # A query is sent as the RPC "Call". In a third of the cases, the proxy drops the next response to
-        # that RPC, so that the client must retry the query. With "", it drops none.
+        # In a third of the cases, the proxy drops the response, so that the client must retry the query.
         self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
         tokens = list(self.possible_run_counts)
         is_serializable = self.rng.random() < 0.3

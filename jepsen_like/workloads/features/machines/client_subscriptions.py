@@ -5,8 +5,7 @@ The number of an event determines its class and its content, so the next event o
 The state machine ``Journal`` emits events of two classes, ``Story`` and ``Comment``, numbered from 1. A
 position is the number of the last event that a subscriber has passed. The cluster stores the position of a
 named subscription, and a consumer advances it by acknowledging events. A lock admits one consumer at a time,
-whose turn lasts until it leaves ``async with`` or loses the lock. A participant is a client whose connection
-goes through a proxy that injects faults.
+whose turn lasts until it leaves ``async with`` or loses the lock.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subs
 from tercet.net.statemachine import layout
 from tercet.net.statemachine.subscriptions import pseudo_method_name
 
-from ..base import Anomaly, FeatureClient
+from ..base import Anomaly, FeatureClient, retry_if_unknown
 from ..client_group import ClientGroup, Participant, next_despite_cancellations, open_group
 from .journal import Comment, Journal, Story, is_story
-from .requests import call, expect_ok, retry_if_unknown
+from .requests import call, expect_ok
 
 __all__ = ["check_named_subscription", "check_subscription"]
 
@@ -104,9 +103,8 @@ async def check_named_subscription(feature: FeatureClient) -> None:
 class _CompetingConsumers:
     """Runs two consumers that compete for one named subscription, and checks what each of them receives.
 
-    A consumer's turn lasts while it holds the subscription's lock. The consumers subscribe only to the events
-    of the class ``Story``, and skip those of the class ``Comment``. Each turn must continue after the last
-    acknowledged story, so a story that a consumer has received but not acknowledged is delivered again.
+    The consumers subscribe only to stories. Each turn must continue after the last acknowledged story, so a
+    story that a consumer has received but not acknowledged is delivered again.
     """
 
     def __init__(self, group: ClientGroup) -> None:
@@ -169,8 +167,7 @@ class _CompetingConsumers:
     def _check_no_story_was_skipped(self, stored_position: int) -> None:
         """Check that the subscription's stored position has not passed a story that is unacknowledged.
 
-        Events are stories or comments, and the consumers receive only the stories. The client library
-        acknowledges the comments itself, so the position may advance until just before the next story.
+        The client library acknowledges comments itself, so the position may be just before the next story.
         """
         # An acknowledgment may have taken effect without a response, so every attempt counts.
         attempted = self.progress.highest_ack_attempt
@@ -245,7 +242,7 @@ class _CompetingConsumers:
     def _wants_to_abandon(self, is_last_story: bool) -> bool:
         """Decide at random whether a consumer leaves without acknowledging the story that it has received.
 
-        That tests whether the next consumer receives the story (an event) again. The last story is the last
+        That tests whether the next consumer receives the story again. The last story is the last
         chance for this test, so it has a higher probability.
         """
         if self.abandonments_left == 0:

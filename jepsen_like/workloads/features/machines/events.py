@@ -18,12 +18,11 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 from tercet.sim.objects import ObjectId
 
-from ..base import FeatureClient
+from ..base import FeatureClient, retry_if_unknown
 from .requests import (
     expect_ok,
     expect_status,
     inspect_all_pages,
-    retry_if_unknown,
     send_allowing_rejection,
     unique_number,
 )
@@ -105,6 +104,7 @@ class _FeedModel:
     """
 
     def __init__(self, feature: FeatureClient) -> None:
+        """Start with an empty model and the key of a new lock; ``load`` then reads the cluster's state."""
         self.feature = feature
         self.rng = feature.rng
         # This model's requests take effect only while this lock exists. ``load`` deletes the locks of earlier

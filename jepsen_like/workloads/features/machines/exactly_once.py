@@ -169,6 +169,7 @@ class _MeterModel:
     """
 
     def __init__(self, feature: FeatureClient, last_event: int) -> None:
+        """Start with a new counter, and subscribe to the events after the number ``last_event``."""
         self.feature = feature
         self.rng = feature.rng
         self.client_id = unique_number(feature)  # selects the counter; a restarted client gets a new one

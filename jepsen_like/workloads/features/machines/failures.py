@@ -261,8 +261,7 @@ _NONFATAL_MISTAKES: Final = (
 def _all_steps(rng: Random) -> Iterator[Step | None]:
     """Yield the steps of an endless series of checks, with one check per iteration.
 
-    A check plants one mistake, such as a timeout, in one place of the state machine's code, such as a timer.
-    It then makes that code run, and verifies what it has left behind.
+    A check plants its mistake in one place, such as a timer, makes that code run, and verifies the state.
     """
     for number in count(1):
         # A mistake that ends the members' processes takes seconds, so only the first check may choose one.

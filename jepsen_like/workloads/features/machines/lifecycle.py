@@ -5,8 +5,9 @@ that may have started also finishes, and the cluster recognizes a late duplicate
 
 A release is a class of the state machine (see ``releases``). Its state has items, and an event and a timer
 that contain a copy of an item. The conversion to version 2 fails for an item with one of ``BROKEN_PRICES``.
-Some releases give the parts of an item a color, which the others hide but must preserve. The rewrite is the
-leader's background work that converts the stored rows after a change of release.
+Such an item is *broken*, and so are the event and the timer that contain it. Some releases give the parts of
+an item a color, which the others hide but must preserve. The rewrite is the leader's background work that
+converts the stored rows after a change of release.
 """
 
 from __future__ import annotations
@@ -106,11 +107,11 @@ class _StockModel:
     """The expected state, and the steps that lead to it.
 
     ``StockA.fill`` stores one item per key and emits a copy of each as an event. For each of the first keys,
-    it sets a timer that is named after the key and has a copy of the item as an argument. An item is broken
-    if its price is in ``BROKEN_PRICES``: its conversion to version 2 fails.
+    it sets a timer that is named after the key and has a copy of the item as an argument.
     """
 
     def __init__(self) -> None:
+        """Start without a state; the first of ``all_steps`` plans one."""
         self.command_number = 0  # of the latest command; lets the state machine ignore a duplicate
         self.last_event = 0  # the number of the last event that ``StockA.fill`` has emitted
         self.fired_timer_keys: set[int] = set()  # as of the latest query
@@ -125,9 +126,6 @@ class _StockModel:
 
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
         """Yield endless steps. Each iteration moves the state to another release, edits it and compares it.
-
-        A step is an async function that the caller runs before it resumes this generator. A release is one
-        version of the state machine's class.
 
         The state begins in the first release, and ``SUCCESSORS`` lists the releases to which it can move from
         each. Once it has reached the last release, which has no successors, a new state begins.
@@ -225,8 +223,7 @@ class _StockModel:
         edits = []
         for key in self.rng.sample(range(len(self.items)), _EDITS_PER_MOVE):
             action = self.rng.choice(actions)
-            # The conversion of an item with such a price fails on purpose, so a command cannot read it.
-            if self.items[key].price in BROKEN_PRICES:
+            if self.items[key].price in BROKEN_PRICES:  # a command cannot read a broken item
                 action = "replace"
             self._edit_item_in_model(key, action)
             edits.append((key, action))
@@ -316,7 +313,6 @@ class _StockModel:
         # due. If the log contains either, the comparison fails.
         fired_keys = {key for key, _had_intact_item in shipped}
         legal_keys = [key for key in sorted(fired_keys) if self.timer_delays[key] != _NEVER_SECONDS]
-        # A timer's argument is intact unless the item has a price whose conversion fails on purpose.
         expected = [[key, not self._was_created_broken(key)] for key in legal_keys]
         feature.check_equal(f"the fired timers of {self.machine_name}", sorted(shipped), expected)
         self.fired_timer_keys = fired_keys
@@ -339,10 +335,7 @@ class _StockModel:
         feature.check_equal(f"{what} of {self.machine_name}", item_json, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
-        """Check that each item's event is converted, and that a subscription stops at a broken one.
-
-        An event is broken if it contains an item whose conversion to the new release deliberately fails.
-        """
+        """Check that each item's event is converted, and that a subscription stops at a broken one."""
         # ``fill`` has emitted one event per item, and no event has followed them.
         first_event = self.last_event - len(self.initial_prices) + 1
         await self._wait_for_converted_events(feature, first_event)
@@ -463,10 +456,7 @@ class _StockModel:
         )
 
     def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
-        """Check that a stored timer has not failed and has the right item, unless that item is broken.
-
-        An item is broken if it has one of the prices for which its conversion to version 2 fails on purpose.
-        """
+        """Check that a stored timer has not failed and has the right item, unless that item is broken."""
         key = int(timer.name)
         price = self.initial_prices[key]
         if price in BROKEN_PRICES:

@@ -4,8 +4,6 @@ An operation is an import, a renaming or a deletion of a state machine. A client
 requests, which all carry the operation's ID and may be repeated. An export consists of a schema and of rows,
 and an import sends those rows in several requests, called parts. A row's ``group`` names the table or the
 internal collection, such as the timers, that it belongs to.
-
-``Indeterminate`` means that an outcome is unknown.
 """
 
 from __future__ import annotations
@@ -26,13 +24,12 @@ from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
 from tercet.net.statemachine.schema import Schema
 from tercet.sim.objects import ObjectId
 
-from ..base import FeatureClient, Indeterminate
+from ..base import FeatureClient, Indeterminate, retry_if_unknown
 from .requests import (
     expect_ok,
     expect_status,
     export,
     poll_until_timeout,
-    retry_if_unknown,
     send_allowing_rejection,
     unique_number,
     was_time_reset,

@@ -8,11 +8,10 @@ response is wrong. ``feature.recorder.shared`` is a dict that all clients share 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
@@ -23,7 +22,8 @@ from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED
 from tercet.sim.faults.operator import call_unary
 
-from ..base import Anomaly, FeatureClient, Indeterminate
+from ..auth.model import AuthStatus
+from ..base import Anomaly, FeatureClient, Indeterminate, retry_if_unknown
 
 __all__ = [
     "END_OF_ITERATION",
@@ -38,7 +38,6 @@ __all__ = [
     "inspect_all_pages",
     "poll_until_timeout",
     "raise_timeout",
-    "retry_if_unknown",
     "run_resumable_steps",
     "send_allowing_rejection",
     "unique_number",
@@ -54,16 +53,8 @@ Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 END_OF_ITERATION: Final = None
 #: A workload stores this key in ``Recorder.shared`` before it calls ``ResetTime``.
 TIME_WAS_RESET: Final = "g/machines/time-was-reset"
-_ATTEMPTS_MAX: Final = 3
 _POLL_PAUSES_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)  # one for each round of polling
 _SERVICE: Final = rpc.DESCRIPTOR.services_by_name["Machines"]
-
-
-class AuthStatus(NamedTuple):
-    """The state of authentication. No value recurs after a change, so equal values prove there was none."""
-
-    is_enabled: bool
-    revision: int
 
 
 def weighted_choice(rng: Random, weights: Mapping[T, float]) -> T:
@@ -141,17 +132,6 @@ async def expect_status(feature: FeatureClient, method: str, request: Any, statu
         single_line = " ".join(text.split())
         raise Anomaly(single_line, feature.last_call)
     return response
-
-
-async def retry_if_unknown(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Run an idempotent action and return its result. Retry while it raises ``Indeterminate``.
-
-    The error of the last attempt reaches the caller.
-    """
-    for _ in range(_ATTEMPTS_MAX - 1):
-        with suppress(Indeterminate):
-            return await attempt()
-    return await attempt()
 
 
 @dataclass

@@ -30,8 +30,8 @@ from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.table import Table
 from tercet.sim.objects import ObjectId
 
-from ..base import FeatureClient, Indeterminate
-from .requests import AuthStatus, auth_status, call, expect_ok, export, retry_if_unknown, unique_number
+from ..base import FeatureClient, Indeterminate, retry_if_unknown
+from .requests import AuthStatus, auth_status, call, expect_ok, export, unique_number
 from .retry_limits import check_unless_user_changed, is_lowered_in_this_run, may_have_expired
 
 __all__ = ["Gate", "check_fencing", "check_idempotency_keys", "check_session"]
@@ -195,6 +195,7 @@ class _Session:
     def __init__(
         self, feature: FeatureClient, auth_before: AuthStatus, session_id: int, opened_at: float
     ) -> None:
+        """Draw the calls of a session that was opened at the replicated time ``opened_at``."""
         self.feature = feature
         self.auth_before = auth_before  # read before the session was opened
         self.id = session_id
@@ -214,9 +215,6 @@ class _Session:
         """Send two random batches concurrently, so that a call often races with its own retry.
 
         This tests that the call still runs only once, and that both batches get the same outcome for it.
-
-        Args:
-            first_pending: The lowest sequence number whose outcome the client claims to need.
         """
         rng = self.feature.rng
         # The client has at most ``_PENDING_CALLS_MAX`` calls in flight, from ``first_pending`` on. Also
@@ -230,11 +228,7 @@ class _Session:
         await self.feature.concurrently(*senders)
 
     async def repeat_all(self, first_pending: int) -> None:
-        """Send all calls twice more, and check that the cluster has run none of them a second time.
-
-        Args:
-            first_pending: The lowest sequence number whose outcome the client claims to need.
-        """
+        """Send all calls twice more, and check that the cluster has run none of them a second time."""
         all_calls = list(range(_CALLS_PER_SESSION))
         await self._send_batch(first_pending, all_calls)
         # A session remembers only its latest ``COMMANDS_PER_SESSION_MAX`` calls. If this run has lowered that
@@ -247,11 +241,7 @@ class _Session:
         self.feature.check_equal("the last runs of a session's calls", stored_serials, returned_serials)
 
     async def _send_batch(self, first_pending: int, sequences: list[int]) -> None:
-        """Send the calls with these sequence numbers in one request, and check the outcome of each.
-
-        Args:
-            first_pending: The lowest sequence number whose outcome the client claims to need.
-        """
+        """Send the calls with these sequence numbers in one request, and check the outcome of each."""
         feature = self.feature
         # If the response reports that the session has expired, the check below needs the session's last use
         # before this request. Save that time now, because a concurrent batch may advance it.
@@ -332,8 +322,7 @@ class _Session:
         """Check that a result comes from the first run of its call, and record that run."""
         arguments = self.call_arguments[sequence]
         what = f"call {sequence} of a session"
-        # A token identifies a call, and a serial number one run of it. A later query must confirm the pair.
-        self.serial_by_token[result.token] = result.run.serial
+        self.serial_by_token[result.token] = result.run.serial  # a later query must confirm it
         self.feature.check(result.previous_run is None, f"{what} ran twice", violates="exactly-once")
         self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
         self.last_used_at = max(self.last_used_at, result.run.time)  # the session's expiry counts from this
@@ -659,8 +648,8 @@ async def _check_key_may_be_forgotten(
 ) -> None:
     """Check that the cluster was allowed to forget the idempotency key of a fenced call that it has run.
 
-    A fenced call runs only while a lock exists. This one has run, its lock was deleted, and the cluster has
-    rejected its retry. A cluster that still knew the key would have returned the stored result instead.
+    The cluster has rejected the call's retry, because its lock was deleted. A cluster that still knew the key
+    would have returned the stored result instead.
 
     Args:
         auth_before: The status of authentication before the call. Keys belong to a user, so a change of the

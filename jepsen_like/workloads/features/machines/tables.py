@@ -84,10 +84,8 @@ async def run_machines(feature: FeatureClient) -> None:
 class _LedgerModel:
     """The commands that are known to be applied to ``Ledger``, in order, and the state after each.
 
-    Each command runs the random program that its unique seed determines. A position is a number of applied
-    commands. A call passes the position that this model has reached as ``since``, and its report lists the
-    seeds of the commands that the cluster has applied from there on. That tells the model in which state
-    the call's own program has run.
+    Each command has a unique seed. A call passes the position that this model has reached as ``since``, so
+    its report tells the model in which state the call's own program has run.
     """
 
     def __init__(self) -> None:
@@ -122,8 +120,7 @@ class _LedgerModel:
     async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
         """Run a command that commits, check that its reads agree with the model, and update the model.
 
-        ``seed`` generates the command's program, a random sequence of table operations. If the outcome is
-        unknown, this raises and the seed stays pending, because the cluster may still apply the command.
+        If the outcome is unknown, this raises and the seed stays pending, because it may still be applied.
         """
         self.pending_seeds.add(seed)
         position = await self._run_and_compare(feature, seed, ending="commit")
@@ -140,7 +137,6 @@ class _LedgerModel:
         """Run a program on the cluster, and check that it reads the same as on a copy of the model's state.
 
         Args:
-            seed: Generates the *program*, a random series of reads and writes that one command performs.
             ending: The action of the command after the program, such as "commit" or "roll back".
 
         Returns:
@@ -163,10 +159,7 @@ class _LedgerModel:
         feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
     async def compare_queried_state(self, feature: FeatureClient) -> None:
-        """Call a query that reads all tables and then runs a new program, and compare both with the model.
-
-        A *program* is a series of random table operations that a seed determines.
-        """
+        """Call a query that reads all tables and then runs a new program, and compare both with the model."""
         seed = unique_number(feature)
         # The model knows this many commands. The report lists the later ones, so that the model can catch up.
         since = len(self.applied_seeds)
@@ -225,8 +218,7 @@ class _LedgerModel:
     def _record_applied(self, feature: FeatureClient, position: int, seed: int) -> None:
         """Record that the cluster has applied the command with this seed after ``position`` other commands.
 
-        The seed generates the command's program, a random sequence of table operations. Several responses may
-        report one position. The first applies the program to the model, and the others must agree with it.
+        Several responses may report one position. The first updates the model, and the others must agree.
         """
         is_first_report = position == len(self.applied_seeds)
         if is_first_report:

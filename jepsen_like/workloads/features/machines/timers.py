@@ -13,20 +13,20 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 from tercet.sim.objects import ObjectId
 
-from ..base import FeatureClient
+from ..base import FeatureClient, retry_if_unknown
 from .requests import (
     TIME_WAS_RESET,
     call,
     expect_ok,
     inspect_all_pages,
     poll_until_timeout,
-    retry_if_unknown,
     unique_number,
     was_time_reset,
 )
 
 __all__ = ["Bell", "check_timers"]
 
+#: A delay that outlasts every run.
 _NEVER_SECONDS: Final = 1e9
 _DELAY_BY_KIND: Final = {  # in seconds; ``Bell.ring`` shows what each kind does when it fires
     "rejected": 0.0,

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.jepsen_like.workloads.clients.v2 import V2Client, host_of
 from tercet.sim.objects import Component, ObjectId
 
 from ..base import FeatureClient, Indeterminate
@@ -27,7 +27,7 @@ T = TypeVar("T")
 _ROOT: Final = ("root", "root's")
 _STEPS: Final = (6, 20)
 _TRIES: Final = 8
-_CHANGED: Final = 0.2  # probability of a password change before an attempt
+_PASSWORD_CHANGE_FRACTION: Final = 0.2  # of the attempts follow a change of the password
 _ROLES: Final = "rst"
 _CALL_SECONDS: Final = 2.0
 _OK = 200
@@ -35,14 +35,23 @@ _CREATED = 201
 _UNAUTHORIZED = 401
 _NOT_FOUND = 404
 _CONFLICT = 409
-_KINDS: Final = ("read", "write")
+_KINDS: Final = ("read", "write")  # of access
 
-#: Key patterns with read access, and with write access.
-_Rights = tuple[set[str], set[str]]
+#: The key patterns of a role, for each kind of access.
+_Rights = dict[str, set[str]]
+
+
+class _Access(NamedTuple):
+    """A request for a key, with the decision of the member and that of the model."""
+
+    description: str
+    was_allowed: bool
+    must_be_allowed: bool
+    invoked: int  # the time of the call in the history
 
 
 async def run_v2_auth(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Create a user, and change it and its roles at random. The deferred check tries its access."""
     iteration = _Iteration(feature)
     async with iteration.members():
         await iteration.begin()
@@ -55,6 +64,8 @@ async def run_v2_auth(feature: FeatureClient) -> None:
 
 
 class _Iteration:
+    """The steps of an iteration, and the model of its user and roles."""
+
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
@@ -62,20 +73,27 @@ class _Iteration:
         self.directory = f"/g/{self.name}"
         feature.involve(ObjectId.prefix(self.directory), ObjectId.component(Component.V2))
         self.roles: dict[str, _Rights] = {}
-        self.held: set[str] = set()  # the user's roles, including ones that do not exist
+        self.user_roles: set[str] = set()  # including ones that do not exist
         self.passwords = ["wrong", "first"]  # the user's passwords; the last one is current
 
     @asynccontextmanager
     async def members(self) -> AsyncIterator[None]:
         """Open a root client on one member, and a client for each identity on a possibly different one."""
-        logins = (_ROOT, _ROOT, (self.name, self.passwords[-1]), (self.name, self.passwords[-2]), None)
         urls = self.feature.context.endpoints
-        one, other = (self.rng.choice(urls).removeprefix("http://").partition(":")[0] for _ in range(2))
+        admin_host = host_of(self.rng.choice(urls))
+        key_host = host_of(self.rng.choice(urls))
         async with AsyncExitStack() as stack:
-            self.root, self.witness, self.user, self.wrong_password, self.anonymous = [
-                await stack.enter_async_context(V2Client(self.feature.context.world, host, login=login))
-                for host, login in zip((one, *[other] * 4), logins, strict=True)
-            ]
+
+            async def connect(host: str, login: tuple[str, str] | None) -> V2Client:
+                return await stack.enter_async_context(
+                    V2Client(self.feature.context.world, host, login=login)
+                )
+
+            self.root = await connect(admin_host, _ROOT)
+            self.witness = await connect(key_host, _ROOT)  # makes that member catch up
+            self.user = await connect(key_host, (self.name, self.passwords[-1]))
+            self.wrong_password = await connect(key_host, (self.name, self.passwords[-2]))
+            self.anonymous = await connect(key_host, None)
             await self._catch_up(self.root)
             yield
 
@@ -105,9 +123,9 @@ class _Iteration:
 
     async def expect(self, expected: int, method: str, path: str, **fields: Any) -> Any:
         """Like ``auth_request``, but check the status and return the body."""
-        status, found = await self.auth_request(method, path, **fields)
+        status, body = await self.auth_request(method, path, **fields)
         self.feature.check_equal(f"the status of {method} {path} {fields}", status, expected)
-        return found
+        return body
 
     async def begin(self) -> None:
         """Create the user, and root if it does not exist yet."""
@@ -127,16 +145,16 @@ class _Iteration:
         """Create a role, grant or revoke a permission, or delete the role."""
         name = self._role()
         pattern = self._pattern()
-        kind = self.rng.randrange(2)
+        kind = self.rng.choice(_KINDS)
         path = f"roles/{name}"
         rights = self.roles.get(name)
-        keys = {"kv": {_KINDS[kind]: [pattern]}}
+        keys = {"kv": {kind: [pattern]}}
         if self.rng.random() < 0.15:
             await self.expect(_OK if rights else _NOT_FOUND, "DELETE", path)
             self.roles.pop(name, None)
         elif rights is None:
             await self.expect(_CREATED, "PUT", path, role=name, permissions=keys)
-            self.roles[name] = ({pattern}, set()) if kind == 0 else (set(), {pattern})
+            self.roles[name] = {"read": set(), "write": set(), kind: {pattern}}
         elif pattern in rights[kind]:
             await self.expect(_CONFLICT, "PUT", path, role=name, grant=keys)
             await self.expect(_OK, "PUT", path, role=name, revoke=keys)
@@ -149,31 +167,32 @@ class _Iteration:
         """Grant the user a role, or revoke it."""
         role = self._role()
         path = f"users/{self.name}"
-        if role in self.held:
+        if role in self.user_roles:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, grant=[role])
             await self.expect(_OK, "PUT", path, user=self.name, revoke=[role])
         else:
             await self.expect(_CONFLICT, "PUT", path, user=self.name, revoke=[role])
             await self.expect(_OK, "PUT", path, user=self.name, grant=[role])
-        self.held ^= {role}
+        self.user_roles ^= {role}
 
     async def change_password(self) -> None:
         """Change the password. The old one must stop working on every member."""
         self.passwords.append(f"{len(self.passwords)}th")
         await self.expect(_OK, "PUT", f"users/{self.name}", user=self.name, password=self.passwords[-1])
-        self.wrong_password.login, self.user.login = ((self.name, one) for one in self.passwords[-2:])
+        self.wrong_password.login = (self.name, self.passwords[-2])
+        self.user.login = (self.name, self.passwords[-1])
         await self._catch_up(self.witness)
 
     async def verify(self) -> None:
         """Verify the roles and the user against the model."""
         for name, rights in self.roles.items():
-            self.feature.check_equal(
-                f"role {name}", _rights_in(await self.expect(_OK, "GET", f"roles/{name}")), _sorted(rights)
-            )
-        there = self.held <= set(self.roles)
-        found = await self.expect(_OK if there else _NOT_FOUND, "GET", f"users/{self.name}")
-        if there:
-            returned = {role["role"]: _rights_in(role) for role in found.get("roles") or ()}
+            stored_role = await self.expect(_OK, "GET", f"roles/{name}")
+            self.feature.check_equal(f"role {name}", _rights_in(stored_role), _sorted(rights))
+        # A member does not show a user if one of its roles does not exist.
+        do_all_roles_exist = self.user_roles <= set(self.roles)
+        user = await self.expect(_OK if do_all_roles_exist else _NOT_FOUND, "GET", f"users/{self.name}")
+        if do_all_roles_exist:
+            returned = {role["role"]: _rights_in(role) for role in user.get("roles") or ()}
             self.feature.check_equal("the user's roles", returned, self._held_rights())
 
     # -- access checks ----------------------------------------------------------------------------
@@ -182,53 +201,56 @@ class _Iteration:
         """Enable auth and check that the user's access matches its roles and that guests have full access."""
         await self.auth_request("PUT", "enable")
         await self._catch_up(self.witness)
-        tried: list[tuple[str, bool, bool, int]] = []
+        accesses: list[_Access] = []
         for _ in range(_TRIES):
-            if self.rng.random() < _CHANGED:
+            if self.rng.random() < _PASSWORD_CHANGE_FRACTION:
                 await self.change_password()
             key = f"{self.directory}/{self.rng.choice(('a', 'ab', 'b/c', 'b'))}"
-            kind = self.rng.randrange(2)
-            for client, may in (
-                (self.user, self._is_allowed(key, kind)),
-                (self.wrong_password, False),
-                (self.anonymous, True),
-            ):
-                call = partial(
-                    client.request,
-                    *(("PUT", key) if kind else ("GET", key)),
-                    **({"value": "x"} if kind else {}),
-                )
-                reply = await self._call("try", call, key)
-                tried.append(
-                    (
-                        f"{_KINDS[kind]} {key} with the roles {self._held_rights()}",
-                        reply.status != _UNAUTHORIZED,
-                        may,
-                        self.feature.last_call,
-                    )
-                )
+            kind = self.rng.choice(_KINDS)
+            accesses.append(
+                await self._try(self.user, kind, key, must_be_allowed=self._is_allowed(key, kind))
+            )
+            accesses.append(await self._try(self.wrong_password, kind, key, must_be_allowed=False))
+            accesses.append(await self._try(self.anonymous, kind, key, must_be_allowed=True))
         _, auth_status = await self.auth_request("GET", "enable")
         if auth_status != {"enabled": True}:
             raise Indeterminate("authentication was not enabled")
-        for what, found, expected, invoked in tried:
-            self.feature.check_equal(f"whether a client may {what}", found, expected, invoked)
+        for access in accesses:
+            what = f"whether a client may {access.description}"
+            self.feature.check_equal(what, access.was_allowed, access.must_be_allowed, access.invoked)
         await self.expect(_OK, "DELETE", "enable")
         await self.expect(_OK, "DELETE", f"users/{self.name}")
 
+    async def _try(self, client: V2Client, kind: str, key: str, *, must_be_allowed: bool) -> _Access:
+        """Read or write a key, and return whether the member has allowed that."""
+        if kind == "write":
+            call = partial(client.request, "PUT", key, value="x")
+        else:
+            call = partial(client.request, "GET", key)
+        reply = await self._call("try", call, key)
+        description = f"{kind} {key} with the roles {self._held_rights()}"
+        return _Access(description, reply.status != _UNAUTHORIZED, must_be_allowed, self.feature.last_call)
+
     def _held_rights(self) -> dict[str, list[list[str]]]:
         """Return the rights of each existing role of the user."""
-        return {name: _sorted(self.roles[name]) for name in sorted(self.held & set(self.roles))}
+        return {name: _sorted(self.roles[name]) for name in sorted(self.user_roles & set(self.roles))}
 
-    def _is_allowed(self, key: str, kind: int) -> bool:
-        patterns = {one for role in self.held & set(self.roles) for one in self.roles[role][kind]}
-        return any(key.startswith(one[:-1]) if one.endswith("*") else key == one for one in patterns)
+    def _is_allowed(self, key: str, kind: str) -> bool:
+        existing_roles = self.user_roles & set(self.roles)
+        return any(_matches(pattern, key) for role in existing_roles for pattern in self.roles[role][kind])
+
+
+def _matches(pattern: str, key: str) -> bool:
+    if pattern.endswith("*"):
+        return key.startswith(pattern.removesuffix("*"))
+    return key == pattern
 
 
 def _rights_in(role: Any) -> list[list[str]]:
     keys = role["permissions"]["kv"]
-    return _sorted((set(keys["read"] or ()), set(keys["write"] or ())))
+    return _sorted({kind: set(keys[kind] or ()) for kind in _KINDS})
 
 
 def _sorted(rights: _Rights) -> list[list[str]]:
     """Return the rights in a form for failure reasons, which must not depend on the hash seed."""
-    return [sorted(patterns) for patterns in rights]
+    return [sorted(rights[kind]) for kind in _KINDS]

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from tercet.core.errors import OutcomeUnknown
-from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply
+from tercet.jepsen_like.workloads.clients.v2 import V2Client, V2Reply, host_of
 
 from ..base import FeatureClient
 
@@ -45,7 +45,7 @@ class AnyMember:
             yield client
 
     def _client(self, url: str) -> V2Client:
-        return V2Client(self.feature.context.world, url.removeprefix("http://").partition(":")[0])
+        return V2Client(self.feature.context.world, host_of(url))
 
     async def with_timeout(self, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call, or raise ``OutcomeUnknown`` on timeout."""

@@ -25,6 +25,7 @@ __all__ = ["run_v2_keys"]
 _STEPS: Final = (8, 30)
 _AUTH_FRACTION: Final = 0.25  # fraction of iterations that test auth
 _LAST_SECONDS: Final = 4.0  # a TTL of 1 s, an election, and the leader's next expiry check
+# The error codes of the v2 API.
 _NOT_FOUND = 100
 _COMPARE_FAILED = 101
 _NOT_FILE = 102
@@ -51,7 +52,7 @@ class _Node(msgspec.Struct, frozen=True):
     options={"enable_v2": True},
 )
 async def run_v2_keys(feature: FeatureClient) -> None:
-    """Run one iteration."""
+    """Change a new directory with random requests, or sometimes check users and roles instead."""
     if not feature.is_final and feature.rng.random() < _AUTH_FRACTION:
         await run_v2_auth(feature)
         return
@@ -75,7 +76,7 @@ class _Tree(AnyMember):
         feature.involve(ObjectId.prefix(self.root), ObjectId.component(Component.V2))
         self.nodes: dict[str, _Node] = {}
         self.responses: list[dict[str, Any]] = []  # the response of each change
-        self.index = 0
+        self.index = 0  # that of the last change
         self.serial = 0
 
     async def finish(self) -> None:
@@ -88,25 +89,27 @@ class _Tree(AnyMember):
     # -- the model --------------------------------------------------------------------------------
 
     def children(self, path: str) -> list[str]:
-        return sorted(one for one in self.nodes if one.rpartition("/")[0] == path)
+        return sorted(child for child in self.nodes if _parent_of(child) == path)
 
-    def shown(self, path: str, *, inside: int = 0) -> dict[str, Any]:
-        """Return a node as responses show it, with ``inside`` levels of children."""
+    def shown(self, path: str, *, depth: int = 0) -> dict[str, Any]:
+        """Return a node as responses show it, with ``depth`` levels of children."""
         node = self.nodes[path]
-        found: dict[str, Any] = {"key": path}
+        shown: dict[str, Any] = {"key": path}
         if node.value is None:
-            found["dir"] = True
-            parts = [self.shown(one, inside=inside - 1) for one in self.children(path) if _visible(one)]
-            if inside and parts:
-                found["nodes"] = parts
+            shown["dir"] = True
+            children = [
+                self.shown(child, depth=depth - 1) for child in self.children(path) if _is_visible(child)
+            ]
+            if depth and children:
+                shown["nodes"] = children
         else:
-            found["value"] = node.value
-        return found | {"modifiedIndex": node.modified, "createdIndex": node.created}
+            shown["value"] = node.value
+        return shown | {"modifiedIndex": node.modified, "createdIndex": node.created}
 
     def path_error(self, path: str) -> int:
         """Return the error code if an ancestor of the path is a file, otherwise 0."""
         while path != self.root:
-            path = path.rpartition("/")[0]
+            path = _parent_of(path)
             if path in self.nodes and self.nodes[path].value is not None:
                 return _NOT_DIR
         return 0
@@ -134,18 +137,21 @@ class _Tree(AnyMember):
         path = "/".join((self.root, *names))
         if self.nodes and self.rng.random() < 0.5:
             path = self.rng.choice(sorted(self.nodes))
-        inner = path.removeprefix(self.root)
+        relative_path = path.removeprefix(self.root)
         match self.rng.randrange(9):
             case 0 | 1 | 2:
-                await self.put(inner, self._value())
+                await self.put(relative_path, self._value())
             case 3:
-                await self.put(inner, None)
+                await self.put(relative_path, None)
             case 4:
-                await self.compare_and_swap(inner)
+                await self.compare_and_swap(relative_path)
             case 5:
-                await self.remove(inner, self.rng.choice(({}, {}, {"dir": "true"}, {"recursive": "true"})))
+                await self.remove(
+                    relative_path, self.rng.choice(({}, {}, {"dir": "true"}, {"recursive": "true"}))
+                )
             case 6:
-                await (self.post(inner) if self.rng.random() < 0.7 else self.wait_for(inner))
+                action = self.post if self.rng.random() < 0.7 else self.wait_for
+                await action(relative_path)
             case 7:
                 await self.watch_parent_removal()
             case _:
@@ -155,80 +161,99 @@ class _Tree(AnyMember):
         self.serial += 1
         return str(self.serial)
 
-    async def put(self, inner: str, value: str | None) -> None:
-        """Set a file or create a directory, with or without a ``prevExist`` condition."""
-        path = self.root + inner
-        exist = self.rng.choice(("", "", "true", "false")) if inner else "false"
+    async def put(self, relative_path: str, value: str | None) -> None:
+        """Set a file, or create a directory if ``value`` is None, with or without ``prevExist``."""
+        path = self.root + relative_path
+        prev_exist = self.rng.choice(("", "", "true", "false")) if relative_path else "false"
         fields: dict[str, str | int] = {"dir": "true"} if value is None else {"value": value}
-        if exist:
-            fields["prevExist"] = exist
+        if prev_exist:
+            fields["prevExist"] = prev_exist
         reply = await self.request("PUT", path, **fields)
         node = self.nodes.get(path)
         before = None if node is None else self.shown(path)
         what = f"PUT {path} {fields}"
-        if path_error := self.path_error(path):
-            return self.expect_error(reply, path_error, what)
-        if exist == "true" and node is None:
-            return self.expect_error(reply, _NOT_FOUND, what)
-        if exist == "false" and node is not None:
-            return self.expect_error(reply, _EXISTS, what)
-        if node is not None and node.value is None and (exist != "true" or value):
-            return self.expect_error(reply, _NOT_FILE, what)
+        error_code = self._put_error(path, value, prev_exist)
+        if error_code:
+            return self.expect_error(reply, error_code, what)
         self._create_parents(path, reply.index)
         created = reply.index
-        if exist == "true" and node is not None:  # an update keeps the node's type, regardless of ``dir``
+        if (
+            prev_exist == "true" and node is not None
+        ):  # an update keeps the node's type, regardless of ``dir``
             value = None if node.value is None else value or ""
             created = node.created
         self.nodes[path] = _Node(value, created, reply.index)
-        action = {"": "set", "true": "update", "false": "create"}[exist]
+        action = {"": "set", "true": "update", "false": "create"}[prev_exist]
         self.feature.check_equal(f"the status of {what}", reply.status, 200 if before else 201)
         self.check_change(reply, action, path, before)
         if node is not None and node.value is None:  # etcd reports a new index but stores the old one
             self.nodes[path] = node
 
+    def _put_error(self, path: str, value: str | None, prev_exist: str) -> int:
+        """Return the error code that a PUT must get, or 0 if it must succeed."""
+        node = self.nodes.get(path)
+        if node is None:
+            return self.path_error(path) or (_NOT_FOUND if prev_exist == "true" else 0)
+        if prev_exist == "false":
+            return _EXISTS
+        # Only an update without a value may have a directory as its target.
+        if node.value is None and (prev_exist != "true" or value):
+            return _NOT_FILE
+        return 0
+
     def _create_parents(self, path: str, index: int) -> None:
         """Model the implicit creation of parent directories."""
-        while (path := path.rpartition("/")[0]) not in self.nodes and path.startswith(self.root):
-            self.nodes[path] = _Node(None, index, index)
+        parent = _parent_of(path)
+        while parent not in self.nodes and parent.startswith(self.root):
+            self.nodes[parent] = _Node(None, index, index)
+            parent = _parent_of(parent)
 
-    async def compare_and_swap(self, inner: str) -> None:
+    def _remove_subtree(self, path: str) -> None:
+        """Remove a node and all nodes below it from the model."""
+        for other in list(self.nodes):
+            if other == path or other.startswith(f"{path}/"):
+                del self.nodes[other]
+
+    async def compare_and_swap(self, relative_path: str) -> None:
         """Set or delete a file, conditional on its value or index."""
-        path = self.root + inner
+        path = self.root + relative_path
         node = self.nodes.get(path)
-        right = self.rng.random() < 0.7
+        must_match = self.rng.random() < 0.7
         by_index = self.rng.random() < 0.5
-        delete = self.rng.random() < 0.3
+        deletes = self.rng.random() < 0.3
         fields: dict[str, str | int]
         if by_index:
-            fields = {"prevIndex": node.modified if node and right else 1}
+            fields = {"prevIndex": node.modified if node and must_match else 1}
         else:
-            right = right and node is not None and bool(node.value)  # an empty prevValue is not a condition
-            fields = {"prevValue": node.value if right and node and node.value else "never"}
-        new = self._value()
-        reply = await self.request(
-            "DELETE" if delete else "PUT", path, **fields, **({} if delete else {"value": new})
-        )
+            # An empty ``prevValue`` is not a condition.
+            must_match = must_match and node is not None and bool(node.value)
+            fields = {"prevValue": node.value if must_match and node and node.value else "never"}
+        new_value = self._value()
+        if deletes:
+            reply = await self.request("DELETE", path, **fields)
+        else:
+            reply = await self.request("PUT", path, **fields, value=new_value)
         what = f"compare {path} {fields}"
         if node is None:
             return self.expect_error(reply, self.path_error(path) or _NOT_FOUND, what)
         if node.value is None:
             return self.expect_error(reply, _NOT_FILE, what)
-        if not right:
+        if not must_match:
             return self.expect_error(reply, _COMPARE_FAILED, what)
         before = self.shown(path)
-        if delete:
+        if deletes:
             self._check_deletion(reply, "compareAndDelete", path, before)
         else:
-            self.nodes[path] = _Node(new, node.created, reply.index)
+            self.nodes[path] = _Node(new_value, node.created, reply.index)
             self.check_change(reply, "compareAndSwap", path, before)
 
     def _check_deletion(self, reply: V2Reply, action: str, path: str, before: dict[str, Any]) -> None:
+        """Check the response to a deletion, which shows the node without its value, and update the model."""
         old = self.nodes[path]
         self.nodes[path] = _Node(old.value, old.created, reply.index)
         expected = self.shown(path)
         expected.pop("value", None)
-        for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
-            del self.nodes[one]
+        self._remove_subtree(path)
         self.feature.check_equal(
             f"{action} {path}", reply.body, {"action": action, "node": expected, "prevNode": before}
         )
@@ -236,10 +261,10 @@ class _Tree(AnyMember):
         self.index = reply.index
         self.responses.append(reply.body)
 
-    async def remove(self, inner: str, fields: dict[str, str]) -> None:
+    async def remove(self, relative_path: str, fields: dict[str, str]) -> None:
         """Delete a file, an empty directory, or a directory recursively."""
-        path = self.root + inner
-        if not inner and "recursive" not in fields:
+        path = self.root + relative_path
+        if not relative_path and "recursive" not in fields:
             return
         reply = await self.request("DELETE", path, **fields)
         node = self.nodes.get(path)
@@ -252,16 +277,17 @@ class _Tree(AnyMember):
             return self.expect_error(reply, _NOT_EMPTY, what)
         self._check_deletion(reply, "delete", path, self.shown(path))
 
-    async def post(self, inner: str) -> None:
+    async def post(self, relative_path: str) -> None:
         """Add an in-order key to a directory. Its name is its index."""
-        path = self.root + inner
+        path = self.root + relative_path
         value = self._value()
         reply = await self.request("POST", path, value=value)
         node = self.nodes.get(path)
-        if path_error := self.path_error(path) or (_NOT_DIR if node and node.value is not None else 0):
-            return self.expect_error(reply, path_error, f"POST {path}")
-        self._create_parents(f"{path}/x", reply.index)
+        is_file = node is not None and node.value is not None
+        if is_file or self.path_error(path):
+            return self.expect_error(reply, _NOT_DIR, f"POST {path}")
         name = f"{path}/{reply.index:020}"
+        self._create_parents(name, reply.index)
         self.nodes[name] = _Node(value, reply.index, reply.index)
         self.check_change(reply, "create", name, None)
 
@@ -273,14 +299,14 @@ class _Tree(AnyMember):
             raise Indeterminate("the iteration has deleted its directory")
         reply = await self.request("GET", self.root, recursive="true", sorted="true", quorum="true")
         self.feature.check_equal(
-            "everything", reply.body, {"action": "get", "node": self.shown(self.root, inside=99)}
+            "everything", reply.body, {"action": "get", "node": self.shown(self.root, depth=99)}
         )
 
     async def watch_parent_removal(self) -> None:
         """Check that a watch on a key fires when its parent directory is deleted or expires."""
-        inner = f"/d{self._value()}"
-        path = self.root + inner
-        await self.put(f"{inner}/key", self._value())
+        relative_path = f"/d{self._value()}"
+        path = self.root + relative_path
+        await self.put(f"{relative_path}/key", self._value())
         if path not in self.nodes:
             return  # the root was deleted and could not be re-created this way
         expires = self.rng.random() < 0.5
@@ -290,28 +316,26 @@ class _Tree(AnyMember):
                 self.feature.check_equal("the status of a new TTL", reply.status, 200)
                 self.responses.append(reply.body)
             else:
-                await self.remove(inner, {"recursive": "true"})
-            changes = await self.feature.expect_ok("told", partial(self._next_event, waiting), key=path)
-        if changes is None:
+                await self.remove(relative_path, {"recursive": "true"})
+            event = await self.feature.expect_ok("told", partial(self._next_event, waiting), key=path)
+        if event is None:
             raise Indeterminate("the member installed a snapshot and closed its watches")
         if expires:
-            self._check_expiry(path, changes.body)
+            self._check_expiry(path, event.body)
         else:
             self.feature.check_equal(
-                "the event of a watch below the directory", changes.body, self.responses[-1]
+                "the event of a watch below the directory", event.body, self.responses[-1]
             )
 
     async def _next_event(self, waiting: V2Client) -> V2Reply | None:
-        """Return the next event. After healing, one must arrive."""
-        changes: list[V2Reply | None] = []
-        with self.feature.clock.timeout(_LAST_SECONDS if self.feature.is_final else CALL_SECONDS):
-            changes.append(await waiting.next())
-        if not changes:
-            self.feature.check(
-                not self.feature.is_final, "a watch missed the removal of its parent directory"
-            )
+        """Return the next event, or None if the member has closed the watch. After healing, one is due."""
+        with self.feature.clock.timeout(_LAST_SECONDS if self.feature.is_final else CALL_SECONDS) as scope:
+            event = await waiting.next()
+        if scope.cancelled_caught:
+            text = "a watch missed the removal of its parent directory"
+            self.feature.check(not self.feature.is_final, text)
             raise OutcomeUnknown("timed out waiting for an event")
-        return changes[0]
+        return event
 
     def _check_expiry(self, path: str, change: dict[str, Any]) -> None:
         """Check the expiry event of a directory and update the model."""
@@ -324,42 +348,48 @@ class _Tree(AnyMember):
         )
         self.index = _index(change)
         self.responses.append(change)
-        for one in [one for one in self.nodes if one == path or one.startswith(f"{path}/")]:
-            del self.nodes[one]
+        self._remove_subtree(path)
 
-    async def wait_for(self, inner: str) -> None:
+    async def wait_for(self, relative_path: str) -> None:
         """Check that a watch on one member sees a change made through any member."""
-        known = len(self.responses)
+        earlier_changes = len(self.responses)
         async with self.open_watch(self.root, recursive="true") as waiting:
-            await self.put(inner, self._value())
-            if len(self.responses) == known or not _is_watchable(self.responses[-1]):
+            await self.put(relative_path, self._value())
+            if len(self.responses) == earlier_changes or not _is_watchable(self.responses[-1]):
                 return
-            changes = await self.feature.expect_ok(
+            event = await self.feature.expect_ok(
                 "told", partial(self.with_timeout, waiting.next), key=self.root
             )
-        if changes is None:
+        if event is None:
             raise Indeterminate("the member installed a snapshot and closed its watches")
-        newer = (one for one in self.responses if _is_watchable(one) and _index(one) > changes.index)
-        self.feature.check_equal("the watch event", changes.body, next(newer, None))  # a member may be behind
+        # A member that is behind starts the watch earlier, and then reports an earlier change.
+        newer = (
+            change for change in self.responses if _is_watchable(change) and _index(change) > event.index
+        )
+        self.feature.check_equal("the watch event", event.body, next(newer, None))
 
     async def verify_events(self) -> None:
         """Check that each visible change is replayed once and in order, from the oldest retained one."""
-        after = 0
+        next_index = 0  # where the watch resumes; 0: at the next change itself
         for change in self.responses:
             if not _is_watchable(change):
                 continue
             index = _index(change)
             reply = await self.request(
-                "GET", self.root, wait="true", recursive="true", waitIndex=after or index
+                "GET", self.root, wait="true", recursive="true", waitIndex=next_index or index
             )
             if reply.body.get("errorCode") == _INDEX_CLEARED:
-                after = 0  # the next one may still be retained
+                next_index = 0  # the next one may still be retained
                 continue
-            self.feature.check_equal(f"the change after index {after}", reply.body, change)
-            after = index + 1
+            self.feature.check_equal(f"the change after index {next_index}", reply.body, change)
+            next_index = index + 1
 
 
-def _visible(path: str) -> bool:
+def _parent_of(path: str) -> str:
+    return path.rpartition("/")[0]
+
+
+def _is_visible(path: str) -> bool:
     return not path.rpartition("/")[2].startswith("_")
 
 

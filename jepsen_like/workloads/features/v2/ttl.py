@@ -50,7 +50,8 @@ class _Lifetime(msgspec.Struct):
 
     def set_bounds(self, early: float, late: float) -> None:
         """Set the bounds for an acknowledged TTL change."""
-        self.early, self.late = min(early, self.early_in_doubt), max(late, self.late_in_doubt)
+        self.early = min(early, self.early_in_doubt)
+        self.late = max(late, self.late_in_doubt)
 
 
 @feature_workload(
@@ -75,7 +76,7 @@ async def run_ttls(feature: FeatureClient) -> None:
         if not feature.is_final:
             await keys.race_expiry()
         for number in range(_KEYS):
-            await keys.make(number)
+            await keys.create(number)
         for _ in range(feature.rng.randrange(*_CHANGES)):
             await keys.change()
             if feature.context.stop.is_set():  # the final wait needs the remaining time
@@ -85,13 +86,15 @@ async def run_ttls(feature: FeatureClient) -> None:
 
 
 class _Keys(AnyMember):
+    """The keys of an iteration, and when each of them may expire."""
+
     def __init__(self, feature: FeatureClient) -> None:
         super().__init__(feature)
         self.root = "/" + feature.name()
         feature.involve(ObjectId.prefix(self.root), ObjectId.component(Component.V2))
         self.lifetimes: dict[str, _Lifetime] = {}
 
-    async def make(self, number: int) -> None:
+    async def create(self, number: int) -> None:
         """Create a file or a directory with a TTL."""
         path = f"{self.root}/{number}"
         is_dir = self.rng.random() < 0.3
@@ -112,9 +115,14 @@ class _Keys(AnyMember):
         """Change or remove a key's TTL with a refresh or an update."""
         path = self.rng.choice(list(self.lifetimes))
         ttl = self.rng.choice((*_TTLS, *_TTLS, 0))
-        how = {"refresh": "true"} if ttl and self.rng.random() < 0.6 else {"value": "again"}
-        how = {"dir": "true"} if self.lifetimes[path].is_dir else how
-        await self._set_ttl(path, ttl, {**how, "prevExist": "true"})
+        is_refresh = ttl and self.rng.random() < 0.6
+        if self.lifetimes[path].is_dir:
+            fields = {"dir": "true"}
+        elif is_refresh:
+            fields = {"refresh": "true"}
+        else:
+            fields = {"value": "again"}
+        await self._set_ttl(path, ttl, {**fields, "prevExist": "true"})
 
     async def _set_ttl(self, path: str, ttl: int, fields: dict[str, str]) -> None:
         """Set a key's TTL. 0 makes the key permanent."""
@@ -138,10 +146,13 @@ class _Keys(AnyMember):
         lifetime.set_bounds(early, late + self.feature.now - sent_at)
 
     def _check_not_early(self, path: str) -> None:
-        left = self.lifetimes[path].early - self.feature.now
+        """Check that a key that no longer exists had reached the end of its TTL."""
+        seconds_left = self.lifetimes[path].early - self.feature.now
         self.feature.check(
-            self.feature.clocks_jump or left <= 0,
-            f"{path} expired without a TTL" if isinf(left) else f"{path} expired {left:.3f} s before its TTL",
+            self.feature.clocks_jump or seconds_left <= 0,
+            f"{path} expired without a TTL"
+            if isinf(seconds_left)
+            else f"{path} expired {seconds_left:.3f} s before its TTL",
             objects=[ObjectId.key(path)],
         )
 
@@ -149,19 +160,20 @@ class _Keys(AnyMember):
         """Check that no key expired early. In the final iteration, also wait for all keys to expire."""
         if self.feature.is_final:
             ends = [lifetime.late for lifetime in self.lifetimes.values() if lifetime.late < inf]
-            left = max([_BOUND_SECONDS, *(end - self.feature.now for end in ends)])
-            await self.feature.clock.sleep(min(left, _MAX_WAIT_SECONDS))
+            seconds_left = max([_BOUND_SECONDS, *(end - self.feature.now for end in ends)])
+            await self.feature.clock.sleep(min(seconds_left, _MAX_WAIT_SECONDS))
         async with self.members():
             sent_at = self.feature.now
             reply = await self.request("GET", self.root, quorum="true")
-        existing = {node["key"] for node in (reply.body.get("node") or {}).get("nodes", ())}
+        directory = reply.body.get("node") or {}
+        existing = {node["key"] for node in directory.get("nodes", ())}
         for path, lifetime in self.lifetimes.items():
-            late = sent_at - lifetime.late
+            overdue_seconds = sent_at - lifetime.late
             if path not in existing:
                 self._check_not_early(path)
             elif self.feature.is_final and not self.feature.clocks_jump:
                 self.feature.check(
-                    late <= 0,
-                    f"{path} still exists {late:.3f} s after it should have expired",
+                    overdue_seconds <= 0,
+                    f"{path} still exists {overdue_seconds:.3f} s after it should have expired",
                     objects=[ObjectId.key(path)],
                 )
