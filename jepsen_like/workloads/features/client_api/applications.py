@@ -210,6 +210,7 @@ class _AsyncSyntax:
         self._entered = ExitStack()
 
     def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the blocking object. Wrap a method, and make it async if it is listed."""
         attribute = getattr(self.blocking, name)
         if not callable(attribute):
             return attribute
