@@ -78,6 +78,10 @@ class Discrepancy(NamedTuple):
         """Return a copy whose detail begins with ``text``, and that has these further objects."""
         return self._replace(detail=text + self.detail, objects=(*self.objects, *objects))
 
+    def with_objects(self, *objects: ObjectId) -> Discrepancy:
+        """Return a copy that has these further objects."""
+        return self._replace(objects=(*self.objects, *objects))
+
     def violation(
         self,
         checker: str,

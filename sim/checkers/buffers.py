@@ -6,6 +6,7 @@ The checker measures the log and the send queues themselves, and uses none of th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from tercet.core.raft.log import Log
 from tercet.core.raft.state import RaftState
@@ -22,6 +23,15 @@ from ..violation import Checker, Discrepancy, Violation
 __all__ = ["BufferChecker"]
 
 
+class _Buffer(NamedTuple):
+    """One measurement. ``size`` and ``limit`` are in bytes, and ``component`` empties the buffer."""
+
+    contents: str
+    size: int
+    limit: int
+    component: Component
+
+
 class BufferChecker:
     """A ``cluster.StepListener`` that passes its first violation to ``report``.
 
@@ -36,19 +46,22 @@ class BufferChecker:
         self._has_reported = False
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """At each tick of a member, compare its buffers with their limits."""
         if type(event) is not Tick or self._has_reported or name not in self._cluster.parts:
             return
-        for what, size, limit, component in self._buffers(name, state):
-            if size > limit:
+        for buffer in self._buffers(name, state):
+            if buffer.size > buffer.limit:
                 self._has_reported = True
-                detail = f"it holds {size} bytes of {what}, but its limits allow {limit}"
+                detail = (
+                    f"it holds {buffer.size} bytes of {buffer.contents}, but its limits allow {buffer.limit}"
+                )
                 now = self._cluster.sim.now
-                discrepancy = Discrepancy(detail, (ObjectId.component(component),))
+                discrepancy = Discrepancy(detail, (ObjectId.component(buffer.component),))
                 self._report(discrepancy.violation(Checker.DRIVER, "bounded buffers", name, now))
                 return
 
-    def _buffers(self, name: str, state: RaftState) -> Iterator[tuple[str, int, int, Component]]:
-        """Yield the description of each buffer, its size and its limit in bytes, and what empties it."""
+    def _buffers(self, name: str, state: RaftState) -> Iterator[_Buffer]:
+        """Measure the unsaved and the saved part of a member's log, and its queue for each peer."""
         parts = self._cluster.parts[name]
         # A member accepts the appends of one loop iteration before it notices that its backlog is full. A
         # follower does not count the entries that await a commit, which the leader's backlog limits.
@@ -56,12 +69,8 @@ class BufferChecker:
         unsaved_max = 2 * (backlog.UNSAVED_BYTES_MAX + window_bytes)
         log = state.log
         saved_index = parts.committer.meta.index
-        yield (
-            "unsaved entries",
-            _bytes_between(log, saved_index, log.last_index),
-            unsaved_max,
-            Component.STORAGE,
-        )
+        unsaved_bytes = _bytes_between(log, saved_index, log.last_index)
+        yield _Buffer("unsaved entries", unsaved_bytes, unsaved_max, Component.STORAGE)
 
         # A commit releases only entries that the commit before it has saved, so the log also has the entries
         # of those two commits.
@@ -69,7 +78,7 @@ class BufferChecker:
             committer.RELEASE_BYTES, committer.PAUSE_RETENTION_BYTES, committer.SNAPSHOT_RETENTION_BYTES
         )
         saved_bytes = _bytes_between(log, 0, saved_index)
-        yield "saved entries", saved_bytes, retained_max + 2 * unsaved_max, Component.SNAPSHOTS
+        yield _Buffer("saved entries", saved_bytes, retained_max + 2 * unsaved_max, Component.SNAPSHOTS)
 
         transport = parts.node._outbox
         assert isinstance(transport, Peers)
@@ -77,8 +86,8 @@ class BufferChecker:
             for connection in (peer.channel, peer.priority_channel):
                 if connection is not None:
                     queued_bytes = sum(map(len, connection._pending))
-                    what = f"messages for {peer.member_id}"
-                    yield what, queued_bytes, channel.PENDING_BYTES_MAX, Component.PEERS
+                    contents = f"messages for {peer.member_id}"
+                    yield _Buffer(contents, queued_bytes, channel.PENDING_BYTES_MAX, Component.PEERS)
 
 
 def _bytes_between(log: Log, after_index: int, last_index: int) -> int:

@@ -27,11 +27,12 @@ class ChangeLog:
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         node = self._node_of(name)
-        if node is not self._subscribed.get(name) and node is not None:
+        if node is not None and node is not self._subscribed.get(name):  # each start creates a new node
             self._subscribed[name] = node
             node.subscribe(self._add)
 
     def _add(self, events: Sequence[Event], revision: int) -> None:
+        """Keep the first record of each change. A later one replaces it only if it lacks its value."""
         if self._is_closed:
             return
         for record in (event.record for event in events):

@@ -61,33 +61,34 @@ class Components:
     def tasks(self) -> list[Task]:
         """Return the current tasks of the member, in no deterministic order."""
         tasks = [self._root]
-        for task in tasks:
+        for task in tasks:  # this also visits the tasks that the loop appends
             for nursery in task.child_nurseries:
                 tasks += nursery.child_tasks
         return tasks
 
     def _search(self, roots: list[object], skipped: tuple[type, ...]) -> None:
+        """Fill ``by_class`` by a breadth-first search from ``roots``, without the ``skipped`` types."""
         # This runs at each start of a member, so the garbage collector's traversal does most of the work.
         visited: set[int] = set()
-        values = roots
-        while values:
-            parents: list[object] = []
-            for value in values:
+        frontier = roots
+        while frontier:
+            to_expand: list[object] = []
+            for value in frontier:
                 kind: type = type(value)
                 if not _is_followed(kind) or kind in skipped or id(value) in visited:
                     continue
                 visited.add(id(value))
                 if isinstance(value, FunctionType):
                     if value.__module__.startswith(_PACKAGE):
-                        parents += value.__closure__ or ()
+                        to_expand += value.__closure__ or ()
                 elif isinstance(value, dict | tuple):
                     if len(value) <= _TABLE_SIZE_MAX:
-                        parents.append(value)
+                        to_expand.append(value)
                 else:
-                    parents.append(value)
+                    to_expand.append(value)
                     if kind not in _LINKS:
                         self.by_class.setdefault(kind, []).append(value)
-            values = gc.get_referents(*parents)
+            frontier = gc.get_referents(*to_expand)
 
 
 @cache

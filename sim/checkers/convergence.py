@@ -47,38 +47,35 @@ class ConvergenceChecker:
         for name in self._cluster.names:
             node = self._cluster.nodes.get(name)
             if node is None or not self._cluster.sim.running(name):
-                return Discrepancy("it is not running", (_STORAGE,)).violation(
-                    Checker.LIVENESS, "availability", name
-                )
+                discrepancy = Discrepancy("it is not running", (_STORAGE,))
+                return discrepancy.violation(Checker.LIVENESS, "availability", name)
             nodes[name] = node
-        indexes = {name: node.machine.applied_index for name, node in nodes.items()}
-        if len(dict.fromkeys(indexes.values())) > 1:
-            listed = ", ".join(f"{name} {index}" for name, index in indexes.items())
-            slowest = min(indexes, key=indexes.__getitem__)
-            objects = (
-                ObjectId.entry(indexes[slowest] + 1),
-                ObjectId.component(Component.REPLICATION, slowest),
-            )
-            discrepancy = Discrepancy(f"the applied indexes are {listed}", objects)
-            return discrepancy.violation(Checker.DIVERGENCE, "convergence")
+        if difference := _index_difference(nodes):
+            return difference.violation(Checker.DIVERGENCE, "convergence")
+
+        self._compare_disks(nodes)
         for name, node in nodes.items():
-            was_equal = name in self._disk_differences and self._disk_differences[name] is None
-            if not was_equal and not _unwritten(self._cluster.parts[name]):
-                self._disk_differences[name] = self._disk_difference(name, node)
-        late = [name for name in nodes if name not in self._disk_differences or nodes[name].applies_in_steps]
-        if late:
-            return self._unsaved(late[0]).violation(Checker.LIVENESS, "backend commit", late[0])
+            if name not in self._disk_differences or node.applies_in_steps:
+                return self._describe_unsaved(name).violation(Checker.LIVENESS, "backend commit", name)
+
         machines = {name: node.machine for name, node in nodes.items()}
-        if difference := _difference(machines) or self._metrics_difference():
+        difference = _difference(machines) or self._metrics_difference()
+        if difference:
             return difference.violation(Checker.DIVERGENCE, "convergence")
         for name in nodes:
             if difference := self._disk_differences[name]:
-                return difference.with_context("", _STORAGE).violation(
-                    Checker.DIVERGENCE, "memory equals disk", name
-                )
+                difference = difference.with_objects(_STORAGE)
+                return difference.violation(Checker.DIVERGENCE, "memory equals disk", name)
         return None
 
-    def _unsaved(self, name: str) -> Discrepancy:
+    def _compare_disks(self, nodes: dict[str, Node]) -> None:
+        """Compare the disk of each member that has saved its state, unless it has been equal before."""
+        for name, node in nodes.items():
+            was_equal = name in self._disk_differences and self._disk_differences[name] is None
+            if not was_equal and not _has_unsaved_state(self._cluster.parts[name]):
+                self._disk_differences[name] = self._disk_difference(name, node)
+
+    def _describe_unsaved(self, name: str) -> Discrepancy:
         parts = self._cluster.parts[name]
         saved_index = parts.committer.meta.index
         return Discrepancy(
@@ -101,16 +98,10 @@ class ConvergenceChecker:
             return Discrepancy(f"it could not restart: {type(error).__name__}: {error}", ())
 
     def _metrics_difference(self) -> Discrepancy | None:
+        """Return how the members differ in the first of ``_METRICS`` on which they disagree, or None."""
         samples = {name: self._samples(name) for name in self._cluster.names}
         for metric, component in _METRICS.items():
-            rows = {
-                name: {
-                    f"{metric}{sample.labels or ''}": f"{sample.value:g}"
-                    for sample in own
-                    if sample.metric == metric
-                }
-                for name, own in samples.items()
-            }
+            rows = {name: _rows_of_metric(metric, samples[name]) for name in samples}
             if text := describe_rows(rows):
                 return Discrepancy(text, (ObjectId.component(component),))
         return None
@@ -122,16 +113,37 @@ class ConvergenceChecker:
         return [sample for source in probe.sources for sample in source() if sample.metric in _METRICS]
 
 
-def _unwritten(parts: MemberParts) -> bool:
+def _has_unsaved_state(parts: MemberParts) -> bool:
     committer = parts.committer
     machine = parts.node.machine
     return committer.meta.index != machine.applied_index or parts.node.applies_in_steps
 
 
+def _rows_of_metric(metric: str, samples: list[Sample]) -> dict[str, str]:
+    """Return the values of one metric as text, by its name with the labels."""
+    matching = [sample for sample in samples if sample.metric == metric]
+    return {f"{metric}{sample.labels or ''}": f"{sample.value:g}" for sample in matching}
+
+
+def _index_difference(nodes: dict[str, Node]) -> Discrepancy | None:
+    """Return how the applied indexes differ, or None. The result points to the slowest member."""
+    indexes = {name: node.machine.applied_index for name, node in nodes.items()}
+    if len(set(indexes.values())) <= 1:
+        return None
+    listed = ", ".join(f"{name} {index}" for name, index in indexes.items())
+    slowest = min(indexes, key=lambda name: indexes[name])
+    objects = (ObjectId.entry(indexes[slowest] + 1), ObjectId.component(Component.REPLICATION, slowest))
+    return Discrepancy(f"the applied indexes are {listed}", objects)
+
+
 def _difference(machines: dict[str, Machine]) -> Discrepancy | None:
-    """Return how the states differ, or None."""
-    if difference := find_difference({where: dump(machine) for where, machine in machines.items()}):
+    """Return how the states or etcd's hashes of their keys differ, or None. ``machines`` is by location."""
+    dumps = {location: dump(machine) for location, machine in machines.items()}
+    if difference := find_difference(dumps):
         return difference
-    hashes = {where: hash_history(one.store, one.store.revision) for where, one in machines.items()}
-    text = describe_rows({where: {"the hash of the keys": f"{one:08x}"} for where, one in hashes.items()})
+    rows = {}
+    for location, machine in machines.items():
+        key_hash = hash_history(machine.store, machine.store.revision)
+        rows[location] = {"the hash of the keys": f"{key_hash:08x}"}
+    text = describe_rows(rows)
     return Discrepancy(text, (ObjectId.component(Component.COMPACTION), _STORAGE)) if text else None

@@ -72,12 +72,15 @@ FAULT_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     "wire.withheld": "a peer message was dropped by type",
 })  # fmt: skip
 
-_COMMANDS: Final = {int(command): f"entry {command.name}" for command in Command}
-_AUTH: Final = "entry AUTH"  # one of ``core.auth.commands``, or a command run as a user
-_SENT: Final = {
-    SnapshotRequest: "snapshot needed", TimeoutNow: "leadership handed over",
-    ProposeRequest: "proposal forwarded", ReadIndexRequest: "read forwarded",
-}  # fmt: skip
+_MARK_OF_COMMANDS: Final = {int(command): f"entry {command.name}" for command in Command}
+_AUTH_MARK: Final = "entry AUTH"  # one of ``core.auth.commands``, or a command run as a user
+_COMMAND_MARKS: Final = (*_MARK_OF_COMMANDS.values(), _AUTH_MARK)
+_MARK_OF_MESSAGES: Final = {
+    SnapshotRequest: "snapshot needed",
+    TimeoutNow: "leadership handed over",
+    ProposeRequest: "proposal forwarded",
+    ReadIndexRequest: "read forwarded",
+}
 _MACHINE_WRITES: Final = bytes([Command.MACHINE_WRITES])
 _SEVERAL: Final = 8
 _CANDIDATE: Final = int(Role.CANDIDATE)
@@ -89,7 +92,7 @@ COVERAGE_MARKS: Final[Mapping[str, str]] = MappingProxyType({
     **RAFT_MARKS,
     **FAULT_MARKS,
     **{rule: info.sentence for rule, info in RULES.items()},
-    **dict.fromkeys((*_COMMANDS.values(), _AUTH), "the state machine applied a command of this type"),
+    **dict.fromkeys(_COMMAND_MARKS, "the state machine applied a command of this type"),
 })  # fmt: skip
 
 
@@ -102,11 +105,13 @@ class Marks:
         self._states: dict[str, RaftState] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Count the marks of one step, by comparing ``state`` with the member's previous state."""
         before = self._states.get(name)
-        self._states[name], self._host = state, name
+        self._states[name] = state
+        self._host = name
         if type(event) is ReadIndex:
             self._count("read requested")
-        if event is None:
+        if event is None:  # the member has started
             if state.commit_index > state.applied_index:
                 self._count("committed at start")
         elif effects is not NO_EFFECTS and isinstance(effects, Effects):
@@ -118,14 +123,15 @@ class Marks:
         self._on_mark(self._host, mark)
 
     def _count_step(self, before: RaftState, effects: Effects, state: RaftState) -> None:
+        """Count the marks that the effects of a step show, apart from appended entries and votes."""
         for rejection in effects.rejections:
             self._count(rejection.rule)
         for entry in effects.committed:
             if entry.kind == EntryKind.NORMAL and entry.data:
-                self._count(_COMMANDS.get(entry.data[0], _AUTH))
+                self._count(_MARK_OF_COMMANDS.get(entry.data[0], _AUTH_MARK))
         for message in effects.send:
-            if type(message) in _SENT:
-                self._count(_SENT[type(message)])
+            if type(message) in _MARK_OF_MESSAGES:
+                self._count(_MARK_OF_MESSAGES[type(message)])
         if effects.entries and effects.entries[0].index <= before.log.last_index:
             self._count("log truncated")
             if before.persisted_index < effects.entries[0].index - 1:
@@ -160,13 +166,15 @@ class Marks:
             self._count("configuration joint")
         if effects.configuration.learners:
             self._count("learner")
-        if any(one in effects.configuration.voters for one in before.configuration.learners):
+        if any(learner in effects.configuration.voters for learner in before.configuration.learners):
             self._count("learner promoted")
 
     def _count_role(self, before: RaftState, state: RaftState) -> None:
-        if state.role == _LEADER != before.role:
+        was_leader = before.role == _LEADER
+        is_leader = state.role == _LEADER
+        if is_leader and not was_leader:
             self._count("leader elected")
-        elif before.role == _LEADER != state.role:
+        elif was_leader and not is_leader:
             self._count("leader deposed")
-        elif before.role == _CANDIDATE == state.role:
+        elif before.role == _CANDIDATE and state.role == _CANDIDATE:
             self._count("election repeated")

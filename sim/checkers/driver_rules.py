@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from tercet.core.command import HEADER, Command
 from tercet.core.machine_rows import Position, decode_writes
@@ -44,17 +45,25 @@ _READS = ObjectId.component(Component.READS)
 _MACHINES = ObjectId.component(Component.MACHINES)
 
 
+class _CommittedWrites(NamedTuple):
+    """A committed entry with the writes of state machines. A ``Position`` is a term and a number."""
+
+    previous: Position  # the writes from which these were computed
+    entry_term: int
+    entry_index: int
+
+
 class _Incarnation:
     """The effects that one process has received from its core."""
 
-    def __init__(self, state: RaftState, earlier: Node | None) -> None:
+    def __init__(self, state: RaftState, previous_node: Node | None) -> None:
         self.state = state
-        self.earlier = earlier  # the node of the previous process on this host
+        self.previous_node = previous_node
         self.node: Node | None = None  # known once the member has started
-        self.context = 0  # of the latest round that began
-        self.confirmed: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
-        self.released = state.applied_index  # the last entry or snapshot that may be applied
-        self.applied = 0
+        self.read_context = 0  # of the latest round that began
+        self.confirmed_rounds: deque[tuple[int, int]] = deque(maxlen=_CONFIRMED_MAX)  # (context, read index)
+        self.released_index = state.applied_index  # the last entry or snapshot that may be applied
+        self.applied_index = 0
         self.last_writes: Position | None = None  # the last state machine entry that has taken effect
 
 
@@ -70,57 +79,62 @@ class DriverChecker:
         self._sim = sim
         self._node_of = node_of
         self._members: dict[str, _Incarnation] = {}
-        self._indexes: dict[bytes, int] = {}  # of the committed proposals, by member ID and sequence number
-        #: The predecessor of each committed state machine entry, and the term in which it was appended.
-        self._writes: dict[Position, tuple[Position, int]] = {}
-        self._indexes_of_writes: dict[Position, int] = {}
+        self._index_of_requests: dict[
+            bytes, int
+        ] = {}  # of the committed proposals, by member ID and sequence number
+        self._writes: dict[Position, _CommittedWrites] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Check the node against the previous step, and record what this step allows it to do."""
         if event is None:
-            self._members[name] = _Incarnation(state, self._node_of(name))
-            for (call, _), exits in self._sim.harmful_calls.exits.items():
-                if exits > _EXITS_MAX:
-                    self._report(
-                        name, "bounded attempts", f"one call of {call} has ended {exits} processes", _MACHINES
-                    )
+            self._on_start(name, state)
             return
         member = self._members[name]
         if member.node is not None:
             self._check_node(name, member, member.node)
-        elif (node := self._node_of(name)) is not None and node is not member.earlier:
+        else:
+            self._attach_once_started(name, member)
+        member.state = state
+        if self._sim.hosts[name].disk.committed_after_error:
+            detail = "it committed to a backend that lacks a failed commit"
+            self._report(name, "stop after a failed write", detail, ObjectId.component(Component.STORAGE))
+        if type(event) is ReadIndex:
+            if event.context <= member.read_context:
+                detail = f"round {event.context} follows {member.read_context}"
+                self._report(name, "fresh read context", detail, _READS)
+            member.read_context = event.context
+        assert isinstance(effects, Effects)
+        if effects.reads:
+            member.confirmed_rounds += ((read.context, read.read_index) for read in effects.reads)
+        if effects.install is not None:
+            member.released_index = effects.install.index
+        if effects.committed:
+            member.released_index = effects.committed[-1].index
+            self._check_proposals(name, effects)
+
+    def _on_start(self, name: str, state: RaftState) -> None:
+        self._members[name] = _Incarnation(state, self._node_of(name))
+        for (call, _), exits in self._sim.harmful_calls.exits.items():
+            if exits > _EXITS_MAX:
+                detail = f"one call of {call} has ended {exits} processes"
+                self._report(name, "bounded attempts", detail, _MACHINES)
+
+    def _attach_once_started(self, name: str, member: _Incarnation) -> None:
+        """Observe the node of a new process and its reads. The core's first steps precede that node."""
+        node = self._node_of(name)
+        if node is not None and node is not member.previous_node:
             member.node = node
             reads = node._reads
             reads.enqueue = partial(self._enqueue, name, member, reads.enqueue)  # type: ignore[method-assign]
-        member.state = state
-        if self._sim.hosts[name].disk.committed_after_error:
-            self._report(
-                name,
-                "stop after a failed write",
-                "it committed to a backend that lacks a failed commit",
-                ObjectId.component(Component.STORAGE),
-            )
-        if type(event) is ReadIndex:
-            if event.context <= member.context:
-                self._report(
-                    name, "fresh read context", f"round {event.context} follows {member.context}", _READS
-                )
-            member.context = event.context
-        assert isinstance(effects, Effects)
-        if effects.reads:
-            member.confirmed += ((read.context, read.read_index) for read in effects.reads)
-        if effects.install is not None:
-            member.released = effects.install.index
-        if effects.committed:
-            member.released = effects.committed[-1].index
-            self._check_proposals(name, effects)
 
     def _check_node(self, name: str, member: _Incarnation, node: Node) -> None:
         """Compare the node with the core's previous step, whose effects it has collected by now."""
         applied = node.applied_index
         state = member.state
-        if not member.applied <= applied <= member.released:
+        if not member.applied_index <= applied <= member.released_index:
             detail = (
-                f"it is at entry {applied} after {member.applied}; the core released up to {member.released}"
+                f"it is at entry {applied} after {member.applied_index}; "
+                f"the core released up to {member.released_index}"
             )
             self._report(
                 name,
@@ -129,7 +143,7 @@ class DriverChecker:
                 ObjectId.entry(applied),
                 ObjectId.component(Component.REPLICATION),
             )
-        member.applied = applied
+        member.applied_index = applied
         if node.machine.custom.last != member.last_writes:
             self._check_writes(name, member.last_writes, node.machine.custom.last)
             member.last_writes = node.machine.custom.last
@@ -144,43 +158,51 @@ class DriverChecker:
             )
 
     def _check_proposals(self, name: str, effects: Effects) -> None:
+        """Check that no request is committed at two indexes, and record the writes of state machines."""
         for entry in effects.committed:
-            if entry.kind == EntryKind.NORMAL and len(entry.data) >= HEADER.size:
-                first = self._indexes.setdefault(entry.data[1 : HEADER.size], entry.index)
-                if first != entry.index:
-                    detail = f"entries {first} and {entry.index} have the same request ID"
-                    self._report(
-                        name,
-                        "propose at most once",
-                        detail,
-                        ObjectId.entry(first),
-                        ObjectId.entry(entry.index),
-                        ObjectId.component(Component.PROPOSALS),
-                    )
-                if entry.data[0] == Command.MACHINE_WRITES:
-                    writes = decode_writes(entry.data[HEADER.size :])
-                    self._writes[writes.position] = writes.previous, entry.term
-                    self._indexes_of_writes[writes.position] = entry.index
-
-    def _check_writes(self, name: str, before: Position | None, last: Position) -> None:
-        """Follow the predecessors from the writes ``last`` back to those that the member had ``before``."""
-        while before is not None and last != before:
-            previous, term = self._writes.get(last, (last, -1))
-            if term != last[0]:
-                where = f"were appended in term {term}" if term >= 0 else f"do not follow {before}"
+            if entry.kind != EntryKind.NORMAL or len(entry.data) < HEADER.size:
+                continue
+            request_id = entry.data[1 : HEADER.size]  # the header without its first byte, the command
+            first_index = self._index_of_requests.setdefault(request_id, entry.index)
+            if first_index != entry.index:
                 self._report(
                     name,
-                    "writes follow their state",
-                    f"the writes {last} (term, number) {where}",
-                    *self._entries_of(last, previous),
-                    _MACHINES,
+                    "propose at most once",
+                    f"entries {first_index} and {entry.index} have the same request ID",
+                    ObjectId.entry(first_index),
+                    ObjectId.entry(entry.index),
+                    ObjectId.component(Component.PROPOSALS),
                 )
-                return
-            last = previous
+            if entry.data[0] == Command.MACHINE_WRITES:
+                writes = decode_writes(entry.data[HEADER.size :])
+                self._writes[writes.position] = _CommittedWrites(writes.previous, entry.term, entry.index)
 
-    def _entries_of(self, *positions: Position) -> list[ObjectId]:
-        indexes = self._indexes_of_writes
-        return [ObjectId.entry(indexes[position]) for position in positions if position in indexes]
+    def _check_writes(self, name: str, before: Position | None, last: Position) -> None:
+        """Check that the writes that a member has applied form a chain, from ``last`` back to ``before``.
+
+        Each must also have been appended in the term in which it was computed. ``before`` is None at the
+        first check of a process, which has nothing to compare.
+        """
+        if before is None:
+            return
+        position = last
+        while position != before:
+            writes = self._writes.get(position)
+            if writes is None:
+                self._report_writes(name, position, f"do not follow {before}", position)
+                return
+            computed_in_term, _number = position
+            if writes.entry_term != computed_in_term:
+                problem = f"were appended in term {writes.entry_term}"
+                self._report_writes(name, position, problem, writes.previous)
+                return
+            position = writes.previous
+
+    def _report_writes(self, name: str, position: Position, problem: str, previous: Position) -> None:
+        committed = [self._writes[item] for item in (position, previous) if item in self._writes]
+        entries = [ObjectId.entry(writes.entry_index) for writes in committed]
+        detail = f"the writes {position} (term, number) {problem}"
+        self._report(name, "writes follow their state", detail, *entries, _MACHINES)
 
     def _enqueue(
         self,
@@ -191,27 +213,33 @@ class DriverChecker:
         deadline: float,
     ) -> None:
         """Stand in for ``ReadIndexQueue.enqueue``, and check the read when it is released."""
-        arrival = member.context
+        context_at_arrival = member.read_context
         process = self._sim.host(name).process
 
         def released(error: RpcError | None) -> None:
             # A killed sole voter can still start and confirm a round, but its steps are no longer recorded.
             if error is None and process is not None and process.alive:
-                self._check_read(name, member, arrival)
+                self._check_read(name, member, context_at_arrival)
             done(error)
 
         enqueue(released, deadline)
 
-    def _check_read(self, name: str, member: _Incarnation, arrival: int) -> None:
+    def _check_read(self, name: str, member: _Incarnation, context_at_arrival: int) -> None:
+        """Check that a released read has a confirmed round that began after its arrival and is applied.
+
+        Args:
+            context_at_arrival: The context of the last round that had begun when the read arrived. Contexts
+                increase, so the rounds with higher ones began later.
+        """
         assert member.node is not None
         applied = member.node.machine.applied_index
-        lowest = None
-        for context, index in reversed(member.confirmed):
-            if context > arrival:
+        needed_index = None
+        for context, index in reversed(member.confirmed_rounds):
+            if context > context_at_arrival:
                 if index <= applied:
                     return
-                lowest = index
-        if lowest is None:
+                needed_index = index
+        if needed_index is None:
             self._report(
                 name, "read after its round", "it released a read that no later round had confirmed", _READS
             )
@@ -219,8 +247,8 @@ class DriverChecker:
             self._report(
                 name,
                 "read after apply",
-                f"it released a read at entry {applied}, not {lowest}",
-                ObjectId.entry(lowest),
+                f"it released a read at entry {applied}, not {needed_index}",
+                ObjectId.entry(needed_index),
                 _READS,
             )
 

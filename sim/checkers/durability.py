@@ -34,9 +34,11 @@ from .durable_state import DurableMember
 
 __all__ = ["DurabilityChecker"]
 
+_SEQUENCE_BITS = 40  # a read context has the incarnation number above this many bits
+
 
 class _Promise(NamedTuple):
-    """A promise made in ``term``: a vote for ``vote``, or storage of ``entry`` with term ``entry_term``."""
+    """A promise made in ``term``: a vote for the member ``vote``, or else storage of the index ``entry``."""
 
     description: str
     term: int
@@ -74,49 +76,59 @@ class DurabilityChecker:
     def __init__(
         self, sim: SimWorld, config_of: Callable[[str], MemberConfig], *, hypothetical: bool = True
     ) -> None:
+        """Start to tap the connections that members open to peer ports."""
         self.violation: Violation | None = None
         #: Called with the host after each durable change to one of its directories.
         self.on_directory_change: Callable[[str], None] = lambda name: None
         self._sim = sim
         self._config_of = config_of
-        self._hypothetical = hypothetical  # whether to check what a power cut would leave
+        self._checks_power_cuts = hypothetical
         self._disks: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
         self._votes: dict[str, _Promise] = {}  # the latest vote, by host
-        self._acknowledged: dict[str, _Promise] = {}
+        self._acknowledged: dict[str, _Promise] = {}  # the latest promise of an entry, by host
         # the latest entry that is both persisted and known to be committed
         self._committed: dict[str, _Promise] = {}
         self._incarnations: dict[str, int] = {}  # the current incarnation number, once it has been used
         self._earlier_incarnations: dict[str, int] = {}  # the highest earlier incarnation number
-        self._lying_hosts: dict[str, None] = {}  # hosts whose disks have ignored fsyncs; these are exempt
+        self._exempt_hosts: dict[str, None] = {}  # their disks have ignored fsyncs
         sim.network.tap = self._tap
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """Process one step (``cluster.StepListener``)."""
+        """Check the promises that a member makes in one step (``cluster.StepListener``)."""
         before = self._states.get(name)
         self._states[name] = state
         if event is None:
-            if before is not None and before.config.node_id != state.config.node_id:
-                self._forget(name)
-            self._disks.pop(name, None)
-            self._earlier_incarnations[name] = self._incarnations.pop(
-                name, 0
-            ) or self._earlier_incarnations.get(name, 0)
-            self._check_recovered(name, state)
-            if (index := state.persisted_index) > state.applied_index:
-                description = f"it started with entry {index} of term {state.log.last_term} as durable"
-                self._promise(name, _Promise(description, state.current_term, 0, index, state.log.last_term))
+            self._on_start(name, before, state)
         elif type(event) is ReadIndex:
-            if name not in self._incarnations:
-                self._at_host_time(name, partial(self._check_incarnation, name, event.context >> 40))
+            if name not in self._incarnations:  # the first read of a process reveals its incarnation
+                incarnation = event.context >> _SEQUENCE_BITS
+                self._at_host_time(name, partial(self._check_incarnation, name, incarnation))
         elif type(event) is Persisted and event.index and state.log.term_at(event.index) == event.term:
             description = f"it reported entry {event.index} of term {event.term} as persisted"
-            self._promise(name, _Promise(description, state.current_term, 0, event.index, event.term))
+            promise = _Promise(description, state.current_term, entry=event.index, entry_term=event.term)
+            self._on_promise(name, promise)
             self._note_committed(name, state)
         if isinstance(effects, Effects) and effects.committed:
             last = effects.committed[-1]
             description = f"it released entry {last.index} of term {last.term} to be applied"
-            self._promise(name, _Promise(description, state.current_term, 0, last.index, last.term))
+            promise = _Promise(description, state.current_term, entry=last.index, entry_term=last.term)
+            self._on_promise(name, promise)
+
+    def _on_start(self, name: str, before: RaftState | None, state: RaftState) -> None:
+        """Check a member's recovered ``state``. ``before`` is the last state on its host, if it had one."""
+        if before is not None and before.config.node_id != state.config.node_id:
+            self._forget(name)
+        self._disks.pop(name, None)
+        # A process that has served no read has revealed no incarnation, so the one before it still counts.
+        last_incarnation = self._incarnations.pop(name, 0)
+        self._earlier_incarnations[name] = last_incarnation or self._earlier_incarnations.get(name, 0)
+        self._check_recovered(name, state)
+        index = state.persisted_index
+        if index > state.applied_index:
+            term = state.log.last_term
+            description = f"it started with entry {index} of term {term} as durable"
+            self._on_promise(name, _Promise(description, state.current_term, entry=index, entry_term=term))
 
     def detach(self) -> None:
         """Observe neither new connections nor directories from now on."""
@@ -125,58 +137,60 @@ class DurabilityChecker:
             host.disk.on_namespace_change = None
 
     def _note_committed(self, name: str, state: RaftState) -> None:
+        """Record the last entry that is both persisted and committed. No later leader may replace it."""
         index = min(state.commit_index, state.persisted_index)
         term = state.log.term_at(index)
         known = self._committed.get(name)
         if term > 0 and (known is None or known.entry < index):
             description = f"it committed entry {index} of term {term}"
-            promise = _Promise(description, state.current_term, 0, index, term)
+            promise = _Promise(description, state.current_term, entry=index, entry_term=term)
             self._at_host_time(name, partial(self._committed.__setitem__, name, promise))
 
     def _check_incarnation(self, name: str, number: int) -> None:
         """Check that the incarnation number is new and durable. A reused one would match stale responses."""
-        last = self._earlier_incarnations[name]
+        earlier = self._earlier_incarnations[name]
         self._incarnations[name] = number
         file = self._sim.hosts[name].disk.durable_file(f"{self._config_of(name).data_dir}/member/incarnation")
-        kept = 0 if file is None else int(file.durable_bytes() or b"0")
+        durable = 0 if file is None else int(file.durable_bytes() or b"0")
         if not self.is_checked(name):
             return
-        detail = f"it uses incarnation {number} after {last}, and its disk has {kept}"
-        if number <= last:
+        detail = f"it uses incarnation {number} after {earlier}, and its disk has {durable}"
+        if number <= earlier:
             self._report(name, "fresh incarnation", detail)
-        elif number > kept and self._hypothetical:
+        elif number > durable and self._checks_power_cuts:
             self._report(name, "fresh incarnation", detail, is_hypothetical=True)
 
     def _forget(self, name: str) -> None:
         """Discard a host's promises because a new member runs on it."""
-        for known in (
+        for by_host in (
             self._votes,
             self._acknowledged,
             self._committed,
             self._incarnations,
             self._earlier_incarnations,
-            self._lying_hosts,
+            self._exempt_hosts,
         ):
-            known.pop(name, None)
+            by_host.pop(name, None)
 
     def _check_recovered(self, name: str, state: RaftState) -> None:
         """Check that a restarted member has recovered its vote and acknowledged entries."""
         vote = self._votes.get(name)
-        held = self._acknowledged.get(name)
+        acknowledged = self._acknowledged.get(name)
         log = state.log
-        if self.violation or name in self._lying_hosts:
+        if self.violation or name in self._exempt_hosts:
             return
         if vote and (state.current_term, state.voted_for) != (vote.term, vote.vote):
             if state.current_term <= vote.term:
-                now = f"with a vote for {state.voted_for} in term {state.current_term}"
-                self._report(name, vote.rule, f"{vote.description}, but restarted {now}", vote.subject)
-        if held and held.term == state.current_term and held.entry > log.base_index:
-            if log.term_at(held.entry) != held.entry_term:
+                recovered = f"with a vote for {state.voted_for} in term {state.current_term}"
+                self._report(name, vote.rule, f"{vote.description}, but restarted {recovered}", vote.subject)
+        # The leader of a later term may have replaced the entry, and a snapshot may cover it.
+        if acknowledged and acknowledged.term == state.current_term and acknowledged.entry > log.base_index:
+            if log.term_at(acknowledged.entry) != acknowledged.entry_term:
                 self._report(
                     name,
-                    held.rule,
-                    f"{held.description}, but restarted with last index {log.last_index}",
-                    held.subject,
+                    acknowledged.rule,
+                    f"{acknowledged.description}, but restarted with last index {log.last_index}",
+                    acknowledged.subject,
                 )
 
     def _tap(self, process: Process, port: int) -> Callable[[bytes], None] | None:
@@ -187,25 +201,29 @@ class DurabilityChecker:
         return _MessageTap(partial(self._on_sent, process.host.name))
 
     def _on_sent(self, name: str, message: Message) -> None:
+        """Check the promise in a message that a member sends, if it is an acknowledgment or a vote."""
         state = self._states[name]
+        term = message.term
         if type(message) is AppendReply:
+            # If the term has changed since the reply was made, the log may have other entries by now.
+            if not message.success or state.current_term != term:
+                return
             index = message.match_index
-            term = message.term
-            entry_term = state.log.term_at(index) if message.success and state.current_term == term else 0
+            entry_term = state.log.term_at(index)
             if index and entry_term > 0:
                 description = (
                     f"it acknowledged entry {index} of term {entry_term} to {message.to} in term {term}"
                 )
-                self._promise(name, _Promise(description, term, 0, index, entry_term))
+                self._on_promise(name, _Promise(description, term, entry=index, entry_term=entry_term))
         elif type(message) is VoteRequest and not message.pre_vote:
-            description = f"it requested votes in term {message.term}"
-            self._promise(name, _Promise(description, message.term, message.sender))
+            description = f"it requested votes in term {term}"
+            self._on_promise(name, _Promise(description, term, vote=message.sender))
         elif type(message) is VoteReply and message.vote_granted and not message.pre_vote:
-            description = f"it voted for {message.to} in term {message.term}"
-            self._promise(name, _Promise(description, message.term, message.to))
+            description = f"it voted for {message.to} in term {term}"
+            self._on_promise(name, _Promise(description, term, vote=message.to))
 
-    def _promise(self, name: str, promise: _Promise) -> None:
-        self._at_host_time(name, partial(self._compare, name, promise))
+    def _on_promise(self, name: str, promise: _Promise) -> None:
+        self._at_host_time(name, partial(self._check_promise, name, promise))
 
     def _at_host_time(self, name: str, act: Callable[[], None]) -> None:
         """Call ``act`` at the member's current time, which is ahead of the engine's while it blocks."""
@@ -216,19 +234,20 @@ class DurabilityChecker:
         process = host.process
         due = host.stalled_until
 
-        def later(_: object) -> bool:
+        def act_if_alive(_: object) -> bool:
             if process is not None and (process.ended is None or process.ended >= due):
                 act()
             return False
 
-        self._sim.engine.at(due, later)
+        self._sim.engine.at(due, act_if_alive)
 
-    def _compare(self, name: str, promise: _Promise) -> None:
-        kept = self._votes if promise.vote else self._acknowledged
-        kept[name] = promise
+    def _check_promise(self, name: str, promise: _Promise) -> None:
+        """Record a promise for the next restart, and check that a power cut would keep it now."""
+        latest_by_host = self._votes if promise.vote else self._acknowledged
+        latest_by_host[name] = promise
         if self._sim.hosts[name].disk.lying:
-            self._lying_hosts[name] = None
-        if self.violation or name in self._lying_hosts or not self._hypothetical:
+            self._exempt_hosts[name] = None
+        if self.violation or name in self._exempt_hosts or not self._checks_power_cuts:
             return
         disk = self._disks.get(name)
         if disk is None:
@@ -257,20 +276,22 @@ class DurabilityChecker:
             else:
                 is_kept = promise.entry <= log.base_index or log.term_at(promise.entry) == promise.entry_term
             if not is_kept:
-                found = f"term {term}, a vote for {vote}, and entries up to {log.last_index} after {cause}"
-                detail = f"{promise.description}, but it would recover {found}"
+                recovered = (
+                    f"term {term}, a vote for {vote}, and entries up to {log.last_index} after {cause}"
+                )
+                detail = f"{promise.description}, but it would recover {recovered}"
                 self._report(name, promise.rule, detail, promise.subject, is_hypothetical=True)
 
     def is_checked(self, name: str) -> bool:
         """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
         host = self._sim.hosts[name]
         if host.disk.lying:
-            self._lying_hosts[name] = None
-        return not self.violation and name not in self._lying_hosts and host.in_service
+            self._exempt_hosts[name] = None
+        return not self.violation and name not in self._exempt_hosts and host.in_service
 
     def _permanent_promises(self, name: str) -> list[_Promise]:
         """Return the promises that no later event can supersede."""
-        return [known[name] for known in (self._votes, self._committed) if name in known]
+        return [by_host[name] for by_host in (self._votes, self._committed) if name in by_host]
 
     def _check_disk(self, name: str, disk: DurableMember, *promises: _Promise) -> None:
         """Check the promises against the state that a power cut would leave now."""
@@ -301,12 +322,13 @@ class _MessageTap:
 
     def __init__(self, on_message: Callable[[Message], None]) -> None:
         self._on_message = on_message
-        self._skip = len(MAGIC)
+        self._preamble_left = len(MAGIC)
         self._decoder: FrameDecoder | None = FrameDecoder(FRAME_BYTES_MAX)
 
     def __call__(self, data: bytes) -> None:
-        skipped = min(self._skip, len(data))
-        self._skip -= skipped
+        """Decode the next bytes, without the preamble. After a protocol error, ignore all further ones."""
+        skipped = min(self._preamble_left, len(data))
+        self._preamble_left -= skipped
         try:
             frames = self._decoder.feed(data[skipped:]) if self._decoder is not None else []
         except PeerProtocolError:  # the receiver reports protocol errors

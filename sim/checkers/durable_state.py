@@ -37,7 +37,7 @@ class DurableMember:
     def _reset(self) -> None:
         self._log = Recovery(None)
         self._is_obsolete = False  # a snapshot has replaced the log
-        self._read: list[Inode] = []  # segments read so far; the last may still grow
+        self._segments: list[Inode] = []  # those read so far; the last may still grow
         self._position = Position(0, 0, 0)
 
     @property
@@ -58,22 +58,25 @@ class DurableMember:
             row = None if bucket is None else bucket.rows.get(META_KEY)
             self._meta = _EMPTY if row is None else decode_meta(row)
         segments = self._disk.durable_directory(self._directory, ".wal")
-        if [inode for _, inode in segments[: len(self._read)]] != self._read:
+        if [inode for _, inode in segments[: len(self._segments)]] != self._segments:
             self._reset()  # the oldest segments were deleted; the rest must suffice
-        for name, inode in segments[max(0, len(self._read) - 1) :]:
+        last_read = max(0, len(self._segments) - 1)  # it may have grown
+        for name, inode in segments[last_read:]:
             self._read_segment(name, inode)
         self._is_obsolete = is_obsolete(self._log, self._meta)
 
     def _read_segment(self, name: str, inode: Inode) -> None:
+        """Merge the durable records of a segment: all of a new one, or the new ones of the last one."""
         data = inode.durable_bytes()
-        if not self._read or self._read[-1] is not inode:
+        if not self._segments or self._segments[-1] is not inode:
             header = decode_header(name, data)
-            self._read.append(inode)
+            self._segments.append(inode)
             self._log.highest.append(0)
             self._position = Position(header.seed, HEADER_BYTES, header.previous_crc)
-        while (found := read_record(name, data, self._position)) is not None:
-            self._log._merge(name, self._position.offset, found[0])
-            self._position = found[1]
+        while (result := read_record(name, data, self._position)) is not None:
+            record, next_position = result
+            self._log._merge(name, self._position.offset, record)
+            self._position = next_position
 
     def __str__(self) -> str:
         term = self.hard_state.current_term

@@ -9,7 +9,7 @@ The checker wraps methods of each member's objects, and does not change what the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -45,11 +45,14 @@ class EvaluationChecker:
     """``violation`` is the first violation. It is final after ``Replay.run`` and ``finish``."""
 
     def __init__(self, sim: SimWorld, replay: Replay) -> None:
+        """Subscribe to ``replay``, which compares the recorded rows after the run."""
         self.violation: Violation | None = None
         #: The state machine, method and arguments of the successful calls in each entry.
         self.calls: dict[Position, list[tuple[str, str, str]]] = {}
-        self.shown: dict[Position, tuple[str, float, object]] = {}  # the leader, the time and its rows
-        self.answered: dict[Position, tuple[str, float]] = {}  # entries on which a sent result depends
+        #: For a sample of the entries: the leader, the time, and its rows after the entry's writes.
+        self.pending_rows: dict[Position, tuple[str, float, object]] = {}
+        #: For each entry on which a sent result depends, until its replay: the first sender and the time.
+        self.results_sent: dict[Position, tuple[str, float]] = {}
         self.sim = sim
         self._replay = replay
         replay.on_applied.append(self._on_replayed)
@@ -64,7 +67,7 @@ class EvaluationChecker:
 
     def report(self, name: str, seconds: float, rule: str, discrepancy: Discrepancy) -> None:
         """Record a violation, unless there is one already."""
-        discrepancy = discrepancy.with_context("", ObjectId.component(Component.MACHINES))
+        discrepancy = discrepancy.with_objects(ObjectId.component(Component.MACHINES))
         self.violation = self.violation or discrepancy.violation(Checker.DRIVER, rule, name, seconds)
 
     def machines_in(self, position: Position) -> tuple[ObjectId, ...]:
@@ -73,20 +76,22 @@ class EvaluationChecker:
 
     def finish(self) -> None:
         """Report a result that depends on an entry which the replay has passed without an effect."""
-        for position, (name, seconds) in self.answered.items():
+        for position, (name, seconds) in self.results_sent.items():
             if position < self._replay.machine.custom.last:
                 detail = f"it sent a result that depends on the writes {position}, which never took effect"
                 self.report(name, seconds, _APPLIED_FIRST, Discrepancy(detail, self.machines_in(position)))
 
     def _on_replayed(self, *_: object) -> None:
+        """Compare the replayed rows with those that the leader had when it proposed the last writes."""
         rows = self._replay.machine.custom
-        self.answered.pop(rows.last, None)
-        if shown := self.shown.pop(rows.last, None):
-            name, seconds, pending = shown
-            if difference := find_difference({name: pending, REFERENCE: _dump_rows(rows.groups)}, *_ROWS):
-                index = self._replay.machine.applied_index
-                difference = difference.with_context(f"at entry {index}, ", ObjectId.entry(index))
-                self.report(name, seconds, _EQUAL, difference)
+        self.results_sent.pop(rows.last, None)
+        if rows.last not in self.pending_rows:
+            return
+        name, seconds, pending = self.pending_rows.pop(rows.last)
+        if difference := find_difference({name: pending, REFERENCE: _dump_rows(rows.groups)}, *_ROWS):
+            index = self._replay.machine.applied_index
+            difference = difference.with_context(f"at entry {index}, ", ObjectId.entry(index))
+            self.report(name, seconds, _EQUAL, difference)
 
 
 class _Observer:
@@ -101,14 +106,15 @@ class _Observer:
         self._is_alive = is_alive
         self._evaluator: Evaluator | None = None
         self._batch: Batch | None = None  # whose writes are not in an entry yet
-        self._read: dict[Progress, Position] = {}  # the last entry whose writes each request has seen
-        self._skipped = 0  # entries since the rows were last copied
+        self._last_seen: dict[Progress, Position] = {}  # the last entry whose writes each request has seen
+        self._entries_since_copy = 0  # of the rows
 
     def _report(self, rule: str, discrepancy: Discrepancy) -> None:
         if self._is_alive():
             self._checker.report(self._name, self._checker.sim.now, rule, discrepancy)
 
     def before_entry(self, original: Callable[[Evaluator], object], evaluator: Evaluator) -> object:
+        """Observe the leader's evaluator, if it is a new one."""
         if evaluator is not self._evaluator:
             self._evaluator = evaluator
             _wrap(evaluator, "evaluate", self.evaluate)
@@ -116,12 +122,14 @@ class _Observer:
         return original(evaluator)
 
     def evaluate(self, original: Callable[[Batch], UserCodeJob], batch: Batch) -> UserCodeJob:
+        """Note that the requests of a batch see the writes of all earlier entries."""
         assert self._evaluator is not None
         self._batch = batch
-        self._read |= dict.fromkeys(batch.requests, self._evaluator.last)
+        self._last_seen |= dict.fromkeys(batch.requests, self._evaluator.last)
         return original(batch)
 
     def take_entry(self, original: Callable[..., Writes], *arguments: int) -> Writes:
+        """Record the calls of a new entry and, for a sample of the entries, the leader's rows after it."""
         writes = original(*arguments)
         evaluator = self._evaluator
         checker = self._checker
@@ -130,54 +138,56 @@ class _Observer:
         if not (evaluator and batch and self._is_alive()):
             return writes
         started = batch.requests[: batch.started]
-        self._read |= dict.fromkeys(started, writes.position)
+        self._last_seen |= dict.fromkeys(started, writes.position)
         checker.calls[writes.position] = [
-            (calls.machine, calls.method, text)
-            for one in started
-            for calls, outcomes in zip(one.request.groups, one.outcomes, strict=False)
-            for text, outcome in zip(calls.arguments, outcomes, strict=False)
-            if isinstance(outcome, bytes)
+            call for progress in started for call in _successful_calls(progress)
         ]
-        self._skipped += 1
-        if sum(map(len, evaluator._rows.values())) <= self._skipped * _ROWS_PER_ENTRY:
-            self._skipped = 0
-            checker.shown[writes.position] = self._name, checker.sim.now, _dump_rows(evaluator._rows)
-        if writes.position[1] % _DERIVED_EVERY == 0 and not evaluator.lifecycle.has_changed_schemas:
+        self._entries_since_copy += 1
+        row_count = sum(map(len, evaluator._rows.values()))
+        if row_count <= self._entries_since_copy * _ROWS_PER_ENTRY:
+            self._entries_since_copy = 0
+            checker.pending_rows[writes.position] = self._name, checker.sim.now, _dump_rows(evaluator._rows)
+        _term, number = writes.position
+        if number % _DERIVED_EVERY == 0 and not evaluator.lifecycle.has_changed_schemas:
             self._compare_derived(evaluator)
         return writes
 
     def _compare_derived(self, evaluator: Evaluator) -> None:
+        """Check that what the leader has derived from its rows equals what a new leader would derive."""
         rows = evaluator._rows
-        for what, own, fresh in (
+        for path, cached, fresh in (
             (".sessions", evaluator._sessions, Sessions(rows)),
             (".schemas", evaluator.schemas, stored_schemas(rows)),
             (".operations", evaluator.lifecycle.operations, stored_operations(rows)),
         ):
-            if difference := find_difference({self._name: dump(own), "a new leader": dump(fresh)}, what):
+            if difference := find_difference({self._name: dump(cached), "a new leader": dump(fresh)}, path):
                 self._report(_EQUAL, difference)
 
     def finish(self, original: Callable[..., None], request: Progress, outcome: object) -> None:
-        read = self._read.pop(request, None)
-        if read is not None and isinstance(outcome, Response) and self._is_alive():
+        """Check that a response leaves only after the writes that its request has seen are applied."""
+        seen = self._last_seen.pop(request, None)
+        if seen is not None and isinstance(outcome, Response) and self._is_alive():
             applied = self._node.machine.custom.last
-            if (
-                self._batch
-                and request in self._batch.requests
-                and self._evaluator
-                and self._evaluator.has_writes
-            ):
+            if self._has_unproposed_writes(request):
                 detail = "it sent a result before it had proposed the writes"
                 self._report(_APPLIED_FIRST, Discrepancy(detail, _machines_of(request)))
-            elif applied < read:
-                detail = f"it sent a result of the writes {read} (term, number), but had applied {applied}"
+            elif applied < seen:
+                detail = f"it sent a result of the writes {seen} (term, number), but had applied {applied}"
                 self._report(_APPLIED_FIRST, Discrepancy(detail, _machines_of(request)))
-            self._checker.answered.setdefault(read, (self._name, self._checker.sim.now))
+            self._checker.results_sent.setdefault(seen, (self._name, self._checker.sim.now))
         original(request, outcome)
+
+    def _has_unproposed_writes(self, request: Progress) -> bool:
+        """Return whether a request is part of a batch that has writes, but no entry yet."""
+        if not self._batch or not self._evaluator:
+            return False
+        return request in self._batch.requests and self._evaluator.has_writes
 
     def run_queries(self, original: Callable[..., UserCodeJob], *arguments: object) -> UserCodeJob:
         return self._checked_queries(original(*arguments), self._node.machine.custom.groups)
 
     def _checked_queries(self, job: UserCodeJob, applied: Mapping[str, Group]) -> UserCodeJob:
+        """Pass the calls of ``job`` on, and check that the rows that each one reads equal ``applied``."""
         outcome: Any = None
         while True:
             try:
@@ -185,11 +195,19 @@ class _Observer:
             except StopIteration:
                 return
             if any(rows and rows is not applied.get(name) for name, rows in call.scope.rows.items()):
-                both = {"its input": _dump_rows(call.scope.rows), self._name: _dump_rows(applied)}
-                if difference := find_difference(both, *_ROWS):
+                dumps = {"its input": _dump_rows(call.scope.rows), self._name: _dump_rows(applied)}
+                if difference := find_difference(dumps, *_ROWS):
                     context = f"{call.name} reads rows that are not applied: "
                     self._report("committed read", difference.with_context(context))
             outcome = yield call
+
+
+def _successful_calls(progress: Progress) -> Iterator[tuple[str, str, str]]:
+    """Yield the state machine, the method and the arguments of each call that has a result so far."""
+    for calls, outcomes in zip(progress.request.groups, progress.outcomes, strict=False):
+        for arguments, outcome in zip(calls.arguments, outcomes, strict=False):
+            if isinstance(outcome, bytes):
+                yield calls.machine, calls.method, arguments
 
 
 def _machines_of(progress: Progress) -> tuple[ObjectId, ...]:
@@ -197,9 +215,10 @@ def _machines_of(progress: Progress) -> tuple[ObjectId, ...]:
 
 
 def _wrap(target: object, method: str, wrapper: Callable[..., object]) -> None:
+    """Replace a method of one object with ``wrapper``, which receives the original as its first argument."""
     setattr(target, method, partial(wrapper, getattr(target, method)))
 
 
 def _dump_rows(groups: Mapping[str, Group]) -> object:
-    """Omit empty groups, and the position of the last entry, which only applying writes."""
+    """Copy the rows, except empty groups and the position of the last entry, which only applying writes."""
     return {name: dump(rows) for name, rows in groups.items() if rows and name != "*last"}

@@ -105,6 +105,7 @@ class Invariants:
     """Checks every step of every node of one cluster, and raises ``RuleViolation`` at the first failure."""
 
     def __init__(self) -> None:
+        """Start with an empty history. Call ``restarted`` for each node before its first step."""
         self.name: Callable[[int], str] = "node {}".format  # names a node in a violation
         self.leaders: dict[int, int] = {}  # term -> node
         self.committed: list[Entry] = []  # entries committed on any node; position k holds index k + 1
@@ -138,30 +139,34 @@ class Invariants:
         if after is before:
             return
         self._states[node_id] = after
-        if after.current_term != before.current_term and after.current_term < before.current_term:
+        if after.current_term < before.current_term:
             raise RuleViolation(
                 "term",
                 f"{self.name(node_id)} regressed from {before.current_term} to {after.current_term}",
                 [_ELECTION],
             )
+        was_leader = before.role == _LEADER
+        is_leader = after.role == _LEADER
+        is_same_term = before.current_term == after.current_term
         if after.log is not before.log:
             if effects.entries:
                 _check_durable(node_id, before, after, effects.entries[0].index)
-            if before.role == _LEADER == after.role and before.current_term == after.current_term:
+            if was_leader and is_leader and is_same_term:
                 self._check_append_only(node_id, before, after, effects)
             if not _is_unannounced_leader(after):
                 self._check_entries(node_id, after, effects.entries)
-        if after.role == _LEADER and before.persisted_index != after.persisted_index:
+        if is_leader and before.persisted_index != after.persisted_index:
+            # The election and the entries of a sole voter count only once its term is durable.
             if _is_unannounced_leader(before) and not _is_unannounced_leader(after):
-                kept = after.log.entries(before.persisted_index + 1, after.log.last_index)
-                self._check_entries(node_id, after, kept)
+                deferred = after.log.entries(before.persisted_index + 1, after.log.last_index)
+                self._check_entries(node_id, after, deferred)
                 self._check_elected(node_id, after)
-        if after.role == _LEADER and (before.role != _LEADER or before.current_term != after.current_term):
-            if not _is_unannounced_leader(after):
-                self._check_elected(node_id, after)
+        is_elected = is_leader and not (was_leader and is_same_term)
+        if is_elected and not _is_unannounced_leader(after):
+            self._check_elected(node_id, after)
         if after.commit_index != before.commit_index:
             self._check_commit(node_id, before.commit_index, after)
-            if after.role == _LEADER:
+            if is_leader:
                 check_commit_quorum(node_id, after)
         if after.commit_index > after.log.last_index:
             raise _beyond_log(self.name(node_id), after)
@@ -176,19 +181,19 @@ class Invariants:
 
     def read_confirmed(self, node_id: int, context: int, read_index: int) -> None:
         """Check that a read index covers everything committed when the read was requested."""
-        requester, floor = self._reads.get(context, (0, 0))
+        requester, committed_before = self._reads.get(context, (0, 0))
         if requester != node_id:
             raise RuleViolation(
                 "read",
                 f"{self.name(node_id)} received the response to read {context} of {self.name(requester)}",
                 [_READS],
             )
-        if read_index < floor:
+        if read_index < committed_before:
             raise RuleViolation(
                 "read linearizability",
                 f"{self.name(node_id)} got read index {read_index}, "
-                f"but {floor} was committed before the request",
-                [ObjectId.entry(floor), _READS],
+                f"but {committed_before} was committed before the request",
+                [ObjectId.entry(committed_before), _READS],
             )
 
     def probe_read(self, node_id: int, state: RaftState) -> None:
@@ -198,10 +203,11 @@ class Invariants:
         """
         if state.role != _LEADER or state.commit_index >= len(self.committed):
             return
-        for read in step(state, _PROBE_READ).effects.reads:
+        reads = step(state, _PROBE_READ).effects.reads
+        if reads:
             raise RuleViolation(
                 "read linearizability",
-                f"{self.name(node_id)} would serve reads at index {read.read_index} in term "
+                f"{self.name(node_id)} would serve reads at index {reads[0].read_index} in term "
                 f"{state.current_term}, but {len(self.committed)} is committed",
                 [ObjectId.entry(len(self.committed)), _READS],
             )
@@ -216,26 +222,29 @@ class Invariants:
             )
 
     def _check_entries(self, node_id: int, after: RaftState, entries: tuple[Entry, ...]) -> None:
+        """Check log matching: each of these consecutive entries equals the first with its index and term."""
         if not entries:
             return
-        known = self._entries
-        previous = after.log.term_at(entries[0].index - 1)
-        if previous == 0 and entries[0].index > 1:
+        previous_term = after.log.term_at(entries[0].index - 1)
+        if previous_term == 0 and entries[0].index > 1:
             return  # the term of the log's base is unknown
         for entry in entries:
-            mine = (previous, entry.data, node_id)
-            theirs = known.setdefault((entry.index, entry.term), mine)
-            if theirs is not mine and (theirs[0] != previous or theirs[1] != entry.data):
+            first_seen = self._entries.setdefault(
+                (entry.index, entry.term), (previous_term, entry.data, node_id)
+            )
+            first_previous_term, first_data, first_node_id = first_seen
+            if first_previous_term != previous_term or first_data != entry.data:
                 raise RuleViolation(
                     "log matching",
-                    f"{self.name(node_id)} has {_entry_text(entry)} after an entry of term {previous}, but "
-                    f"{self.name(theirs[2])} had {_data_text(theirs[1])} with that index and term "
-                    f"after an entry of term {theirs[0]}",
+                    f"{self.name(node_id)} has {_entry_text(entry)} after an entry of term {previous_term}, "
+                    f"but {self.name(first_node_id)} had {_data_text(first_data)} with that index and term "
+                    f"after an entry of term {first_previous_term}",
                     [ObjectId.entry(entry.index)],
                 )
-            previous = entry.term
+            previous_term = entry.term
 
     def _check_elected(self, node_id: int, after: RaftState) -> None:
+        """Check election safety and leader completeness for a node that has just become the leader."""
         term = after.current_term
         leader = self.leaders.setdefault(term, node_id)
         if leader != node_id:
@@ -257,6 +266,7 @@ class Invariants:
                 )
 
     def _check_commit(self, node_id: int, old_commit: int, after: RaftState) -> None:
+        """Check state machine safety for the entries after ``old_commit``, and record the new ones."""
         commit = after.commit_index
         if commit < old_commit:
             raise RuleViolation(
@@ -295,44 +305,56 @@ class Invariants:
             )
             raise RuleViolation("snapshot", description, [ObjectId.entry(base), _SNAPSHOTS])
         if term and self.committed[base - 1].term != term:
-            right = self.committed[base - 1].term
-            description = f"{self.name(node_id)} has a snapshot at {base} of term {term} instead of {right}"
+            committed_term = self.committed[base - 1].term
+            description = (
+                f"{self.name(node_id)} has a snapshot at {base} of term {term} instead of {committed_term}"
+            )
             raise RuleViolation("snapshot", description, [ObjectId.entry(base), _SNAPSHOTS])
 
     def _check_matches(self, before: RaftState, after: RaftState) -> None:
-        """Check that each follower's log matches the leader's up to its newly advanced match index."""
+        """Check the match indexes that a step of a leader has changed, or all if the members are new."""
         assert after.leadership is not None
         progress = after.leadership.progress
-        known: tuple[Progress, ...] = () if before.leadership is None else before.leadership.progress
-        if known is progress:
+        old_progress: tuple[Progress, ...] = () if before.leadership is None else before.leadership.progress
+        if old_progress is progress:
             return
-        aligned = len(known) == len(progress)
-        for old, peer in zip(known if aligned else progress, progress, strict=True):
-            match = peer.match_index
-            if aligned and (old is peer or (old.match_index == match and old.node_id == peer.node_id)):
-                continue
-            other = self._states.get(peer.node_id)
-            if other is after and match > after.persisted_index:
-                description = f"leader {peer.node_id} has match index {match} for itself"
+        if len(old_progress) != len(progress):
+            for peer in progress:
+                self._check_match(after, peer)
+            return
+        for old, peer in zip(old_progress, progress, strict=True):
+            if old.match_index != peer.match_index or old.node_id != peer.node_id:
+                self._check_match(after, peer)
+
+    def _check_match(self, leader: RaftState, peer: Progress) -> None:
+        """Check that a member has the leader's entry at its match index, durably if it is the leader."""
+        match = peer.match_index
+        member = self._states.get(peer.node_id)
+        if member is leader:
+            if match > leader.persisted_index:
                 raise RuleViolation(
                     "match index",
-                    f"{description}, but persisted only {after.persisted_index}",
+                    f"leader {peer.node_id} has match index {match} for itself, "
+                    f"but persisted only {leader.persisted_index}",
                     [ObjectId.entry(match)],
                 )
-            if match == 0 or other is None or other is after or other.current_term > after.current_term:
-                continue
-            log = other.log
-            if match < log.base_index or match < after.log.base_index:
-                continue
-            if log.term_at(match) != after.log.term_at(match):
-                ends = f"that log ends at {log.last_index}"
-                raise RuleViolation(
-                    "match index",
-                    f"{self.name(after.config.node_id)} has match index {match} "
-                    f"for {self.name(peer.node_id)}, but "
-                    f"{ends if log.last_index < match else 'the logs differ at that index'}",
-                    [ObjectId.entry(match)],
-                )
+            return
+        # The leader of a later term may have replaced the member's entry.
+        if match == 0 or member is None or member.current_term > leader.current_term:
+            return
+        log = member.log
+        if match < log.base_index or match < leader.log.base_index:
+            return  # a snapshot has replaced the entry, so its term is unknown
+        if log.term_at(match) != leader.log.term_at(match):
+            problem = "the logs differ at that index"
+            if log.last_index < match:
+                problem = f"that log ends at {log.last_index}"
+            raise RuleViolation(
+                "match index",
+                f"{self.name(leader.config.node_id)} has match index {match} "
+                f"for {self.name(peer.node_id)}, but {problem}",
+                [ObjectId.entry(match)],
+            )
 
     def _check_configuration(self, node_id: int, meta: SnapshotMeta) -> None:
         """Check that all nodes derive the same configuration from the same entry."""
@@ -355,11 +377,11 @@ def check_commit_quorum(node_id: int, leader: RaftState) -> None:
     assert leader.leadership is not None
     commit = leader.commit_index
     configuration = leader.configuration
-    held = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
+    holders = [peer.node_id for peer in leader.leadership.progress if peer.match_index >= commit]
     for group in (configuration.voters, configuration.outgoing):
-        if group and 2 * sum([voter in held for voter in group]) <= len(group):
+        if group and 2 * sum([voter in holders for voter in group]) <= len(group):
             description = (
-                f"leader {node_id} committed {commit}, stored only on {held} of voters {list(group)}"
+                f"leader {node_id} committed {commit}, stored only on {holders} of voters {list(group)}"
             )
             rule = "joint safety" if configuration.outgoing else "commit quorum"
             raise RuleViolation(rule, description, [ObjectId.entry(commit), _MEMBERSHIP])

@@ -64,11 +64,14 @@ class LeaseHolderChecker:
             yield
 
     def _extend(self, client: LeaseCalls, lease_id: int, requested_at: float, ttl: int) -> None:
+        """Let a client rely on a lease for the trusted part of ``ttl`` seconds from its request."""
         earlier = self._limits.get((client, lease_id), -inf)
         self._limits[client, lease_id] = max(earlier, requested_at + ttl * TRUSTED_FRACTION)
 
     def _check(self, holder: KeepAlive) -> None:
-        excess = holder.alive_until - self._limits.get((holder._client, holder.lease_id), inf)
+        """Check that a holder's deadline is no later than its latest grant or renewal justifies."""
+        limit = self._limits.get((holder._client, holder.lease_id), inf)
+        excess = holder.alive_until - limit
         process = CURRENT_PROCESS.get(None)
         if excess > 0 and process is not None and process.alive and not self.violation:
             detail = f"it relies on lease {holder.lease_id} for {excess:.6f} s too long"

@@ -44,10 +44,11 @@ _FROM_LEADER: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest, Timeout
 _ELECTION: Final = ObjectId.component(Component.ELECTION)
 
 
-class _Clock:
+class _Timers:
     """Tick counters for a member's current incarnation."""
 
     def __init__(self) -> None:
+        """Count from the start of the member."""
         #: The ticks since the start.
         self.ticks = 0
         #: The last tick at which the election timer had a reason to restart.
@@ -55,7 +56,7 @@ class _Clock:
         #: The number of campaigns at the last tick.
         self.campaigns = 0
         #: The term and the configuration of the leader at the last tick, or None if it was not the leader.
-        self.led: tuple[int, object] | None = None
+        self.led_under: tuple[int, object] | None = None
         #: The target of the current leadership transfer or 0, and the tick before the transfer began.
         self.transfer_target = 0
         self.transfer_began = 0
@@ -64,9 +65,9 @@ class _Clock:
         #: The peers that have responded to a heartbeat since the last tick, and accept entries.
         self.responded: set[int] = set()
         #: The peers for which the driver has yet to report the end of a snapshot transfer.
-        self.snapshots: set[int] = set()
+        self.snapshots_in_flight: set[int] = set()
         #: By peer: the ticks in which it has responded since the last AppendEntries or its response.
-        self.stalled: dict[int, int] = {}
+        self.stalled_ticks: dict[int, int] = {}
 
     def on_receive(self, message: Message) -> None:
         """Record a message of the current term."""
@@ -77,7 +78,7 @@ class _Clock:
                 self.responded.add(message.sender)
         elif kind is AppendReply:
             self.last_response[message.sender] = self.ticks
-            self.stalled[message.sender] = 0
+            self.stalled_ticks[message.sender] = 0
         elif kind in _FROM_LEADER:
             self.timer_restarted = self.ticks
 
@@ -85,10 +86,10 @@ class _Clock:
         """Record the messages that a step has sent."""
         for message in effects.send:
             if type(message) is AppendRequest:
-                self.stalled[message.to] = 0
+                self.stalled_ticks[message.to] = 0
             elif type(message) is SnapshotRequest:
-                self.stalled[message.to] = 0
-                self.snapshots.add(message.to)
+                self.stalled_ticks[message.to] = 0
+                self.snapshots_in_flight.add(message.to)
         for message in effects.send_after_persist:
             # A candidate restarts its timer when it wins the PreVote phase and requests votes.
             if type(message) is VoteRequest or (type(message) is VoteReply and message.vote_granted):
@@ -101,67 +102,74 @@ class LivenessChecker:
     def __init__(self) -> None:
         self.violation: Violation | None = None
         # The counters of each member, by host.
-        self._clocks: dict[str, _Clock] = {}
+        self._timers: dict[str, _Timers] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        if event is None:
-            self._clocks[name] = _Clock()
-        clock = self._clocks[name]
+        """Record what a step has received and sent. At a tick, check the bounds of the member's role."""
+        if event is None:  # the member has started
+            self._timers[name] = _Timers()
+        timers = self._timers[name]
         if type(event) is Receive:
             if event.message.term == state.current_term:
-                clock.on_receive(event.message)
+                timers.on_receive(event.message)
         elif type(event) is SnapshotSent:
-            clock.snapshots.discard(event.member)
+            timers.snapshots_in_flight.discard(event.member)
         assert isinstance(effects, Effects)
         if effects.send or effects.send_after_persist:
-            clock.on_effects(effects)
+            timers.on_effects(effects)
         target = 0 if state.leadership is None else state.leadership.transfer_target
-        if target != clock.transfer_target:  # a transfer that replaces another restarts the timeout
-            clock.transfer_target = target
-            clock.transfer_began = clock.ticks
+        if target != timers.transfer_target:  # a transfer that replaces another restarts the timeout
+            timers.transfer_target = target
+            timers.transfer_began = timers.ticks
         if state.leadership is not None:
-            clock.timer_restarted = clock.ticks
+            timers.timer_restarted = timers.ticks
         if type(event) is Tick:
-            clock.ticks += 1
+            timers.ticks += 1
             if state.leadership is None:
-                self._check_election(name, clock, state)
+                self._check_election(name, timers, state)
             else:
-                self._check_leader(name, clock, state, state.leadership)
+                self._check_leader(name, timers, state, state.leadership)
 
-    def _check_election(self, name: str, clock: _Clock, state: RaftState) -> None:
-        clock.led = None
-        if state.campaigns != clock.campaigns or not _may_campaign(state):
-            clock.campaigns = state.campaigns
-            clock.timer_restarted = clock.ticks
-        waited = clock.ticks - clock.timer_restarted
+    def _check_election(self, name: str, timers: _Timers, state: RaftState) -> None:
+        """Check that a voter without a leader campaigns within two election timeouts."""
+        timers.led_under = None
+        if state.campaigns != timers.campaigns or not _may_campaign(state):
+            timers.campaigns = state.campaigns
+            timers.timer_restarted = timers.ticks
+        waited = timers.ticks - timers.timer_restarted
         if waited > 2 * state.config.election_ticks + 1:
             detail = f"voter received no message from a leader for {waited} ticks and did not campaign"
             self._report(name, "election timeout", detail, _ELECTION)
 
-    def _check_leader(self, name: str, clock: _Clock, state: RaftState, leadership: Leadership) -> None:
+    def _check_leader(self, name: str, timers: _Timers, state: RaftState, leadership: Leadership) -> None:
+        """Check that a leader ends a transfer, steps down without a quorum, and replicates, each in time."""
         timeout = state.config.election_ticks
-        led = (state.current_term, state.configuration)
-        if led != clock.led:  # each member of a new quorum gets the full timeout to respond
-            clock.led = led
-            clock.last_response = dict.fromkeys(state.configuration.members, clock.ticks)
-            clock.stalled.clear()
-        blocked = clock.ticks - clock.transfer_began
-        if clock.transfer_target and blocked > 2 * timeout:
-            detail = f"leadership transfer has blocked proposals for {blocked} ticks"
+        led_under = (state.current_term, state.configuration)
+        if led_under != timers.led_under:  # each member of a new quorum gets the full timeout to respond
+            timers.led_under = led_under
+            timers.last_response = dict.fromkeys(state.configuration.members, timers.ticks)
+            timers.stalled_ticks.clear()
+        blocked_ticks = timers.ticks - timers.transfer_began
+        if timers.transfer_target and blocked_ticks > 2 * timeout:
+            detail = f"leadership transfer has blocked proposals for {blocked_ticks} ticks"
             self._report(name, "transfer timeout", detail, _ELECTION)
-        active = [peer for peer, tick in clock.last_response.items() if clock.ticks - tick <= 3 * timeout]
+        active = [peer for peer, tick in timers.last_response.items() if timers.ticks - tick <= 3 * timeout]
         if state.config.check_quorum and not is_quorum(state.configuration, (state.config.node_id, *active)):
             detail = f"leader of term {state.current_term} had no quorum contact for {3 * timeout} ticks"
             self._report(name, "check quorum", detail, _ELECTION)
-        self._check_replication(name, clock, state, leadership)
+        self._check_replication(name, timers, state, leadership)
 
-    def _check_replication(self, name: str, clock: _Clock, state: RaftState, leadership: Leadership) -> None:
+    def _check_replication(
+        self, name: str, timers: _Timers, state: RaftState, leadership: Leadership
+    ) -> None:
+        """Count a tick for each responsive follower that lacks entries, and report one that gets none."""
         for peer in leadership.progress:
             is_current = peer.state == ProgressState.REPLICATE and peer.match_index == state.log.last_index
-            is_receiving = peer.state == ProgressState.SNAPSHOT and peer.node_id in clock.snapshots
-            if is_current or is_receiving or peer.node_id not in clock.responded:
+            is_receiving = peer.state == ProgressState.SNAPSHOT and peer.node_id in timers.snapshots_in_flight
+            if is_current or is_receiving or peer.node_id not in timers.responded:
                 continue
-            ticks = clock.stalled[peer.node_id] = clock.stalled.get(peer.node_id, 0) + 1
+            ticks = timers.stalled_ticks.get(peer.node_id, 0) + 1
+            timers.stalled_ticks[peer.node_id] = ticks
             if ticks > 3 * state.config.election_ticks:
                 self._report(
                     name,
@@ -171,7 +179,7 @@ class LivenessChecker:
                     ObjectId.entry(peer.match_index + 1),
                     ObjectId.component(Component.REPLICATION),
                 )
-        clock.responded.clear()
+        timers.responded.clear()
 
     def _report(self, name: str, bound: str, detail: str, *objects: ObjectId) -> None:
         discrepancy = Discrepancy(detail, objects)
@@ -179,6 +187,7 @@ class LivenessChecker:
 
 
 def _may_campaign(state: RaftState) -> bool:
+    """Return whether a node is a voter that no snapshot, promise or unapplied change holds back."""
     configuration = state.configuration
     if state.config.node_id not in (*configuration.voters, *configuration.outgoing) or state.installing:
         return False

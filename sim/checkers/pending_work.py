@@ -111,26 +111,24 @@ class PendingWorkChecker:
         self._starting[name] = (process, self._sim.engine.now)
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Check a member at its ticks. In a sample of the other steps, check the other members' wake-ups."""
         self._steps += 1
         if type(event) is Tick:
             self._on_tick(name)
         elif event is None:
             self._members.pop(name, None)
-        elif not self._steps % _STEPS_PER_SAMPLE:
+        elif self._steps % _STEPS_PER_SAMPLE == 0:
             for other, member in self._members.items():
                 if other != name and member.is_running:
                     self._check_wakeups(other, member)
 
     def _on_tick(self, name: str) -> None:
+        """Check a member's wake-ups and deadlines. At every ``_TICKS_PER_AUDIT``-th tick, audit it too."""
         if self.violation or trio.current_effective_deadline() == -inf:  # its tasks are being cancelled
             self._members.pop(name, None)
             return
-        # Virtual time advances only after all background tasks have started.
-        if name in self._starting and self._starting[name][1] < self._sim.engine.now:
-            process, _ = self._starting.pop(name)
-            if process.alive:
-                components = Components(process, with_handlers=False)
-                self._members[name] = _Member(components, self._sim.engine.now)
+        if name in self._starting:
+            self._find_components(name)
         member = self._members.get(name)
         # Only the first of several ticks in one iteration finds the effects of earlier steps executed.
         if member is None or not member.is_running or member.ticked_at == self._sim.engine.now:
@@ -141,22 +139,26 @@ class PendingWorkChecker:
         host = self._sim.hosts[name]
         is_disk_idle = host.disk.busy_until < self._sim.engine.now and not host.stalls
         for wait in member.overdue(is_disk_idle=is_disk_idle):
-            entries = (ObjectId.entry(wait.entry),) if wait.entry else ()
-            discrepancy = Discrepancy(
-                f"no progress for {wait.seconds:g} s: {wait.what}",
-                (*entries, ObjectId.component(wait.component)),
-                expected=f"progress within {wait.seconds:g} s",
-                seen=f"none since {member.waiting_since(wait):.3f} s",
-            )
-            self._report(name, "bounded wait", discrepancy)
-        if not member.ticks % _TICKS_PER_AUDIT:
+            self._report(name, "bounded wait", _describe_overdue(wait, member.waiting_since(wait)))
+        if member.ticks % _TICKS_PER_AUDIT == 0:
             self._audit(name, member)
+
+    def _find_components(self, name: str) -> None:
+        """Begin to check a starting member, once all its background tasks run."""
+        process, started_at = self._starting[name]
+        now = self._sim.engine.now
+        if now <= started_at:  # virtual time advances only after those tasks have started
+            return
+        del self._starting[name]
+        if process.alive:
+            self._members[name] = _Member(Components(process, with_handlers=False), now)
 
     def _check_wakeups(self, name: str, member: _Member) -> None:
         for discrepancy in member.lost_wakeups():
             self._report(name, "no lost wake-up", discrepancy)
 
     def _audit(self, name: str, member: _Member) -> None:
+        """Run the checks that are too slow for every tick: of all tasks, counters and watchers."""
         for task_name, component in member.ended_tasks():
             detail = f"the task {task_name} has ended"
             self._report(name, "background tasks run", _in_component(component, detail))
@@ -170,6 +172,16 @@ class PendingWorkChecker:
 
     def _report(self, name: str, rule: str, discrepancy: Discrepancy) -> None:
         self.violation = self.violation or discrepancy.violation(Checker.LIVENESS, rule, name)
+
+
+def _describe_overdue(wait: _Wait, since_seconds: float) -> Discrepancy:
+    entries = (ObjectId.entry(wait.entry),) if wait.entry else ()
+    return Discrepancy(
+        f"no progress for {wait.seconds:g} s: {wait.what}",
+        (*entries, ObjectId.component(wait.component)),
+        expected=f"progress within {wait.seconds:g} s",
+        seen=f"none since {since_seconds:.3f} s",
+    )
 
 
 def _in_component(component: Component, detail: str) -> Discrepancy:
@@ -186,6 +198,7 @@ class _Member:
     """The components of one process of a member, and how long its work has been waiting."""
 
     def __init__(self, components: Components, now: int) -> None:
+        """Look up the components of a member whose background tasks run. ``now`` is in virtual ns."""
         #: The virtual time of the last tick in ns, and the number of ticks.
         self.ticked_at = now
         self.ticks = 0
@@ -224,7 +237,15 @@ class _Member:
     # -- wake-ups
 
     def lost_wakeups(self) -> Iterator[Discrepancy]:
-        """Describe the tasks that sleep although they have work."""
+        """Describe the tasks that sleep although they have work.
+
+        A task sleeps if its ``_waker`` has a task, or if another of its wait lists is not empty.
+        """
+        yield from self._lost_wakeups_of_node()
+        yield from self._lost_wakeups_of_services()
+
+    def _lost_wakeups_of_node(self) -> Iterator[Discrepancy]:
+        """Like ``lost_wakeups``, for the Raft loop and the committer."""
         node = self._node
         if node._waker.task is not None:
             has_input = (
@@ -251,6 +272,9 @@ class _Member:
                     Component.STORAGE,
                     "Committer sleeps although it has changes to commit or a file to delete",
                 )
+
+    def _lost_wakeups_of_services(self) -> Iterator[Discrepancy]:
+        """Like ``lost_wakeups``, for the tasks that serve the requests of clients."""
         if self._reads._order and self._reads._waker.task is not None:
             yield _in_component(Component.READS, "ReadScheduler sleeps although reads are queued")
         queued = self._renewals
@@ -324,6 +348,7 @@ class _Member:
         return began / 1e9
 
     def _storage_waits(self) -> Iterator[_Wait]:
+        """Yield the current waits for a snapshot installation, the WAL, the state machine and the backend."""
         node = self._node
         state = node.state
         if state.installing is not None:
@@ -357,6 +382,7 @@ class _Member:
             )
 
     def _request_waits(self) -> Iterator[_Wait]:
+        """Yield the current waits of leases, proposals, reads and responses. Call this once per tick."""
         node = self._node
         expirer = self._expirer
         if node._now == self._swept_at:
@@ -378,6 +404,17 @@ class _Member:
             if deadline < node._now:
                 yield _Wait("a proposal is past its deadline", Component.PROPOSALS, sequence)
             break  # only the oldest
+        yield from self._read_waits()
+        if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections
+            yield _Wait(
+                "responses are not flushed",
+                Component.SERVER,
+                (self._server.flusher.dirty[0], self._server.sent_bytes),
+            )
+
+    def _read_waits(self) -> Iterator[_Wait]:
+        """Yield the current waits of linearizable reads: for a ReadIndex round, and for their timeout."""
+        node = self._node
         reads = node._reads
         if reads._rounds:
             seconds = reads._retry_seconds + _DEADLINE_SECONDS
@@ -391,16 +428,13 @@ class _Member:
             # A dropped round is retried at the next tick. A later leader change would hide a longer wait.
             yield _Wait("reads wait without a ReadIndex round", Component.READS, reads._context, seconds=0.5)
         oldest_readers = next(iter(reads._requested.values()), reads._waiting)
-        if oldest_readers and oldest_readers[0][1] < node._now:
-            yield _Wait("a read is past its deadline", Component.READS, oldest_readers[0][1])
-        if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections
-            yield _Wait(
-                "responses are not flushed",
-                Component.SERVER,
-                (self._server.flusher.dirty[0], self._server.sent_bytes),
-            )
+        if oldest_readers:
+            _, deadline = oldest_readers[0]
+            if deadline < node._now:
+                yield _Wait("a read is past its deadline", Component.READS, deadline)
 
     def _snapshot_waits(self) -> Iterator[_Wait]:
+        """Yield the current waits for a received snapshot, for transfers, and of followers that need one."""
         node = self._node
         if node._events:  # they may report the end of a transfer
             return
@@ -442,7 +476,10 @@ class _Member:
         return component_of_module(kinds[0].__module__) if kinds else Component.SERVER
 
     def queue_counters(self) -> Iterator[tuple[str, int, int]]:
-        """Yield the name and the value of each counter of queued work, and the sum over its holders."""
+        """Yield the name and the value of each counter of queued work, and the sum over its holders.
+
+        A counter is skipped while a task holds a part of its work, because that part is in no queue.
+        """
         pending = self._node._pending
         sizes = [size for _, _, size, _ in pending._proposals.values()]
         yield "PendingProposals.total_bytes", pending.total_bytes, sum(sizes)
@@ -509,20 +546,24 @@ class _Member:
     def task_counters(self) -> Iterator[tuple[str, int, int]]:
         """Like ``queue_counters``, for the counters whose holders are tasks."""
         components = self._components
-        known = self._owners
+        known_owners = self._owners
         self._owners = {
-            task: known[task] if task in known else owner_of(task)
+            task: known_owners[task] if task in known_owners else owner_of(task)
             for task in components.tasks()
             if task not in self._background
         }
-        tasks = Counter(map(id, self._owners.values()))
+        tasks_by_owner_id = Counter(map(id, self._owners.values()))
         calls = self._renewals._calls.total() + self._renewals._single_calls.total()
-        yield "Renewals._calls + _single_calls", calls, tasks[id(components[LeaderCalls])]
-        yield "Router._forwards", self._router._forwards, tasks[id(self._router)]
+        yield "Renewals._calls + _single_calls", calls, tasks_by_owner_id[id(components[LeaderCalls])]
+        yield "Router._forwards", self._router._forwards, tasks_by_owner_id[id(self._router)]
         sender = components[snapshot_send.SnapshotSender]
-        yield "len(SnapshotSender._sending)", len(sender._sending), tasks[id(sender)]
+        yield "len(SnapshotSender._sending)", len(sender._sending), tasks_by_owner_id[id(sender)]
         for limiter in components.by_class[ConnectionLimiter]:
-            yield f"ConnectionLimiter.active ({limiter._kind})", limiter.active, tasks[id(limiter)]
+            yield (
+                f"ConnectionLimiter.active ({limiter._kind})",
+                limiter.active,
+                tasks_by_owner_id[id(limiter)],
+            )
         server = components[PeerServer]
         self._peer_calls = {
             task: self._peer_calls.get(task) or peer_calls_of(task)
@@ -530,12 +571,17 @@ class _Member:
             if owner is server
         }
         slots = chain.from_iterable(self._peer_calls.values())
-        for running, held in sorted((calls._running.total(), tasks[id(calls)]) for calls in slots):
+        for running, held in sorted(
+            (calls._running.total(), tasks_by_owner_id[id(calls)]) for calls in slots
+        ):
             yield "_Calls._running", running, held
 
 
 def _http2_counters(protocol: ServerConnection) -> Iterator[tuple[str, int, int]]:
-    queued = unary = buffered = 0
+    """Yield the name and the value of each byte counter of a connection, and the sum over its streams."""
+    queued = 0
+    unary = 0
+    buffered = 0
     for stream in protocol.streams.values():
         if isinstance(stream, Outgoing):
             queued += sum(map(len, stream.chunks))

@@ -17,7 +17,7 @@ from errno import ETIMEDOUT
 from itertools import islice
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import trio
 
@@ -138,6 +138,21 @@ _CAUGHT_UP: Final = "followers catch up"
 _NO_WORK: Final = "no work remains"
 
 
+class _Item(NamedTuple):
+    """Identifies a piece of unfinished work."""
+
+    rule: str  # the property that it violates if it never ends
+    host: str
+    name: str
+
+
+class _Unfinished(NamedTuple):
+    """The state of an ``_Item`` at the last poll."""
+
+    since: float  # in virtual seconds
+    value: object
+
+
 class QuiescenceChecker:
     """Polled after healing, once all clients have stopped."""
 
@@ -145,29 +160,28 @@ class QuiescenceChecker:
         self._cluster = cluster
         # The components of each member's latest process, by host.
         self._components: dict[str, Components] = {}
-        # By property, host and item: since when it has been unfinished in virtual seconds, and its value.
-        self._unfinished: dict[tuple[str, str, str], tuple[float, object]] = {}
+        # The work that the last poll has found.
+        self._unfinished: dict[_Item, _Unfinished] = {}
         # By host: the revision that its compaction had reached at the last poll, and the records dropped.
         self._compaction_positions: dict[str, tuple[int, int]] = {}
 
     def poll(self) -> bool:
         """Inspect all members, and return whether no work is left."""
+        now = self._cluster.sim.now
         earlier = self._unfinished
         self._unfinished = {}
-        for name in self._cluster.names:
-            items = list(self._inspect(name))
+        for host in self._cluster.names:
+            values = dict(self._inspect(host))
             # With small knobs, a compaction removes 100 records a second, and a commit cleans one of
             # thousands of chunks. Each step is progress, also for the work that waits for the last one.
-            dirty = next((value for _, item, value in items if item == _DIRTY_CHUNKS), 0)
-            _, earlier_dirty = earlier.get((_NO_WORK, name, _DIRTY_CHUNKS), (0.0, 0))
-            is_cleaning = cast("int", dirty) < cast("int", earlier_dirty)
-            is_compacting = self._has_compaction_advanced(name)
-            for rule, item, value in items:
-                key = (rule, name, item)
-                since, _ = earlier.get(key, (self._cluster.sim.now, value))
-                if (is_cleaning or is_compacting) and item in _AWAITS_COMPACTION:
-                    since = self._cluster.sim.now
-                self._unfinished[key] = (since, value)
+            chunks = _Item(_NO_WORK, host, _DIRTY_CHUNKS)
+            dirty = cast("int", values.get(chunks, 0))
+            is_cleaning = chunks in earlier and dirty < cast("int", earlier[chunks].value)
+            is_compacting = self._has_compaction_advanced(host)
+            for item, value in values.items():
+                has_advanced = (is_cleaning or is_compacting) and item.name in _AWAITS_COMPACTION
+                since = earlier[item].since if item in earlier and not has_advanced else now
+                self._unfinished[item] = _Unfinished(since, value)
         return not self._unfinished
 
     def _has_compaction_advanced(self, name: str) -> bool:
@@ -186,19 +200,21 @@ class QuiescenceChecker:
         Other work is not reported, because periodic tasks, such as the corruption check, begin at any time.
         """
         latest = self._cluster.sim.now - seconds
-        stuck = sorted(key for key, (since, _) in self._unfinished.items() if since <= latest)
+        stuck = sorted(item for item, unfinished in self._unfinished.items() if unfinished.since <= latest)
         if not stuck:
             return None
-        rule, host, _ = stuck[0]
-        own = [key for key in stuck if key[:2] == (rule, host)]
-        items = [f"{key[2]} is {self._unfinished[key][1]}" for key in own]
-        oldest = min(own, key=lambda key: self._unfinished[key][0])
-        since, _ = self._unfinished[oldest]
+        # A violation has one property and one host, so it lists only the items that share those of the first.
+        rule = stuck[0].rule
+        host = stuck[0].host
+        reported = [item for item in stuck if item.rule == rule and item.host == host]
+        texts = [f"{item.name} is {self._unfinished[item].value}" for item in reported]
+        oldest = min(reported, key=lambda item: self._unfinished[item].since)
+        since = self._unfinished[oldest].since
         discrepancy = Discrepancy(
-            ", ".join(items[:_LISTED_MAX]),
-            self._stuck_objects(rule, host, [item for _, _, item in own]),
+            ", ".join(texts[:_LISTED_MAX]),
+            self._stuck_objects(rule, host, [item.name for item in reported]),
             expected="all work ends without a further request",
-            seen=f"{oldest[2]} has been unfinished in every poll since {since:.3f} s",
+            seen=f"{oldest.name} has been unfinished in every poll since {since:.3f} s",
         )
         return discrepancy.violation(Checker.LIVENESS, rule, host)
 
@@ -211,9 +227,9 @@ class QuiescenceChecker:
             states = [node.state for name, node in self._cluster.nodes.items() if self._member(name)]
             first_missing = min(state.applied_index for state in states) + 1
             return (ObjectId.entry(first_missing), ObjectId.component(Component.REPLICATION))
-        components = [component for component, item in _holders(member) if item in items] or [
-            Component.SERVER
-        ]
+        components = [component for component, item in _holders(member) if item in items]
+        if not components:
+            components = [Component.SERVER]
         return (*islice(_oldest_objects(member), _OBJECTS_MAX), *map(ObjectId.component, components))
 
     def end_half_open_connections(self) -> None:
@@ -230,20 +246,21 @@ class QuiescenceChecker:
         sockets = () if process is None else process.sockets.values()
         return [socket for socket in sockets if isinstance(socket, Endpoint)]
 
-    def _inspect(self, name: str) -> Iterator[tuple[str, str, object]]:
-        """Yield the property, the name and the value of each item that is not at rest."""
-        member = self._member(name)
+    def _inspect(self, host: str) -> Iterator[tuple[_Item, object]]:
+        """Yield each item of a member that is not at rest, with its value for the report."""
+        member = self._member(host)
         if member is None:
-            yield "availability", "the member", "not running"
+            yield _Item("availability", host, "the member"), "not running"
             return
-        for item, value in self._replication(name, member[Node].state):
-            yield _CAUGHT_UP, item, value
+        for name, value in self._replication(host, member[Node].state):
+            yield _Item(_CAUGHT_UP, host, name), value
         for source in (_counters, _connections, _overdue, _tasks, self._host_resources):
-            for item, amount in source(member):
+            for name, amount in source(member):
                 if amount:
-                    yield _NO_WORK, item, amount
+                    yield _Item(_NO_WORK, host, name), amount
 
     def _member(self, name: str) -> Components | None:
+        """Return the components of the member on a host, or None if it is not running."""
         process = self._cluster.sim.hosts[name].process
         node = self._cluster.nodes.get(name)
         if process is None or not process.alive or node is None or node._stopped:
@@ -253,6 +270,7 @@ class QuiescenceChecker:
         return self._components[name]
 
     def _replication(self, name: str, state: RaftState) -> Iterator[tuple[str, object]]:
+        """Yield the name and the value of each part of a member's Raft state that lags behind the leader."""
         leader_name = self._cluster.leader()
         if leader_name is None:
             yield "the leader", "missing"
@@ -272,6 +290,7 @@ class QuiescenceChecker:
             yield from _leadership(state)
 
     def _host_resources(self, member: Components) -> Iterator[tuple[str, object]]:
+        """Yield the sockets and files that a member should have released. A count of 0 means none."""
         closed = [
             socket for socket in self._connections_of(member.process.host.name) if socket.peer_has_finished
         ]
@@ -282,6 +301,7 @@ class QuiescenceChecker:
 
 
 def _leadership(state: RaftState) -> Iterator[tuple[str, object]]:
+    """Yield the name and the value of each piece of work that a leader has for its followers or clients."""
     leadership = state.leadership
     assert leadership is not None
     for field in ("transfer_target", "uncommitted_bytes", "reads"):
@@ -319,6 +339,7 @@ def _amount(value: object) -> object:
 
 
 def _counters(member: Components) -> Iterator[tuple[str, object]]:
+    """Yield the name and the amount of each attribute in ``PENDING_WORK``, and of the open views."""
     for kind, components in member.by_class.items():
         for attribute in PENDING_WORK.get(kind.__name__, "").split():
             for component in components:
@@ -335,6 +356,7 @@ def _connections(member: Components) -> Iterator[tuple[str, object]]:
 
 
 def _peer_connections(member: Components) -> Iterator[tuple[str, object]]:
+    """Yield the pending calls and bytes of each peer connection, and the connections that are missing."""
     for peer in member[Peers].peers.values():
         yield f"Peer.calls to {peer.member_id}", len(peer.calls)
         if peer.channel is not None:
@@ -346,6 +368,7 @@ def _peer_connections(member: Components) -> Iterator[tuple[str, object]]:
 
 
 def _overdue(member: Components) -> Iterator[tuple[str, object]]:
+    """Yield the periodic work that a member should have done by now. A false value means that it has."""
     node = member[Node]
     now = member.process.world.clock.monotonic()
     if now - node._now > _TICKS_LATE_MAX * node._tick_seconds:
@@ -367,6 +390,7 @@ def _overdue(member: Components) -> Iterator[tuple[str, object]]:
 
 
 def _overdue_machines(member: Components) -> Iterator[tuple[str, object]]:
+    """Yield the work on state machines that a leader has left undone."""
     leader = member[Leader]
     evaluator = leader._evaluator
     if evaluator is None:
@@ -416,6 +440,7 @@ def _oldest_objects(member: Components) -> Iterator[ObjectId]:
 
 
 def _tasks(member: Components) -> Iterator[tuple[str, object]]:
+    """Yield the background tasks that are missing, the other tasks that remain, and running peer calls."""
     tasks = member.tasks()
     counts = Counter(map(name_of, tasks))
     for name in BACKGROUND_TASKS - counts.keys():

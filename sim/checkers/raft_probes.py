@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -35,6 +35,8 @@ from .raft_rules import check_step
 from .raft_step_text import component_of_rule, describe_step, entries_of_step
 
 __all__ = ["ProbeStep", "RuleChecker", "probe"]
+
+T = TypeVar("T")
 
 _PROBES_MAX: Final = 50  # per run
 _OPENING_PROBES: Final = 10  # the k-th of them comes k steps after the previous one
@@ -69,6 +71,7 @@ class _Situation(NamedTuple):
 
 
 def _situation_of(state: RaftState) -> _Situation:
+    """Classify a state. After the opening probes, each situation gets one probe per term at most."""
     leadership = state.leadership
     is_changing_members = False
     is_transferring = False
@@ -78,15 +81,16 @@ def _situation_of(state: RaftState) -> _Situation:
         is_transferring = leadership.transfer_target != 0
         is_sending_snapshot = any(peer.state == ProgressState.SNAPSHOT for peer in leadership.progress)
     has_uncommitted_entry = state.commit_index < state.log.last_index
+    next_term = state.log.term_at(state.commit_index + 1)  # of the first uncommitted entry
     return _Situation(
-        state.role,
-        has_uncommitted_entry and state.log.term_at(state.commit_index + 1) < state.current_term,
-        0 < state.conflict_term == state.current_term,
-        state.installing is not None,
-        bool(state.configuration.learners),
-        is_changing_members,
-        is_transferring,
-        is_sending_snapshot,
+        role=state.role,
+        has_uncommitted_old_entry=has_uncommitted_entry and next_term < state.current_term,
+        has_truncated=state.conflict_term > 0 and state.conflict_term == state.current_term,
+        is_installing=state.installing is not None,
+        has_learners=bool(state.configuration.learners),
+        is_changing_members=is_changing_members,
+        is_transferring=is_transferring,
+        is_sending_snapshot=is_sending_snapshot,
     )
 
 
@@ -109,11 +113,12 @@ class RuleChecker:
         self._probed_terms: dict[_Situation, set[int]] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Check the rules on a real step, and branch a probe from its result if one is due."""
         before = self._states.get(name, state)
         self._states[name] = state
         if self.violation:
             return
-        if event is None:
+        if event is None:  # the member has started
             self._check_restart(name, before, state)
             return
         assert isinstance(effects, Effects)
@@ -127,12 +132,14 @@ class RuleChecker:
             self._probe(name, state)
 
     def _is_probe_due(self, state: RaftState) -> bool:
+        """Return whether an opening probe is due, or the member is in a situation that is new in its term."""
         if self._probes < _OPENING_PROBES:
             return self._steps > self._probes
         terms = self._probed_terms.get(_situation_of(state), ())
         return state.current_term not in terms and len(terms) < _TERMS_PER_SITUATION
 
     def _probe(self, name: str, state: RaftState) -> None:
+        """Run one probe from a member's state. If it breaks a rule, keep its steps in ``failed_probe``."""
         self._probed_terms.setdefault(_situation_of(state), set()).add(state.current_term)
         self._probes += 1
         self._steps = 0
@@ -224,7 +231,7 @@ def _other_config(config: Config, rng: random.Random) -> Config:
     )
 
 
-def _check(before: RaftState, event: object, effects: Effects, after: RaftState, how: str) -> None:
+def _check(before: RaftState, event: object, effects: Effects, after: RaftState, verdict: str) -> None:
     """Call ``check_step``, and add the step's objects, input and results to a violation."""
     try:
         check_step(before, event, effects, after)
@@ -233,87 +240,104 @@ def _check(before: RaftState, event: object, effects: Effects, after: RaftState,
         if type(event) is Receive:
             cause = f"{type(event.message).__name__} from {event.message.sender}"
         role = Role(before.role).name.lower()
-        text = f"{violation.text}; {how} on {cause}, as {role} of term {before.current_term}"
+        text = f"{violation.text}; {verdict} on {cause}, as {role} of term {before.current_term}"
         component = component_of_rule(violation.rule)
         objects = [*entries_of_step(before, event, effects, after), ObjectId.component(component)]
         seen = describe_step(before, event, effects, after, component)
         raise RuleViolation(violation.rule, text, objects, expected=violation.text, seen=seen) from None
 
 
+def _weighted_choice(rng: random.Random, weights: dict[T, int]) -> T:
+    return rng.choices(list(weights), list(weights.values()))[0]
+
+
 class _Moves:
     """Generates the next events for a node. Most of them make progress, so that a walk gets far."""
 
     def __init__(self, state: RaftState, rng: random.Random) -> None:
+        """Choose the peer that sends the messages of this move, and their term: usually the current one."""
         self._state = state
         self._log = state.log
         self._rng = rng
-        self._peers = [one for one in state.configuration.members if one != state.config.node_id]
+        self._peers = [member for member in state.configuration.members if member != state.config.node_id]
         self._peer = rng.choice(self._peers or _NEW_MEMBERS)
-        self._term = max(1, state.current_term + rng.choices((0, -1, 1), (30, 2, 1))[0])
+        term_offset = _weighted_choice(rng, {0: 30, -1: 2, 1: 1})
+        self._term = max(1, state.current_term + term_offset)
 
     def draw(self) -> list[Event]:
         """Return the events of one move."""
-        moves: dict[Callable[[], Iterator[Event]], int] = {
+        weights: dict[Callable[[], Iterator[Event]], int] = {
             self._ticks: 2,
-            self._drivers: 6,
-            self._candidate: 1,
+            self._driver_reports: 6,
+            self._vote_requests: 1,
             self._requests: 1,
             self._snapshots: 1,
             self._unexpected: 1,
         }
         if self._state.role == Role.LEADER:
-            moves |= {self._acknowledgments: 8, self._confirmations: 3, self._requests: 7}
+            weights |= {self._acknowledgments: 8, self._confirmations: 3, self._requests: 7}
         elif self._state.role == Role.FOLLOWER:
-            moves |= {self._append: 6, self._leader: 5, self._candidate: 3}
+            weights |= {self._append: 6, self._other_leader_messages: 5, self._vote_requests: 3}
         else:
-            moves |= {self._votes: 20, self._leader: 1}
-        return list(self._rng.choices(list(moves), list(moves.values()))[0]())
+            weights |= {self._vote_replies: 20, self._other_leader_messages: 1}
+        move = _weighted_choice(self._rng, weights)
+        return list(move())
 
     def _message(self, kind: Callable[..., types.Message], **fields: Any) -> Receive:
-        sender = self._peer if self._state.role else self._state.leader_id or self._peer
-        return Receive(
-            kind(**{"sender": sender, "to": self._state.config.node_id, "term": self._term} | fields)
-        )
+        """Return the receipt of a message. By default, a follower gets it from its leader."""
+        sender = self._peer
+        if self._state.role == Role.FOLLOWER and self._state.leader_id:
+            sender = self._state.leader_id
+        defaults = {"sender": sender, "to": self._state.config.node_id, "term": self._term}
+        return Receive(kind(**(defaults | fields)))
 
     def _rarely(self) -> bool:
         return self._rng.random() < 0.15
 
-    def _index(self) -> int:
+    def _rarely_one(self) -> int:
+        """Return 0, or rarely 1, which makes a number slightly wrong."""
+        return int(self._rarely())
+
+    def _boundary_index(self) -> int:
+        """Return an index at or next to the last index or the commit index; most often the last one."""
         last = self._log.last_index
         commit = self._state.commit_index
-        return max(
-            0, self._rng.choice((last, last, last, last, last - 1, last - 2, last + 1, commit, commit + 1))
-        )
+        candidates = (last, last, last, last, last - 1, last - 2, last + 1, commit, commit + 1)
+        return max(0, self._rng.choice(candidates))
 
-    def _term_at(self, index: int) -> int:
-        return max(0, self._log.term_at(index) - self._rarely())
+    def _usual_term_at(self, index: int) -> int:
+        """Return the term of the node's entry at ``index``, or rarely the term before it."""
+        return max(0, self._log.term_at(index) - self._rarely_one())
 
     def _commit_fields(self) -> dict[str, int]:
         """Return the commit index and its term for a vote message. The sender's log may differ there."""
         if self._rng.random() < 0.5:
             return {}
-        index = self._index()
-        return {"commit_index": index, "commit_term": self._term_at(index) + self._rarely()}
+        index = self._boundary_index()
+        return {"commit_index": index, "commit_term": self._usual_term_at(index) + self._rarely_one()}
 
     def _some_peers(self) -> list[int]:
         return [peer for peer in self._peers if self._rng.random() < 0.6]
 
     def _ticks(self) -> Iterator[Event]:
-        config = self._state.config
-        yield from [types.Tick()] * self._rng.choice(
-            (1, 1, config.election_ticks // 2, config.election_ticks)
-        )
+        """Yield one tick, or those of half an election timeout or a whole one."""
+        election_ticks = self._state.config.election_ticks
+        count = self._rng.choice((1, 1, election_ticks // 2, election_ticks))
+        for _ in range(count):
+            yield types.Tick()
 
-    def _drivers(self) -> Iterator[Event]:
+    def _driver_reports(self) -> Iterator[Event]:
+        """Yield reports that a snapshot is installed, and that entries are durable and applied."""
         state = self._state
-        index = self._index()
+        index = self._boundary_index()
         if state.installing is not None and self._rng.random() < 0.5:
-            yield types.SnapshotInstalled(state.installing.meta.index - self._rarely())
-        yield types.Persisted(index, self._term_at(index), self._term)
+            yield types.SnapshotInstalled(state.installing.meta.index - self._rarely_one())
+        yield types.Persisted(index, self._usual_term_at(index), self._term)
         if not self._rarely():
             yield types.Applied(state.released_index)
 
     def _snapshots(self) -> Iterator[Event]:
+        """Yield reports that a snapshot is ready or was sent, and that a peer is unreachable or down."""
         state = self._state
         if state.applied_index > self._log.base_index:
             yield types.SnapshotReady(snapshot_meta(state), state.applied_index - self._rng.randrange(3))
@@ -327,85 +351,110 @@ class _Moves:
 
     def _unexpected(self) -> Iterator[Event]:
         """Yield a message that is misdirected, comes from a removed member, or reports a lost entry."""
-        stranger = self._rng.choice(_NEW_MEMBERS)
+        unknown_id = self._rng.choice(_NEW_MEMBERS)
         last = self._log.last_index
         match self._rng.randrange(5):
             case 0:
-                yield self._message(types.TimeoutNow, to=stranger)
+                yield self._message(types.TimeoutNow, to=unknown_id)
             case 1:
-                yield self._message(types.AppendReply, sender=stranger, success=True, match_index=last)
+                yield self._message(types.AppendReply, sender=unknown_id, success=True, match_index=last)
             case 2:
-                yield self._message(types.HeartbeatReply, sender=stranger)
+                yield self._message(types.HeartbeatReply, sender=unknown_id)
             case 3:
-                change = self._rng.choice((b"?", types.encode_conf_change(self._change())))
+                change = self._rng.choice((b"?", types.encode_conf_change(self._conf_change())))
                 yield self._message(types.ProposeRequest, entries=(), conf_changes=(change,))
             case _:
-                lost = self._message(types.HeartbeatRequest, leader_commit=self._index(), lost=True)
+                lost = self._message(types.HeartbeatRequest, leader_commit=self._boundary_index(), lost=True)
                 yield from (lost, lost)
 
-    def _candidate(self) -> Iterator[Event]:
+    def _vote_requests(self) -> Iterator[Event]:
+        """Yield the requests of up to two candidates, whose logs are about as up to date as the node's."""
         rng = self._rng
-        pre_vote = self._rng.random() < 0.3
+        pre_vote = rng.random() < 0.3
+        forced_rate = 0.5 if self._state.role == Role.FOLLOWER else 0.2
         for sender in self._some_peers()[:2]:
             yield self._message(
-                types.VoteRequest, sender=sender, term=self._term + rng.randrange(2), pre_vote=pre_vote,
-                last_log_index=self._index(), last_log_term=max(0, self._log.last_term + rng.randint(-1, 1)),
-                forced=not pre_vote and rng.random() < (0.2 if self._state.role else 0.5),
+                types.VoteRequest,
+                sender=sender,
+                term=self._term + rng.randrange(2),
+                pre_vote=pre_vote,
+                last_log_index=self._boundary_index(),
+                last_log_term=max(0, self._log.last_term + rng.randint(-1, 1)),
+                forced=not pre_vote and rng.random() < forced_rate,
                 **self._commit_fields(),
-            )  # fmt: skip
+            )
 
-    def _votes(self) -> Iterator[Event]:
+    def _vote_replies(self) -> Iterator[Event]:
+        """Yield the replies of some voters. Most are granted, and belong to the candidate's phase."""
         for sender in self._some_peers():
-            pre_vote = (self._state.role == Role.PRE_CANDIDATE) != self._rarely()
+            pre_vote = self._state.role == Role.PRE_CANDIDATE
+            if self._rarely():
+                pre_vote = not pre_vote
             granted = not self._rarely()
-            term = self._term + (pre_vote and granted)
+            term = self._term + 1 if pre_vote and granted else self._term  # a pre-vote is for the next term
             commit = {} if granted else self._commit_fields()
             yield self._message(
                 types.VoteReply, sender=sender, term=term, pre_vote=pre_vote, vote_granted=granted, **commit
             )
 
     def _append(self) -> Iterator[Event]:
-        previous = self._index()
+        """Yield an AppendEntries with up to two new or repeated entries, or with a configuration change."""
+        previous = self._boundary_index()
         count = self._rng.randrange(3)
         entries = tuple(Entry(self._term, previous + 1 + offset, b"new") for offset in range(count))
         if self._log.base_index <= previous and self._rng.random() < 0.3:
             entries = self._log.batch(previous + 1, count, 1 << 20)  # a repeated request
         elif self._rarely():
-            entries = (Entry(self._term, previous + 1, types.encode_conf_change(self._change()), 1),)
+            change = types.encode_conf_change(self._conf_change())
+            entries = (Entry(self._term, previous + 1, change, int(types.EntryKind.CONF_CHANGE)),)
         yield self._message(
-            types.AppendRequest, prev_log_index=previous, prev_log_term=self._term_at(previous),
-            entries=entries, leader_commit=self._rng.choice((0, self._index(), previous + len(entries))),
-        )  # fmt: skip
+            types.AppendRequest,
+            prev_log_index=previous,
+            prev_log_term=self._usual_term_at(previous),
+            entries=entries,
+            leader_commit=self._rng.choice((0, self._boundary_index(), previous + len(entries))),
+        )
 
-    def _leader(self) -> Iterator[Event]:
-        index = self._index()
+    def _other_leader_messages(self) -> Iterator[Event]:
+        """Yield a TimeoutNow, a heartbeat or an InstallSnapshot."""
+        index = self._boundary_index()
         drawn = self._rng.random()
         if drawn < 0.4:
             yield self._message(types.TimeoutNow)
         elif drawn < 0.8:
-            yield self._message(types.HeartbeatRequest, leader_commit=index, commit_term=self._term_at(index))
+            yield self._message(
+                types.HeartbeatRequest, leader_commit=index, commit_term=self._usual_term_at(index)
+            )
         else:
             meta = meta_of(self._state.configuration, index + self._rng.randrange(2), self._term)
             yield self._message(types.SnapshotRequest, meta=meta)
 
     def _acknowledgments(self) -> Iterator[Event]:
+        """Yield some followers' responses to AppendEntries. A few reject it, or have another session."""
         assert self._state.leadership is not None
-        index = self._index()
+        index = self._boundary_index()
         senders = self._some_peers()
         for peer in self._state.leadership.progress:
             if peer.node_id in senders:
                 yield self._message(
-                    types.AppendReply, sender=peer.node_id, success=not self._rarely(), match_index=index,
-                    prev_log_index=peer.next_index - 1, hint_index=index, hint_term=self._term_at(index),
-                    session=peer.session + self._rarely(),
-                )  # fmt: skip
+                    types.AppendReply,
+                    sender=peer.node_id,
+                    success=not self._rarely(),
+                    match_index=index,
+                    prev_log_index=peer.next_index - 1,
+                    hint_index=index,
+                    hint_term=self._usual_term_at(index),
+                    session=peer.session + self._rarely_one(),
+                )
 
     def _confirmations(self) -> Iterator[Event]:
+        """Yield some followers' responses to a heartbeat, mostly for the leader's current read round."""
         assert self._state.leadership is not None
         context = max(0, self._state.leadership.read_round + self._rng.choice((0, 0, 0, -1, 1)))
         sessions = {peer.node_id: peer.session for peer in self._state.leadership.progress}
         for sender in self._some_peers():
-            lacks = self._index() * self._rarely()
+            index = self._boundary_index()
+            lacks = index if self._rarely() else 0
             session = sessions.get(sender, 0)
             yield self._message(
                 types.HeartbeatReply,
@@ -414,18 +463,19 @@ class _Moves:
                 lacks=lacks,
                 session=session,
                 promise_ms=self._rng.choice(_PROMISES_MS),
-                is_paused=bool(self._rarely()),
+                is_paused=self._rarely(),
             )
 
     def _requests(self) -> Iterator[Event]:
+        """Yield a read, a proposal or a leadership transfer, from the node's own client or from a peer."""
         context = self._rng.getrandbits(32)
         reads = (types.ReadIndex(context), self._message(types.ReadIndexRequest, context=context))
-        writes = (types.Propose((b"new",)), types.ProposeConfChange(self._change()))
+        writes = (types.Propose((b"new",)), types.ProposeConfChange(self._conf_change()))
         target = self._state.config.node_id if self._rarely() else self._peer
         transfers = (types.TransferLeader(target), self._message(types.TransferRequest, target=target))
         yield self._rng.choices((*reads, *writes, *transfers), (8, 6, 6, 10, 1, 1))[0]
 
-    def _change(self) -> types.ConfChange:
+    def _conf_change(self) -> types.ConfChange:
         """Return a change of up to 3 members. One of several voters needs a joint configuration."""
         rng = self._rng
         members = self._state.configuration.members

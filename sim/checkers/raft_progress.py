@@ -50,12 +50,13 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
         raise RuleViolation("apply (figure 2)", "a committed and durable entry is released immediately")
     if kind is Tick and before.lease_guard and after.lease_guard >= before.lease_guard:
         raise RuleViolation("leader lease (thesis 6.4.1)", "every tick shortens the promise not to vote")
-    if after.lease_guard < before.lease_guard - (kind is Tick):
+    elapsed_ticks = 1 if kind is Tick else 0
+    if after.lease_guard < before.lease_guard - elapsed_ticks:
         raise RuleViolation("leader lease (thesis 6.4.1)", "only time shortens the promise not to vote")
     old = before.leadership
     new = after.leadership
     if old is None or new is None:
-        return
+        return  # the other rules apply to a node that stays the leader
     is_changed = effects.entries or after.commit_index != before.commit_index
     if after.config.max_uncommitted_bytes and (is_changed or new.uncommitted_bytes != old.uncommitted_bytes):
         _check_uncommitted_bytes(before, effects, after, new.uncommitted_bytes - old.uncommitted_bytes)
@@ -85,10 +86,12 @@ def _may_send(state: RaftState) -> bool:
 
 
 def _proposed_bytes(entries: Iterable[Entry], term: int) -> int:
+    """Return the size of the normal entries of ``term``. Configuration changes do not count."""
     return sum([len(entry.data) for entry in entries if entry.term == term and not entry.kind])
 
 
 def _check_uncommitted_bytes(before: RaftState, effects: Effects, after: RaftState, change: int) -> None:
+    """Check that ``change``, in bytes, equals the proposals that a step has appended less those committed."""
     expected = _proposed_bytes(effects.entries, after.current_term) if effects.entries else 0
     if after.commit_index != before.commit_index:
         committed = after.log.entries(before.commit_index + 1, after.commit_index)
@@ -103,6 +106,7 @@ def _check_uncommitted_bytes(before: RaftState, effects: Effects, after: RaftSta
 def _check_followers(
     before: RaftState, old: Leadership, effects: Effects, after: RaftState, new: Leadership
 ) -> None:
+    """Check each follower's window, and that the leader sends to it exactly when flow control allows."""
     config = after.config
     for earlier, peer in zip(old.progress, new.progress, strict=True):
         if peer.inflight and (peer.state != _REPLICATE or peer.inflight[0] <= peer.match_index):
@@ -139,8 +143,9 @@ def _has_room(config: Config, peer: Progress) -> bool:
 
 
 def _check_commit(state: RaftState, leadership: Leadership) -> None:
+    """Check that a leader has committed every entry of its term that a quorum has."""
     ahead = [peer for peer in leadership.progress if peer.match_index > state.commit_index]
-    if 2 * len(ahead) > len(state.configuration.voters):
+    if 2 * len(ahead) > len(state.configuration.voters):  # a fast test, which most steps fail
         holders = [
             peer.node_id for peer in ahead if state.log.term_at(peer.match_index) == state.current_term
         ]
@@ -149,19 +154,21 @@ def _check_commit(state: RaftState, leadership: Leadership) -> None:
 
 
 def _check_reads(state: RaftState, leadership: Leadership) -> None:
+    """Check that the oldest waiting read has a round in flight, which no quorum has confirmed yet."""
     rule = "read (thesis 6.4)"
     if state.log.term_at(state.commit_index) != state.current_term:
-        return
-    number = leadership.reads[0].round
-    if not 0 < number <= leadership.read_round:
+        return  # reads wait for the leader's first commit in its term
+    oldest_round = leadership.reads[0].round
+    if not 0 < oldest_round <= leadership.read_round:
         raise RuleViolation(rule, "a round is in flight while a read waits")
-    confirmers = [peer.node_id for peer in leadership.progress if peer.acked_round >= number]
+    confirmers = [peer.node_id for peer in leadership.progress if peer.acked_round >= oldest_round]
     if 2 * (len(confirmers) + 1) > len(state.configuration.voters):
         if is_quorum(state.configuration, [state.config.node_id, *confirmers]):
             raise RuleViolation(rule, "a read is released once a quorum has confirmed its round")
 
 
 def _check_transfer(old: Leadership, effects: Effects, after: RaftState, new: Leadership) -> None:
+    """Check that the target of a transfer is a voter, and gets TimeoutNow in the step that catches it up."""
     rule = "transfer (thesis 3.10)"
     target = new.transfer_target
     if target not in after.configuration.voters:
@@ -176,6 +183,7 @@ def _check_transfer(old: Leadership, effects: Effects, after: RaftState, new: Le
 
 
 def _check_heartbeats(old: Leadership, effects: Effects, after: RaftState, new: Leadership) -> None:
+    """Check that the tick that ends a heartbeat interval sends a heartbeat to every other member."""
     if old.heartbeat_elapsed + 1 < after.config.heartbeat_ticks:
         return
     receivers = {message.to for message in effects.send if type(message) is HeartbeatRequest}

@@ -47,15 +47,26 @@ __all__ = ["check_step"]
 
 _FROM_LEADER: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 _ANY_TERM: Final = (ProposeRequest, ReadIndexRequest, ReadIndexReply, TransferRequest)
+_READ_RULE: Final = "read (thesis 6.4)"
 
 
 class _Step(NamedTuple):
+    """The input and the result of one step, in the form that all rules take."""
+
     before: RaftState
     event: object
     effects: Effects
     after: RaftState
     message: Message | None  # the received message, unless its term is stale
     sent: tuple[Message, ...]  # immediately or after fsync
+
+
+class _ServedRead(NamedTuple):
+    """A read index that a leader has given to ``requester``, which is a follower or the leader itself."""
+
+    requester: int
+    context: int
+    read_index: int
 
 
 def check_step(before: RaftState, event: object, effects: Effects, after: RaftState) -> None:
@@ -102,6 +113,7 @@ def _has_committed_own_term(state: RaftState) -> bool:
 
 
 def _acknowledged(step: _Step) -> list[int]:
+    """Return the match index of each successful AppendEntries response that the step sends."""
     return [reply.match_index for reply in step.sent if type(reply) is AppendReply and reply.success]
 
 
@@ -117,25 +129,31 @@ def _check_commit_from_vote(step: _Step, message: VoteRequest | VoteReply) -> No
 
 
 def _check_stale(step: _Step, message: Message) -> None:
+    """Check that a message of an older term has no effect, and that its sender learns the current term."""
     if type(message) in (VoteRequest, VoteReply):  # these may still advance commitIndex
         _require(not any(map(voted_for, step.sent)), "term (5.1)", "a node votes only in its current term")
     else:
         unchanged = replace(step.after, released_index=step.before.released_index) == step.before
         _require(unchanged, "term (5.1)", "a message of an older term changes nothing")
     if type(message) in (VoteRequest, *_FROM_LEADER):
-        told = any((one.to, one.term) == (message.sender, step.before.current_term) for one in step.sent)
-        _require(told, "term (5.1)", "a request of an older term is rejected with the current term")
+        reply_terms = [reply.term for reply in step.sent if reply.to == message.sender]
+        _require(
+            step.before.current_term in reply_terms,
+            "term (5.1)",
+            "a request of an older term is rejected with the current term",
+        )
 
 
 def _check_term(step: _Step) -> None:
+    """Check that a new term or vote is persisted, and that a message of a higher term makes a follower."""
     before, _, effects, after, message, _ = step
     vote = (after.current_term, after.voted_for)
     if vote != (before.current_term, before.voted_for):
         hard_state = effects.hard_state
-        persisted = hard_state is not None and (hard_state.current_term, hard_state.voted_for) == vote
-        _require(persisted, "durability (figure 2)", "a new term or vote is persisted")
-        first = after.current_term > before.current_term or not before.voted_for
-        _require(first, "vote (5.2)", "a node votes at most once per term")
+        is_persisted = hard_state is not None and (hard_state.current_term, hard_state.voted_for) == vote
+        _require(is_persisted, "durability (figure 2)", "a new term or vote is persisted")
+        is_first_vote = after.current_term > before.current_term or not before.voted_for
+        _require(is_first_vote, "vote (5.2)", "a node votes at most once per term")
     if message is None or message.term <= before.current_term or type(message) in (VoteRequest, TimeoutNow):
         return
     if not (type(message) is VoteReply and message.pre_vote and message.vote_granted):
@@ -144,6 +162,7 @@ def _check_term(step: _Step) -> None:
 
 
 def _check_durability(step: _Step) -> None:
+    """Check that a step sends, applies and counts as durable only what an fsync has covered."""
     before, event, effects, after, _, _ = step
     rule = "durability (figure 2)"
     for message in effects.send:
@@ -158,10 +177,12 @@ def _check_durability(step: _Step) -> None:
         covered = effects.hard_state.commit_index <= after.persisted_index
         _require(covered, rule, "the persisted commit index covers only durable entries")
     if before.installing is not None:
-        if not (type(event) is SnapshotInstalled and event.index == before.installing.meta.index):
+        is_installed = type(event) is SnapshotInstalled and event.index == before.installing.meta.index
+        if not is_installed:
             waits = after.installing is before.installing and after.log is before.log
             _require(waits and not _acknowledged(step), "snapshot (7)", "an installation completes first")
     elif after.persisted_index > before.persisted_index:
+        # ``under`` is the term that ordered the write. A truncation in a later term makes it stale.
         written = (
             type(event) is Persisted
             and (event.index, event.term) == (after.persisted_index, after.log.term_at(event.index))
@@ -171,12 +192,18 @@ def _check_durability(step: _Step) -> None:
 
 
 def _check_vote(step: _Step, request: VoteRequest) -> None:
+    """Check that a node grants a vote exactly if the candidate's log is up to date and no leader is live."""
     before = step.before
     after = step.after
     granted = any(type(reply) is VoteReply and reply.vote_granted for reply in step.sent)
-    current = (request.last_log_term, request.last_log_index) >= (before.log.last_term, before.log.last_index)
+    is_up_to_date = (request.last_log_term, request.last_log_index) >= (
+        before.log.last_term,
+        before.log.last_index,
+    )
     _require(
-        current or not granted, "vote (5.4.1)", "a vote goes only to a log that is at least as up to date"
+        is_up_to_date or not granted,
+        "vote (5.4.1)",
+        "a vote goes only to a log that is at least as up to date",
     )
     vote = (after.current_term, after.voted_for)
     if request.pre_vote:
@@ -186,31 +213,34 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
         _require(vote == (request.term, request.sender), "vote (5.2)", "a granted vote is recorded")
     if request.term > before.current_term:
         config = before.config
-        heard = config.check_quorum and before.leader_id and before.election_elapsed < config.election_ticks
-        if (heard or before.lease_guard) and not request.forced:
+        has_live_leader = (
+            config.check_quorum and before.leader_id and before.election_elapsed < config.election_ticks
+        )
+        if (has_live_leader or before.lease_guard) and not request.forced:
             ignored = not granted and after.current_term == before.current_term
             _require(ignored, "vote (thesis 4.2.3)", "a node with a live leader rejects candidates")
         else:
-            _require(granted == current, "vote (5.2)", "an up-to-date candidate of a new term gets the vote")
+            _require(
+                granted == is_up_to_date, "vote (5.2)", "an up-to-date candidate of a new term gets the vote"
+            )
 
 
 def _check_follower(step: _Step) -> None:
+    """Check how a node handles a heartbeat, an AppendEntries or an InstallSnapshot of a current leader."""
     before, _, effects, after, request, _ = step
     _require(after.election_elapsed == 0, "election (5.2)", "a leader's message resets the election timer")
     rule = "leader lease (thesis 6.4.1)"
-    guards = not after.config.read_only_lease or after.lease_guard >= after.config.election_ticks
-    _require(guards, rule, "a leader's message renews the promise not to vote")
+    is_renewed = not after.config.read_only_lease or after.lease_guard >= after.config.election_ticks
+    _require(is_renewed, rule, "a leader's message renews the promise not to vote")
     for reply in step.sent:
         if type(reply) is HeartbeatReply:
             is_kept = reply.promise_ms <= after.lease_guard * after.config.tick_ms
             _require(is_kept, rule, "a follower promises only the time for which it rejects votes")
     if type(request) is HeartbeatRequest:
         commit = (after.commit_index, after.log.term_at(after.commit_index))
-        known = after.commit_index == before.commit_index or commit == (
-            request.leader_commit,
-            request.commit_term,
-        )
-        _require(known, "commit (5.3)", "a heartbeat commits only an entry that the follower has")
+        is_leaders_entry = commit == (request.leader_commit, request.commit_term)
+        is_safe = after.commit_index == before.commit_index or is_leaders_entry
+        _require(is_safe, "commit (5.3)", "a heartbeat commits only an entry that the follower has")
     elif type(request) is AppendRequest and before.installing is None:
         _check_append(step, request)
     elif effects.install is not None:
@@ -226,6 +256,7 @@ def _check_follower(step: _Step) -> None:
 
 
 def _check_append(step: _Step, request: AppendRequest) -> None:
+    """Check the receiver's rules for AppendEntries: the consistency check, truncation, and commitIndex."""
     before = step.before
     after = step.after
     rule = "append (5.3)"
@@ -248,45 +279,64 @@ def _check_append(step: _Step, request: AppendRequest) -> None:
 
 
 def _check_election(step: _Step) -> None:
-    """Check the step of a node that was not the leader."""
-    before, event, _, after, reply, _ = step
-    node_id = before.config.node_id
-    configuration = before.configuration
-    began = after.campaigns != before.campaigns
-    forced = type(reply) is TimeoutNow
+    """Check the step of a node that was not the leader: when it campaigns, and when it wins."""
+    before, event, _, after, message, _ = step
+    has_begun = after.campaigns != before.campaigns
+    is_forced = type(message) is TimeoutNow
     has_timed_out = type(event) is Tick and before.election_elapsed + 1 >= before.election_timeout
-    due = forced or (has_timed_out and not after.lease_guard)
-    if began or due:
-        may = node_id in (*configuration.voters, *configuration.outgoing) and before.installing is None
-        may = may and not before.log.changes(before.applied_index + 1, before.commit_index)
+    is_due = is_forced or (has_timed_out and not after.lease_guard)
+    if has_begun or is_due:
         text = "a voter campaigns exactly when its timeout and its promise end with no change unapplied"
-        _require(began == (due and may), "election (5.2)", text)
+        _require(has_begun == (is_due and _may_campaign(before)), "election (5.2)", text)
     if after.role == Role.FOLLOWER:
         return
-    votes = {node_id, *(() if began else before.granted)}
-    if (
-        type(reply) is VoteReply
-        and reply.vote_granted
-        and reply.pre_vote == (before.role == Role.PRE_CANDIDATE)
-        and reply.term == before.current_term + reply.pre_vote
-    ):
-        votes.add(reply.sender)
-    _require(
-        votes.issuperset(after.granted), "election (5.2)", "a candidate counts only votes of its campaign"
-    )
-    if after.current_term > before.current_term and before.config.pre_vote and not forced:
+
+    votes = {before.config.node_id}
+    if not has_begun:
+        votes.update(before.granted)
+    if type(message) is VoteReply and _is_vote_for_campaign(message, before):
+        votes.add(message.sender)
+    text = "a candidate counts only votes of its campaign"
+    _require(votes.issuperset(after.granted), "election (5.2)", text)
+    if after.current_term > before.current_term and before.config.pre_vote and not is_forced:
         text = "a node increments its term only after a quorum of pre-votes"
-        _require(is_quorum(configuration, votes), "pre-vote (thesis 9.6)", text)
+        _require(is_quorum(before.configuration, votes), "pre-vote (thesis 9.6)", text)
     if after.leadership is not None:
-        won = is_quorum(configuration, votes if before.role == Role.CANDIDATE else (node_id,))
-        _require(won, "election (5.2)", "a leader needs the votes of a majority of each voter set")
-        fresh = not any(peer.match_index for peer in after.leadership.progress if peer.node_id != node_id)
-        _require(fresh, "match index (5.3)", "a new leader assumes nothing about other logs")
-        _require(after.log.last_term == after.current_term, "commit (8)", "a new leader appends an entry")
+        _check_new_leader(step, after.leadership, votes)
+
+
+def _may_campaign(state: RaftState) -> bool:
+    """Return whether a node is a voter that installs no snapshot and has applied all committed changes."""
+    voters = (*state.configuration.voters, *state.configuration.outgoing)
+    if state.config.node_id not in voters or state.installing is not None:
+        return False
+    return not state.log.changes(state.applied_index + 1, state.commit_index)
+
+
+def _is_vote_for_campaign(reply: VoteReply, state: RaftState) -> bool:
+    """Return whether a reply grants a vote for the node's current phase. A pre-vote has the next term."""
+    is_pre_candidate = state.role == Role.PRE_CANDIDATE
+    term = state.current_term + 1 if is_pre_candidate else state.current_term
+    return reply.vote_granted and reply.pre_vote == is_pre_candidate and reply.term == term
+
+
+def _check_new_leader(step: _Step, leadership: Leadership, votes: set[int]) -> None:
+    """Check that a node has won with a quorum of ``votes``, and how it begins its term."""
+    before = step.before
+    node_id = before.config.node_id
+    if before.role != Role.CANDIDATE:  # it has requested no votes in this term, so it has only its own
+        votes = {node_id}
+    has_won = is_quorum(before.configuration, votes)
+    _require(has_won, "election (5.2)", "a leader needs the votes of a majority of each voter set")
+    is_reset = not any(peer.match_index for peer in leadership.progress if peer.node_id != node_id)
+    _require(is_reset, "match index (5.3)", "a new leader assumes nothing about other logs")
+    has_appended = step.after.log.last_term == step.after.current_term
+    _require(has_appended, "commit (8)", "a new leader appends an entry")
 
 
 def _check_replication(step: _Step, old: Leadership, new: Leadership) -> None:
-    before, _, _, after, reply, _ = step
+    """Check that a leader commits only with a quorum, and advances a follower only on its response."""
+    before, _, _, after, message, _ = step
     if after.commit_index != before.commit_index:
         rule = "commit (5.4.2)"
         _require(_has_committed_own_term(after), rule, "a leader counts replicas only for its own term")
@@ -294,20 +344,20 @@ def _check_replication(step: _Step, old: Leadership, new: Leadership) -> None:
         _require(is_quorum(after.configuration, holders), rule, "a commit needs a majority of each voter set")
     if new.progress is old.progress:
         return
-    known = {peer.node_id: (peer.match_index, peer.acked_round) for peer in old.progress}
+    old_values = {peer.node_id: (peer.match_index, peer.acked_round) for peer in old.progress}
     for peer in new.progress:
-        match, acked = known.get(peer.node_id, (0, 0))
-        own = reply if reply is not None and reply.sender == peer.node_id else None
+        match_max, round_max = old_values.get(peer.node_id, (0, 0))
+        reply = message if message is not None and message.sender == peer.node_id else None
         if peer.node_id == after.config.node_id:
-            match = after.persisted_index
-        elif type(own) is AppendReply and own.success and own.session == peer.session:
-            match = max(match, own.match_index)
-        elif type(own) is HeartbeatReply and own.context <= old.read_round:
-            acked = max(acked, own.context)
+            match_max = after.persisted_index
+        elif type(reply) is AppendReply and reply.success and reply.session == peer.session:
+            match_max = max(match_max, reply.match_index)
+        elif type(reply) is HeartbeatReply and reply.context <= old.read_round:
+            round_max = max(round_max, reply.context)
         _require(
-            peer.match_index <= match, "match index (5.3)", "only an acknowledgment raises a match index"
+            peer.match_index <= match_max, "match index (5.3)", "only an acknowledgment raises a match index"
         )
-        _require(peer.acked_round <= acked, "read (thesis 6.4)", "only a response to a round confirms it")
+        _require(peer.acked_round <= round_max, _READ_RULE, "only a response to a round confirms it")
 
 
 def _check_leadership(step: _Step, old: Leadership, new: Leadership) -> None:
@@ -344,13 +394,14 @@ def _confirmers(state: RaftState, leadership: Leadership, number: int) -> list[i
 
 
 def _check_lease(step: _Step, old: Leadership, new: Leadership) -> None:
+    """Check that a leader lease ages with ticks, ends at a transfer or change, and grows only by promises."""
     if old.lease is None or new.lease is None:
         return
     rule = "leader lease (thesis 6.4.1)"
-    _require(new.lease.now == old.lease.now + (type(step.event) is Tick), rule, "every tick ages the lease")
-    _require(
-        new.lease.broken >= (old.lease.broken or new.transfer_target > 0), rule, "a transfer ends the lease"
-    )
+    elapsed_ticks = 1 if type(step.event) is Tick else 0
+    _require(new.lease.now == old.lease.now + elapsed_ticks, rule, "every tick ages the lease")
+    if old.lease.broken or new.transfer_target:
+        _require(new.lease.broken, rule, "a transfer ends the lease")
     if step.effects.configuration is not None:
         is_reset = not new.lease.end and not any(new.lease.member_ends)
         _require(is_reset, rule, "a configuration change ends the lease")
@@ -384,35 +435,55 @@ def _has_lease(leadership: Leadership) -> bool:
 
 
 def _check_reads(step: _Step) -> None:
-    """Check that each served read is backed by a lease, or by a quorum round that began after its request."""
+    """Check that only a leader serves reads, and that a waiting read joins only a later round."""
     before, _, effects, after, message, sent = step
     old = before.leadership
     new = after.leadership
-    rule = "read (thesis 6.4)"
-    served = [(one.to, one.context, one.read_index) for one in sent if type(one) is ReadIndexReply]
-    if type(message) is not ReadIndexReply:
-        served += [(after.config.node_id, one.context, one.read_index) for one in effects.reads]
+    served = [
+        _ServedRead(reply.to, reply.context, reply.read_index)
+        for reply in sent
+        if type(reply) is ReadIndexReply
+    ]
+    if type(message) is not ReadIndexReply:  # otherwise the node only passes on what its leader has served
+        served += [_ServedRead(after.config.node_id, read.context, read.read_index) for read in effects.reads]
     if old is None or new is None:
-        _require(not served, rule, "only a leader confirms reads")
+        _require(not served, _READ_RULE, "only a leader confirms reads")
         return
-    _require(new.read_round >= old.read_round, rule, "a round number is never reused")
-    for read in () if new.reads is old.reads else new.reads:
-        if read.round and read not in old.reads:
-            _require(read.round > old.read_round, rule, "a read joins only a round that has not begun")
-            current = _has_committed_own_term(after) and read.read_index >= before.commit_index
-            _require(
-                current, rule, "a read waits for the leader's commit index, and for a commit in its term"
-            )
-    for asker, context, index in served:
-        joined = [one for one in old.reads if (one.asker, one.context) == (asker, context) and one.round]
-        number, floor = (
-            (joined[0].round, joined[0].read_index) if joined else (old.read_round + 1, before.commit_index)
-        )
-        current = _has_committed_own_term(after) and index >= floor
-        _require(current, rule, "a read waits for the leader's commit index, and for a commit in its term")
-        confirmers = _confirmers(after, new, number)
-        if type(message) is ReadIndexRequest and message.term == after.current_term:
-            if (message.sender, message.context) == (asker, context):  # it was sent after the read began
-                confirmers.append(asker)
-        backed = _has_lease(new) or is_quorum(after.configuration, confirmers)
-        _require(backed, rule, "a read needs a valid lease, or a quorum round that began after its request")
+    _require(new.read_round >= old.read_round, _READ_RULE, "a round number is never reused")
+    if new.reads is not old.reads:
+        for waiting in new.reads:
+            if waiting.round and waiting not in old.reads:
+                text = "a read joins only a round that has not begun"
+                _require(waiting.round > old.read_round, _READ_RULE, text)
+                _check_read_index(after, waiting.read_index, before.commit_index)
+    for read in served:
+        _check_served_read(step, old, new, read)
+
+
+def _check_read_index(leader: RaftState, read_index: int, read_index_min: int) -> None:
+    is_current = _has_committed_own_term(leader) and read_index >= read_index_min
+    text = "a read waits for the leader's commit index, and for a commit in its term"
+    _require(is_current, _READ_RULE, text)
+
+
+def _check_served_read(step: _Step, old: Leadership, new: Leadership, read: _ServedRead) -> None:
+    """Check that a read is backed by a lease, or by a quorum round that began after its request."""
+    # A read that has not waited in a round needs the next round, and the commit index before this step.
+    round_min = old.read_round + 1
+    read_index_min = step.before.commit_index
+    for waiting in old.reads:
+        if waiting.round and waiting.asker == read.requester and waiting.context == read.context:
+            round_min = waiting.round
+            read_index_min = waiting.read_index
+            break
+    _check_read_index(step.after, read.read_index, read_index_min)
+
+    confirmers = _confirmers(step.after, new, round_min)
+    request = step.message
+    if type(request) is ReadIndexRequest and request.term == step.after.current_term:
+        # The request was sent after the read began, so its sender has confirmed the leader.
+        if request.sender == read.requester and request.context == read.context:
+            confirmers.append(read.requester)
+    is_backed = _has_lease(new) or is_quorum(step.after.configuration, confirmers)
+    text = "a read needs a valid lease, or a quorum round that began after its request"
+    _require(is_backed, _READ_RULE, text)

@@ -72,6 +72,7 @@ def describe_step(
 
 
 def _results(before: RaftState, effects: Effects, after: RaftState) -> Iterator[str]:
+    """Yield a phrase for each thing that a step has changed, served, released or sent."""
     for attribute, name in _ATTRIBUTES.items():
         old, new = map(attrgetter(attribute), (before, after))
         if old != new:
@@ -99,6 +100,7 @@ def _results(before: RaftState, effects: Effects, after: RaftState) -> Iterator[
 
 
 def _preconditions(state: RaftState, component: Component) -> Iterator[str]:
+    """Yield a phrase for each part of the state before a step on which the rules of ``component`` depend."""
     log = state.log
     leadership = state.leadership
     yield f"entries up to {log.last_index} of term {log.last_term}"

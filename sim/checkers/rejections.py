@@ -61,6 +61,7 @@ class RejectionChecker:
         query = CommandSender.query
 
         async def observed_call(client: RpcClient, path: str, request: Any, *args: Any, **named: Any) -> Any:
+            """Identify a write by the content that its entry will have, and observe its outcome."""
             method = path.rpartition("/")[2]
             content: Hashable = None
             if method in _COMMANDS:
@@ -77,8 +78,9 @@ class RejectionChecker:
         ) -> Any:
             with self._calling("Call", (*command, text)):
                 outcome = await send(sender, command, text, *args, **named)
-            if not isinstance(outcome, str):
-                if isinstance(error := rpc_error(outcome.code, outcome.message), Rejected):
+            if not isinstance(outcome, str):  # a failure, which the sender returns instead of raising it
+                error = rpc_error(outcome.code, outcome.message)
+                if isinstance(error, Rejected):
                     self._reject("Call", (*command, text), error)
             return outcome
 
@@ -98,6 +100,7 @@ class RejectionChecker:
 
     @contextmanager
     def _calling(self, method: str, content: Hashable) -> Iterator[None]:
+        """Count a call as one that may take effect, unless the body raises ``Rejected``."""
         self._possible[content] += 1
         try:
             yield
@@ -113,6 +116,7 @@ class RejectionChecker:
             self._rejected[content] = process.host.name, text
 
     def _on_replayed(self, entry: Entry, result: ApplyResult) -> None:
+        """Check each call that has taken effect in a replayed entry."""
         if result.error is not None or entry.kind != EntryKind.NORMAL or not entry.data:
             return
         kind = entry.data[0]
@@ -124,11 +128,13 @@ class RejectionChecker:
                 self._check(content, entry, result)
             return
         if kind in (Command.TXN, Command.DELETE_RANGE):
+            # One without changes has had no effect, and a member may have sent an equal one for a lock.
             if not result.events or result.events[0].record.key.startswith(tuple(self._lock_names)):
                 return
         self._check((kind, payload), entry, result)
 
     def _check(self, content: Hashable, entry: Entry, result: ApplyResult) -> None:
+        """Report the effect of a call if all calls with this content were rejected."""
         if content in self._rejected and not self._possible[content] and not self.violation:
             client, text = self._rejected[content]
             detail = f"{text}, but took effect in entry {entry.index}"

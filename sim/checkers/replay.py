@@ -38,6 +38,7 @@ class Replay:
     """A ``cluster.StepListener`` that collects the committed entries."""
 
     def __init__(self) -> None:
+        """Start with an empty log and an empty state machine."""
         self.machine = Machine()
         self.tokens = SimpleTokens(inf)  # all that the log has issued and not invalidated
         #: Called by ``run`` after each entry.
@@ -47,12 +48,16 @@ class Replay:
         self._checks: dict[int, list[_Check]] = {}
         # By host and location: the last entry at which the whole state was right.
         self._equal_at: dict[tuple[str, str], int] = {}
-        self._dump: object = None  # of ``machine``, if a check at this index has needed it
+        # The latest dump of ``machine``, and its applied index at that time.
+        self._dump: object = None
+        self._dump_index = -1
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         if isinstance(effects, Effects):
             for entry in effects.committed:
-                self._has_forked |= self._log.setdefault(entry.index, entry).term != entry.term
+                first_seen = self._log.setdefault(entry.index, entry)
+                if first_seen.term != entry.term:
+                    self._has_forked = True
 
     def expect(self, index: int, compare: Callable[[], Discrepancy | None], report: Reporter) -> None:
         """Call ``compare`` after the entry ``index``, and pass a result other than None to ``report``."""
@@ -64,8 +69,7 @@ class Replay:
         index = machine.applied_index
 
         def compare() -> Discrepancy | None:
-            self._dump = self._dump or dump(self.machine)
-            difference = find_difference({where: seen, REFERENCE: self._dump})
+            difference = find_difference({where: seen, REFERENCE: self._current_dump()})
             if difference is None:
                 self._equal_at[host, where] = index
             elif (host, where) in self._equal_at:
@@ -75,19 +79,33 @@ class Replay:
 
         self.expect(index, compare, report)
 
-    def run(self, last: int) -> Violation | None:
-        """Replay the log up to the index ``last``, and return the earliest failed expectation."""
+    def _current_dump(self) -> object:
+        """Return a dump of ``machine``. All checks at one index share it."""
+        if self._dump_index != self.machine.applied_index:
+            self._dump = dump(self.machine)
+            self._dump_index = self.machine.applied_index
+        return self._dump
+
+    def run(self, last_index: int) -> Violation | None:
+        """Replay the log up to ``last_index`` or a gap, and return the earliest failed expectation."""
         if self._has_forked:
             return None  # there is no single log, which ``SafetyChecker`` reports
-        found: list[Violation] = []
-        while (entry := self._log.get(self.machine.applied_index + 1)) and entry.index <= last:
-            result = self.machine.apply(entry)
-            self._dump = None
-            self.tokens.apply_events(self.machine.auth.take_token_events(), 0.0)
-            for listener in self.on_applied:
-                listener(entry, result)
+        violations: list[Violation] = []
+        while self.machine.applied_index < last_index:
+            entry = self._log.get(self.machine.applied_index + 1)
+            if entry is None:
+                break
+            self._apply(entry)
             for check in self._checks.pop(entry.index, ()):
                 if difference := check.compare():
-                    context = f"at entry {entry.index}, "
-                    found.append(check.report(difference.with_context(context, ObjectId.entry(entry.index))))
-        return min(found, key=lambda one: one.seconds or 0.0, default=None)
+                    difference = difference.with_context(
+                        f"at entry {entry.index}, ", ObjectId.entry(entry.index)
+                    )
+                    violations.append(check.report(difference))
+        return min(violations, key=lambda violation: violation.seconds or 0.0, default=None)
+
+    def _apply(self, entry: Entry) -> None:
+        result = self.machine.apply(entry)
+        self.tokens.apply_events(self.machine.auth.take_token_events(), 0.0)
+        for listener in self.on_applied:
+            listener(entry, result)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from tercet.core.raft.state import RaftState
+from tercet.core.wire.http2.connection import ServerConnection
 from tercet.core.wire.http2.streams import Stream
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import response_memory
@@ -21,9 +22,10 @@ from ..violation import Checker, Discrepancy, Violation
 
 __all__ = ["ResponseMemoryChecker"]
 
-_SECONDS: Final = 0.1  # between two measurements
+_INTERVAL_SECONDS: Final = 0.1  # between two measurements
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 _HEADER_BYTES: Final = 200  # per stream: response headers, and responses to control requests
+_PREFIX_BYTES: Final = 5  # of a gRPC message: a compression flag, and its length in 4 bytes
 _SERVER: Final = ObjectId.component(Component.SERVER)
 _WATCHES: Final = ObjectId.component(Component.WATCHES)
 
@@ -40,47 +42,62 @@ class ResponseMemoryChecker:
         self.violation: Violation | None = None
         self._now = now
         self._server_of = server_of
-        self._measured: dict[str, float] = {}
+        self._measured_at: dict[str, float] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         now = self._now()
-        if now - self._measured.get(name, 0.0) < _SECONDS or self.violation:
+        if now - self._measured_at.get(name, 0.0) < _INTERVAL_SECONDS or self.violation:
             return
-        self._measured[name] = now
+        self._measured_at[name] = now
         if (server := self._server_of(name)) is not None:
             for rule, discrepancy in _excesses(server):
                 self.violation = self.violation or discrepancy.violation(Checker.DRIVER, rule, name)
 
 
 def _excesses(server: ClientServer) -> Iterator[tuple[str, Discrepancy]]:
-    sizes = [0]
-    slow = [0]
+    """Yield the property and the details of each limit that a member's unread responses exceed."""
+    # The bytes of each connection under either limit of the member.
+    normal_sizes = []
+    slow_sizes = []
     for connection in server._connections:
         protocol = connection.protocol
         if connection._broken or not protocol.queued_bytes:
             continue
         if protocol not in server.flusher.dirty:  # the flush has yet to enforce the limit
             size = protocol.queued_bytes + connection.backlog_bytes
-            slow.append(min(size, connection.account.slow))
-            sizes.append(size - slow[-1])
-        watches = [
-            one for one in protocol.streams.values() if type(one) is Stream and one.head.path == _WATCH
-        ]
-        queued = [0, *(max(0, stream.queued - _HEADER_BYTES) for stream in watches)]
-        if sum(queued) - max(queued) > response_memory.CONNECTION_BYTES:
-            detail = f"the watches of one connection hold {sum(queued)} bytes of unread responses"
-            yield "bounded memory per connection", _excess(detail, queued, response_memory.CONNECTION_BYTES)
-        for stream in watches:
-            if protocol._initial_send_window == 0 and (size := _largest_batch(stream)) > watcher.CHUNK_BYTES:
-                detail = f"a watch response has {size} bytes after its first revision"
-                detail += f"; the limit is {watcher.CHUNK_BYTES}"
-                yield "bounded watch responses", Discrepancy(detail, (_WATCHES,))
-    if sum(sizes) - max(sizes) > response_memory.MEMBER_BYTES_MAX:
-        detail = f"its connections hold {sum(sizes)} bytes of unread responses"
-        yield "bounded memory per member", _excess(detail, sizes, response_memory.MEMBER_BYTES_MAX)
-    if sum(slow) - max(slow) > response_memory.SLOW_BYTES:
-        detail = f"its slow clients hold {sum(slow)} bytes of unread responses"
-        yield "bounded memory per member", _excess(detail, slow, response_memory.SLOW_BYTES)
+            slow_size = min(size, connection.account.slow)
+            slow_sizes.append(slow_size)
+            normal_sizes.append(size - slow_size)
+        yield from _watch_excesses(protocol)
+    if _sum_without_largest(normal_sizes) > response_memory.MEMBER_BYTES_MAX:
+        detail = f"its connections hold {sum(normal_sizes)} bytes of unread responses"
+        yield "bounded memory per member", _excess(detail, normal_sizes, response_memory.MEMBER_BYTES_MAX)
+    if _sum_without_largest(slow_sizes) > response_memory.SLOW_BYTES:
+        detail = f"its slow clients hold {sum(slow_sizes)} bytes of unread responses"
+        yield "bounded memory per member", _excess(detail, slow_sizes, response_memory.SLOW_BYTES)
+
+
+def _watch_excesses(protocol: ServerConnection) -> Iterator[tuple[str, Discrepancy]]:
+    """Like ``_excesses``, for the watch streams of one connection."""
+    streams = protocol.streams.values()
+    watches = [stream for stream in streams if type(stream) is Stream and stream.head.path == _WATCH]
+    sizes = [max(0, stream.queued - _HEADER_BYTES) for stream in watches]
+    if _sum_without_largest(sizes) > response_memory.CONNECTION_BYTES:
+        detail = f"the watches of one connection hold {sum(sizes)} bytes of unread responses"
+        yield "bounded memory per connection", _excess(detail, sizes, response_memory.CONNECTION_BYTES)
+    if protocol._initial_send_window != 0:
+        return  # a part of the first response may have been sent, so the rest cannot be decoded
+    for stream in watches:
+        size = _largest_batch(stream)
+        if size > watcher.CHUNK_BYTES:
+            detail = f"a watch response has {size} bytes after its first revision"
+            detail += f"; the limit is {watcher.CHUNK_BYTES}"
+            yield "bounded watch responses", Discrepancy(detail, (_WATCHES,))
+
+
+def _sum_without_largest(sizes: list[int]) -> int:
+    """Return the bytes that count toward a limit, which admits one holder beyond it."""
+    return sum(sizes) - max(sizes, default=0)
 
 
 def _excess(detail: str, sizes: list[int], limit: int) -> Discrepancy:
@@ -90,7 +107,7 @@ def _excess(detail: str, sizes: list[int], limit: int) -> Discrepancy:
         detail,
         (_SERVER, _WATCHES),
         expected=f"at most {limit} bytes besides the largest holder",
-        seen=f"{sum(sizes) - max(sizes)} bytes besides the largest of {holders}, which has {max(sizes)}",
+        seen=f"{_sum_without_largest(sizes)} bytes besides the largest of {holders}, which has {max(sizes)}",
     )
 
 
@@ -99,8 +116,8 @@ def _largest_batch(stream: Stream) -> int:
     data = b"".join(stream.chunks)
     largest = 0
     while data:
-        end = 5 + int.from_bytes(data[1:5])
-        events = rpc.WatchResponse.FromString(data[5:end]).events
+        end = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
+        events = rpc.WatchResponse.FromString(data[_PREFIX_BYTES:end]).events
         data = data[end:]
         later = [event for event in events if event.kv.mod_revision != events[0].kv.mod_revision]
         # After a compaction, a revision takes less memory than was reserved for it, and others fill the rest.

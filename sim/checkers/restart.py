@@ -108,7 +108,7 @@ def recovered_copy(
     with ExitStack() as resources:
         resources.callback(host.disk.wipe)  # the garbage collector rarely runs during a simulation
         try:
-            start().send(None)
+            start().send(None)  # without latency, the coroutine ends in its first step
         except StopIteration as end:
             recovered: RecoveredState = end.value
         else:
@@ -169,7 +169,12 @@ class RestartChecker:
         if type(event) in (Applied, SnapshotInstalled) and state.installing is None:
             self._configurations[state.config.node_id, state.applied_index] = state.configuration
 
-    def _check(self, step: str, name: str) -> None:
+    def _check(self, occasion: str, name: str) -> None:
+        """At a random sample of the calls, recover a copy of a member's disk, and sometimes a damaged one.
+
+        Args:
+            occasion: What the member is doing: a key of ``RATES``.
+        """
         if self.violation or name not in self._members or not self._durability.is_checked(name):
             return
         committer, is_alive = self._members[name]
@@ -177,10 +182,11 @@ class RestartChecker:
         # The earlier syncs of a host that is ahead of virtual time are not durable yet.
         if state is None or not is_alive() or self._sim.hosts[name].stalled_until > self._sim.engine.now:
             return
-        if self._rng.random() >= (_INSTALLING_RATE if state.installing else RATES[step]):
+        rate = _INSTALLING_RATE if state.installing else RATES[occasion]
+        if self._rng.random() >= rate:
             return
-        recovered = self._recover(name, state, committer.meta.index, f"a power cut during {step}")
-        if recovered is not None and step == "a backend commit" and not self.violation:
+        recovered = self._recover(name, state, committer.meta.index, f"a power cut during {occasion}")
+        if recovered is not None and occasion == "a backend commit" and not self.violation:
             if difference := chunk_difference(name, committer, recovered):
                 self.violation = difference.violation(
                     Checker.DIVERGENCE, _EQUAL, name, self._sim.now, is_hypothetical=True
@@ -188,22 +194,29 @@ class RestartChecker:
         if not self.violation and self._rng.random() < _DAMAGE_RATE:
             damage = self._rng.choice(list(DAMAGE))
             # Without its backend, a member whose log is complete correctly starts from index 0.
-            self._recover(name, state, 0, damage, damage)
+            self._recover(name, state, saved_index=0, cause=damage, damage=damage)
 
     def _recover(
         self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = ""
     ) -> Committer | None:
-        """Check one recovery. Return its closed committer, or None if the member would not start."""
+        """Check one recovery. Return its closed committer, or None if the member would not start.
+
+        Args:
+            state: The member's state now.
+            saved_index: The lowest applied index that it may recover.
+            cause: Describes the power cut or the damage, for a violation.
+            damage: As for ``recovered_copy``. With damage, the member may refuse to start.
+        """
         now = self._sim.now
 
         def violation(checker: Checker, rule: str, discrepancy: Discrepancy) -> Violation:
-            return discrepancy.with_context("", _STORAGE).violation(
+            return discrepancy.with_objects(_STORAGE).violation(
                 checker, rule, name, now, is_hypothetical=True
             )
 
         try:
-            with _trial(), recovered_copy(self._cluster(), name, self._rng, damage) as found:
-                machine = found.committer.machine
+            with _trial(), recovered_copy(self._cluster(), name, self._rng, damage) as recovered:
+                machine = recovered.committer.machine
                 report = partial(violation, Checker.DIVERGENCE, _EQUAL)
                 self._replay.expect_state(machine, name, "its disk", report)
         except RECOVERY_ERRORS as error:
@@ -211,28 +224,28 @@ class RestartChecker:
                 detail = f"it could not recover from {cause}: {error}"
                 self.violation = violation(Checker.DURABILITY, "recoverable disk", Discrepancy(detail, ()))
             return None
-        self._durability.check_recovered_copy(name, found.state, cause)
-        if difference := self._difference(state, saved_index, found.state):
+        self._durability.check_recovered_copy(name, recovered.state, cause)
+        if difference := self._difference(state, saved_index, recovered.state):
             context = f"after {cause}, it would recover "
             self.violation = violation(Checker.DIVERGENCE, _EQUAL, difference.with_context(context))
-        return found.committer
+        return recovered.committer
 
-    def _difference(self, live: RaftState, saved_index: int, found: RaftState) -> Discrepancy | None:
+    def _difference(self, live: RaftState, saved_index: int, recovered: RaftState) -> Discrepancy | None:
         """Return what is wrong with a recovered Raft state, or None."""
-        if found.applied_index < saved_index:
-            detail = f"the applied index {found.applied_index}, but it has saved {saved_index}"
+        if recovered.applied_index < saved_index:
+            detail = f"the applied index {recovered.applied_index}, but it has saved {saved_index}"
             return Discrepancy(detail, (ObjectId.entry(saved_index),))
-        known = self._configurations.get((live.config.node_id, found.applied_index))
-        if found.applied_index and known not in (None, found.configuration):
-            detail = f"{found.configuration} at entry {found.applied_index}, but it had {known}"
+        known = self._configurations.get((live.config.node_id, recovered.applied_index))
+        if recovered.applied_index and known not in (None, recovered.configuration):
+            detail = f"{recovered.configuration} at entry {recovered.applied_index}, but it had {known}"
             return Discrepancy(detail, (ObjectId.component(Component.MEMBERSHIP),))
         if live.installing:
             return None  # the disk may have either log
-        for index in range(max(live.log.base_index, found.log.base_index) + 1, live.persisted_index + 1):
-            if index > found.log.last_index or found.log.entry(index) != live.log.entry(index):
+        for index in range(max(live.log.base_index, recovered.log.base_index) + 1, live.persisted_index + 1):
+            if index > recovered.log.last_index or recovered.log.entry(index) != live.log.entry(index):
                 detail = f"a log without its durable entry {index} of term {live.log.term_at(index)}"
                 return Discrepancy(detail, (ObjectId.entry(index),))
-        if live.persisted_index == live.log.last_index < found.log.last_index:
-            detail = f"entries up to {found.log.last_index}, but its log ends at {live.log.last_index}"
+        if live.persisted_index == live.log.last_index < recovered.log.last_index:
+            detail = f"entries up to {recovered.log.last_index}, but its log ends at {live.log.last_index}"
             return Discrepancy(detail, (ObjectId.entry(live.log.last_index + 1),))
         return None

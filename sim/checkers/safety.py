@@ -31,6 +31,11 @@ class _Step(NamedTuple):
     state: RaftState
 
 
+def _unique_context(context: int, node_id: int) -> int:
+    """Combine a read context, which is unique only on its member, with the member's 64-bit ID."""
+    return context << 64 | node_id
+
+
 class SafetyChecker:
     """Checks the members' Raft cores and records the first safety violation.
 
@@ -43,38 +48,42 @@ class SafetyChecker:
     """
 
     def __init__(self, sim: SimWorld, *, may_be_restored: bool = False, hypothetical: bool = True) -> None:
-        self._hypothetical = hypothetical  # whether to probe leaders with reads
+        self._probes_reads = hypothetical
         self._may_be_restored = may_be_restored  # until the first member has started
         self.rounds: list[tuple[int, int]] = []  # confirmed reads: (requested, confirmed) in virtual ns
         self._requested: dict[int, int] = {}  # by read context
         self.violation: Violation | None = None
         self._invariants = Invariants()
         self._sim = sim
-        self._ahead: list[_Step] = []
+        self._deferred: list[_Step] = []
         self._last: dict[str, RaftState] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Check a step now or, if its member is blocked, once virtual time has reached it."""
         if type(event) is ReadIndex or (isinstance(effects, Effects) and effects.reads):
             self._check_reads(name, event, effects, state)
         if event is not None and self._last.get(name) is state:
             return  # most steps change nothing
         self._last[name] = state
-        if self._ahead:
+        if self._deferred:
             self._catch_up(self._sim.engine.now)
         host = self._sim.hosts[name]
         if host.stalled_until > self._sim.engine.now and host.process is not None:
-            self._ahead.append(_Step(host.stalled_until, host.process, name, event, effects, state))
+            self._deferred.append(_Step(host.stalled_until, host.process, name, event, effects, state))
         else:
             self._observe(name, event, effects, state)
 
     def _check_reads(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        """Check that reads cover all earlier commits. Read contexts are unique only per member."""
+        """Record a requested read, and check that each confirmed one covers all earlier commits."""
         node_id = state.config.node_id
         if type(event) is ReadIndex:
-            self._invariants.read_requested(node_id, event.context << 64 | node_id)
-            self._requested[event.context << 64 | node_id] = self._sim.engine.now
-        for read in effects.reads if isinstance(effects, Effects) else ():
-            context = read.context << 64 | node_id
+            context = _unique_context(event.context, node_id)
+            self._invariants.read_requested(node_id, context)
+            self._requested[context] = self._sim.engine.now
+        if not isinstance(effects, Effects):
+            return
+        for read in effects.reads:
+            context = _unique_context(read.context, node_id)
             self.rounds.append((self._requested.get(context, 0), self._sim.engine.now))
             self._check(name, self._invariants.read_confirmed, node_id, context, read.read_index)
 
@@ -84,16 +93,18 @@ class SafetyChecker:
         return self.violation
 
     def _catch_up(self, now: int) -> None:
-        waiting = self._ahead
-        self._ahead = []
+        """Check the deferred steps that are due by ``now``. Drop those whose process has died before them."""
+        waiting = self._deferred
+        self._deferred = []
         for step in sorted(waiting, key=lambda step: step.due):
             ended = step.process.ended
             if ended is None and step.due > now:
-                self._ahead.append(step)
+                self._deferred.append(step)
             elif ended is None or step.due <= ended:
                 self._observe(step.name, step.event, step.effects, step.state)
 
     def _observe(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Pass a step to the invariants. The ``event`` None is the start of the member."""
         if event is None:
             if self._may_be_restored:
                 self._may_be_restored = False
@@ -102,7 +113,7 @@ class SafetyChecker:
         else:
             assert isinstance(effects, Effects)
             self._check(name, self._invariants.observe, state.config.node_id, state, effects)
-            if type(event) is Receive and self._hypothetical:  # the core has received all due ticks
+            if type(event) is Receive and self._probes_reads:  # the core has received all due ticks
                 self._probe_read(name, state)
 
     def _probe_read(self, name: str, state: RaftState) -> None:
@@ -113,6 +124,7 @@ class SafetyChecker:
             self.violation = replace(self.violation, is_hypothetical=True)
 
     def _check(self, name: str, rule: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call ``rule`` and record its ``RuleViolation``, unless there is a violation already."""
         if self.violation:
             return
         try:

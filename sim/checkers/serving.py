@@ -26,17 +26,20 @@ class ServingChecker:
         self._highest: dict[int, int] = {}  # applied index by member ID, across incarnations
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Report a member that serves clients below the highest index that it has ever applied."""
         parts = self._parts_of(name)
         if parts is None:
             return
         node = parts.node
         applied = node.applied_index
-        before = self._highest.get(node.member_id, 0)
-        if applied > before:
+        highest = self._highest.get(node.member_id, 0)
+        if applied > highest:
             self._highest[node.member_id] = applied
-        elif applied < before and parts.gate.is_open and not self.violation:
+        elif applied < highest and parts.gate.is_open and not self.violation:
             detail = (
-                f"it serves clients at applied index {applied}, but had applied {before} before its restart"
+                f"it serves clients at applied index {applied}, but had applied {highest} before its restart"
             )
-            discrepancy = Discrepancy(detail, (ObjectId.entry(before), ObjectId.component(Component.STORAGE)))
+            discrepancy = Discrepancy(
+                detail, (ObjectId.entry(highest), ObjectId.component(Component.STORAGE))
+            )
             self.violation = discrepancy.violation(Checker.INVARIANTS, "monotonic state", name)

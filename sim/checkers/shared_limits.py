@@ -57,7 +57,10 @@ class _Compactions:
         """Return for how long ``revision`` has been compacted: infinity if it was from the start, or 0."""
         self._observe()
         now = self._node._world.clock.monotonic()
-        return next((now - time for compacted, time in self._times if compacted > revision), 0.0)
+        for compacted, compacted_at in self._times:
+            if compacted > revision:
+                return now - compacted_at
+        return 0.0
 
 
 class SharedLimitsChecker:
@@ -110,6 +113,7 @@ class SharedLimitsChecker:
             yield
 
     def _check_cancellation(self, stream: _Stream, watcher: Watcher) -> None:
+        """Check that a member has waited long enough after a compaction before it cancels ``watcher``."""
         process = CURRENT_PROCESS.get(None)
         compactions = None if process is None else self._compactions.get(process.host.name)
         oldest = watcher.oldest_unsent

@@ -37,7 +37,7 @@ from .state_dump import dump
 __all__ = ["StateChecker"]
 
 _INTERVAL: Final = 64  # entries between two comparisons of a member
-_OWN_WAITER: Final = 0  # a number that ``KeyWaiters`` gives to no task
+_CHECKER_WAITER: Final = 0  # a number that ``KeyWaiters`` gives to no task
 _SAME_STATE: Final = "same state at an index"
 _SNAPSHOT: Final = "snapshot equals log"
 
@@ -50,7 +50,7 @@ class _Member:
         self.node = node
         self.services = services
         self.is_alive = is_alive
-        self.due = 0  # the next index to compare
+        self.next_index = 0  # to compare
         self.auth_revision = 0  # at the last comparison
         self.positions: dict[Watcher, int] = {}  # the first unsent revisions, before a snapshot
 
@@ -71,12 +71,13 @@ class StateChecker:
         node.on_installed.append(partial(self._on_installed, member))
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """After a member has applied entries, compare its state if that is due, or a changed auth store."""
         if type(event) is not Applied:
             return
         member = self._members.get(name)
         if member is None or not member.is_alive() or member.node.applies_in_steps or state.installing:
             return
-        if event.index >= member.due:
+        if event.index >= member.next_index:
             self._compare(member, _SAME_STATE)
         elif member.node.machine.auth.revision != member.auth_revision:
             self._compare_auth(member, _SAME_STATE)  # the next change would clear a stale cache
@@ -85,25 +86,29 @@ class StateChecker:
         """Return a function that dates a discrepancy now, although the replay finds it after the run."""
         now = self._sim.now
         causes = (ObjectId.component(Component.SNAPSHOTS),) if rule == _SNAPSHOT else ()
-        return lambda discrepancy: discrepancy.with_context("", *causes).violation(
-            Checker.DIVERGENCE, rule, member.name, now
-        )
+
+        def report(discrepancy: Discrepancy) -> Violation:
+            return discrepancy.with_objects(*causes).violation(Checker.DIVERGENCE, rule, member.name, now)
+
+        return report
 
     def _report(self, member: _Member, rule: str, detail: str, *objects: ObjectId) -> None:
         self.violation = self.violation or self._reporter(member, rule)(Discrepancy(detail, objects))
 
     def _compare(self, member: _Member, rule: str) -> None:
+        """Copy a member's whole state now, for the replay to compare at the same index."""
         machine = member.node.machine
         self._compare_auth(member, rule)
         if self._sim.hosts[member.name].disk.error_rate:
             return  # reading the values would draw errors that are meant for the member
-        member.due = (machine.applied_index // _INTERVAL + 1) * _INTERVAL
+        member.next_index = (machine.applied_index // _INTERVAL + 1) * _INTERVAL
         try:
             self._replay.expect_state(machine, member.name, member.name, self._reporter(member, rule))
         except Corruption as error:
             self._report(member, rule, str(error), ObjectId.component(Component.STORAGE))
 
     def _compare_auth(self, member: _Member, rule: str) -> None:
+        """Copy a member's auth store and tokens now, for the replay to compare at the same index."""
         machine = member.node.machine
         replay = self._replay
         name = member.name
@@ -121,24 +126,29 @@ class StateChecker:
         replay.expect(machine.applied_index, difference, self._reporter(member, rule))
 
     def _before_listeners(self, member: _Member, revision: int) -> None:
+        """Record the watchers' positions at ``revision``, before any service learns of a new snapshot."""
         # Few installations coincide with a waiting Lock call, so the checker stands in for one.
-        member.services._key_waiters._waiting[_OWN_WAITER] = trio.Event()
-        member.positions = {one: _position(one, revision) for one in member.services.watch.hub._watchers}
+        member.services._key_waiters._waiting[_CHECKER_WAITER] = trio.Event()
+        member.positions = {
+            watcher: _position(watcher, revision) for watcher in member.services.watch.hub._watchers
+        }
 
     def _on_installed(self, member: _Member, _: int) -> None:
+        """Check the state after a snapshot, that it has woken all waiters, and that no watcher has moved."""
         services = member.services
-        own_waiter = services._key_waiters._waiting.pop(_OWN_WAITER)
+        checker_waiter = services._key_waiters._waiting.pop(_CHECKER_WAITER)
         if not member.is_alive():
             return
         self._compare(member, _SNAPSHOT)
-        if not own_waiter.is_set():
+        if not checker_waiter.is_set():
             detail = "the snapshot does not wake the Lock and Election calls that wait for a key"
             self._report(member, _SNAPSHOT, detail)
         if services._authenticator._last_version != member.node.machine.auth.active_revision:
             detail = "the snapshot does not wake the streams that wait for a change of permissions"
             self._report(member, _SNAPSHOT, detail, ObjectId.component(Component.AUTH))
         for watcher, before in member.positions.items():
-            if (after := _position(watcher, member.node.machine.revision)) != before:
+            after = _position(watcher, member.node.machine.revision)
+            if after != before:
                 detail = f"a watch of {watcher.start!r} continues at revision {after} instead of {before}"
                 watch = watch_of(watcher)
                 self._report(member, _SNAPSHOT, detail, watch, ObjectId.component(Component.WATCHES))

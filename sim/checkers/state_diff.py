@@ -53,6 +53,7 @@ def find_difference(dumps: Mapping[str, object], *root: str) -> Discrepancy | No
     differences = list(islice(_differences(root, list(dumps.values())), _CANDIDATES_MAX))
     if not differences:
         return None
+    # The first difference in a source is more telling than one in an index or a total.
     path, values = min(differences, key=lambda difference: _part_at(difference[0]).is_derived)
     part = _part_at(path)
     rows = {
@@ -76,8 +77,10 @@ def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
         if len(locations) > 1:
             values = (f"{_short(value)} on {' and '.join(names)}" for value, names in locations.items())
             differences.append(f"{row} is {', but '.join(values)}")
-    more = len(differences) - _ROWS_SHOWN
-    return "; ".join([*differences[:_ROWS_SHOWN], *([f"{more} more differences"] if more > 0 else [])])
+    shown = differences[:_ROWS_SHOWN]
+    if len(differences) > _ROWS_SHOWN:
+        shown.append(f"{len(differences) - _ROWS_SHOWN} more differences")
+    return "; ".join(shown)
 
 
 def _differences(path: _Path, values: list[Any]) -> Iterator[tuple[_Path, list[object]]]:
@@ -94,6 +97,7 @@ def _differences(path: _Path, values: list[Any]) -> Iterator[tuple[_Path, list[o
 
 
 def _part_at(path: _Path) -> _Part:
+    """Name the part of a ``Machine`` that a path leads to. An unknown path is spelled out."""
     compaction = ObjectId.component(Component.COMPACTION)
     match path:
         case (".store", "._histories", (key, revision, _)):
@@ -146,6 +150,7 @@ def _path_text(path: _Path) -> str:
 
 
 def _describe_value(value: object) -> str:
+    """Return the text for a part of a dump. A dict whose keys all begin with "." is an object."""
     if isinstance(value, Record):
         if not value.version:
             return "a tombstone"

@@ -64,8 +64,8 @@ def _records(store: Store) -> dict[tuple[bytes, int, int], Record]:
     """Return the records that are not compacted, by key and position, with their values."""
     records = list(store.records())
     return {
-        (one.key, one.mod_revision, one.sub): msgspec.structs.replace(one, data=data)
-        for one, data in zip(records, store.data_of_all(records), strict=True)
+        (record.key, record.mod_revision, record.sub): msgspec.structs.replace(record, data=data)
+        for record, data in zip(records, store.data_of_all(records), strict=True)
     }
 
 
@@ -96,7 +96,7 @@ VIEWS: Final[dict[tuple[type, str], Callable[[Any], object]]] = {
     (AuthStore, "_coverage"): _permissions,
     (V2Store, "events"): lambda v2: list(v2.events_from(v2.oldest_watchable_index)),
     (Sessions, "_users"): lambda index: {
-        name: dump(one) for name, one in index._users.items() if one.sessions
+        name: dump(user) for name, user in index._users.items() if user.sessions
     },
     (_Session, "result_rows"): lambda session: dump(sorted(session.result_rows)),
 }
@@ -117,6 +117,7 @@ def dump(value: object) -> Any:
 
 @cache
 def _copier(kind: type) -> Callable[[Any], object]:
+    """Return the function that dumps the values of a type. It keeps immutable values, and omits code."""
     is_frozen = issubclass(kind, msgspec.Struct) and kind.__struct_config__.frozen
     if is_frozen or issubclass(kind, int | float | str | bytes | NoneType):
         return lambda value: value
@@ -137,10 +138,11 @@ def _copier(kind: type) -> Callable[[Any], object]:
 
 
 def _attributes(slots: list[str], value: object) -> dict[str, object]:
+    """Dump an object's attributes, except those in ``LOCAL``. One in ``VIEWS`` is copied by its function."""
     kind = type(value)
-    found = {}
+    attributes = {}
     for name in (*slots, *getattr(value, "__dict__", ())):
         if name not in LOCAL.get(kind, ()):
             view = VIEWS.get((kind, name))
-            found[f".{name}"] = view(value) if view else dump(getattr(value, name))
-    return found
+            attributes[f".{name}"] = view(value) if view else dump(getattr(value, name))
+    return attributes

@@ -56,6 +56,8 @@ class Checkers:
         probes: bool = True,
         hypothetical: bool = True,
     ) -> None:
+        """Create all checkers. The cluster must call ``listeners``, and ``attach`` when a member starts."""
+
         # The checkers look up a member's components on each use, because a restart replaces them.
         def node(name: str) -> Node | None:
             return cluster().nodes.get(name)
@@ -144,6 +146,7 @@ class Checkers:
                 self._replayed.append(self._rejections.violation)
 
     def _on_step(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Track the highest applied index, and give the current time to a new violation that has none."""
         if state.applied_index > self._applied:
             self._applied = state.applied_index
         for checker in self._checkers:
@@ -176,7 +179,9 @@ class Checkers:
 
     def violations(self) -> list[Violation]:
         """Return the first violation of each checker. Call this after ``finish``."""
-        found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
-        found += (*self._replayed, self._evaluation.violation, self._holders.violation)
-        found.append(self._shared_limits.violation)
-        return [one for one in found if one]
+        results = [self._safety.finish()]
+        if not self._frozen:
+            results += [checker.violation for checker in self._checkers]
+        results += self._replayed
+        results += [self._evaluation.violation, self._holders.violation, self._shared_limits.violation]
+        return [violation for violation in results if violation]
