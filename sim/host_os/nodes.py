@@ -55,7 +55,7 @@ class Node:
         self.is_loaded = True
         # The file system's journal numbers all changes. This is the number of the latest one that affected
         # this node's names, size or attributes, or 0. It tells an fsync how much of the journal to persist.
-        self.journal_stamp = 0
+        self.last_change = 0
         # ``contents`` counts its writes and size changes. This is that count just after the latest truncation
         # or extension. A failed fsync can lose only the writes that came later.
         self.write_count_at_resize = 0

@@ -44,6 +44,7 @@ DEFRAGMENT_STEP_NS: Final = 100_000_000
 #: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
 VIEWS_MAX: Final = 120
 _FILE_BYTES_MAX: Final = 1 << 40  # a simulated process has no limit on address space
+_KEY_BYTES_MAX: Final = 480
 #: A delayed thread first reads fewer changes than this.
 _EARLY_CHANGES: Final = 8
 
@@ -94,6 +95,7 @@ class SimBackend:
     """An open backend of one process; see ``net.world.Backend``."""
 
     def __init__(self, process: Process, disk: SimDisk, inode: BackendInode) -> None:
+        """Open the backend file ``inode`` for ``process``, at its newest commit."""
         self._process = process  # the owner
         self._disk = disk  # supplies the latencies and the faults
         self._inode = inode  # has the newest commit, even if its caller has not resumed
@@ -103,32 +105,40 @@ class SimBackend:
         self._views: dict[_View, None] = {}  # the open results of ``view``, oldest first
         self._borrowed: dict[tuple[str, bytes], bytearray] = {}  # copies of rows, by bucket and key
         self._current = _View(inode.state, process, {})  # the last commit that has returned
-        self._sizes = (0, 0)  # of the file and in use, in bytes, after that commit
+        self._file_bytes = 0  # after that commit
+        self._bytes_in_use = 0  # likewise
         self._refresh()
 
     async def commit(self, changes: Iterable[Change]) -> None:
+        """Apply the changes atomically, in the time of one fsync. It can be cancelled only at its start.
+
+        Raises:
+            OSError: The disk has failed or is full, or too many views are open. After a disk error, the
+                commit may be durable nevertheless.
+        """
         await self._disk.start_job()
         with self._writing():
-            if THREAD_DELAY_MS:
+            if THREAD_DELAY_MS:  # the thread stops after a few changes, and reads the others later
                 remaining = iter(changes)
                 early = list(islice(remaining, self._disk.rng.randrange(_EARLY_CHANGES)))
                 changes = chain(early, remaining)
                 await self._delay_thread()
-            state, growth, checksum = self._with_changes(changes)
-            size = self._size_after(state, growth)
-            with self._committing():
+            state, written_bytes, checksum = self._with_changes(changes)
+            size = self._size_after(state, written_bytes)
+            with self._tracking_failures():
                 await self._write(state, size - self._inode.size, checksum)
         self._inode.extend(size)
-        self._retain_pages(growth)
+        self._retain_pages(written_bytes)
         self._refresh()
 
     def commit_now(self, changes: Iterable[Change]) -> None:
+        """Like ``commit``, but block the event loop. The changes are durable when the program resumes."""
         self._process.blocking_disk_operation("commit_now")
         disk = self._disk
         with self._writing():
-            state, growth, checksum = self._with_changes(changes)
-            size = self._size_after(state, growth)
-            with self._committing():
+            state, written_bytes, checksum = self._with_changes(changes)
+            size = self._size_after(state, written_bytes)
+            with self._tracking_failures():
                 self._require_reader()
                 disk.check_error()
                 disk.check_space(size - self._inode.size)
@@ -137,7 +147,7 @@ class SimBackend:
             self._process.check()
         self._inode.settle(state, durable=False)
         self._inode.extend(size)
-        self._retain_pages(growth)
+        self._retain_pages(written_bytes)
         self._refresh()
         disk.block(partial(self._settle, state, checksum))
 
@@ -186,8 +196,8 @@ class SimBackend:
         """Advance the backend's own reads to the newest commit."""
         self._invalidate_reads()
         self._current = _View(self._inode.state, self._process, {})
-        in_use = self._inode.in_use()
-        self._sizes = (max(self._inode.high_water, in_use), in_use)
+        self._bytes_in_use = self._inode.in_use()
+        self._file_bytes = max(self._inode.high_water, self._bytes_in_use)
 
     def _invalidate_reads(self) -> None:
         """End the unfinished scans, and overwrite the borrowed values, whose pages LMDB may now reuse."""
@@ -197,25 +207,26 @@ class SimBackend:
         self._borrowed.clear()
 
     @contextmanager
-    def _committing(self) -> Iterator[None]:
+    def _tracking_failures(self) -> Iterator[None]:
         """Note a commit that succeeds after one has failed, for ``sim.checkers.driver_rules``."""
-        has_failed = self._has_failed
+        had_failed = self._has_failed
         try:
             yield
         except OSError:
             self._has_failed = True
             raise
-        self._disk.committed_after_error |= has_failed
+        if had_failed:
+            self._disk.committed_after_error = True
 
     def _settle(self, state: State, checksum: int) -> None:
         self._inode.settle(state, durable=not self._disk.lying)
         self._disk.note_commit(checksum)
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        return self._now().get(bucket, key)
+        return self._current_view().get(bucket, key)
 
     def borrow(self, bucket: str, key: bytes) -> memoryview | None:
-        value = self._now().get(bucket, key)
+        value = self._current_view().get(bucket, key)
         if value is None:
             return None
         copy = self._borrowed.get((bucket, key))
@@ -229,18 +240,18 @@ class SimBackend:
     def scan(
         self, bucket: str, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        return self._now().scan(bucket, start, end, limit)
+        return self._current_view().scan(bucket, start, end, limit)
 
     def view(self) -> _View:
-        self._now()
+        self._check_readable()
         self._require_reader()
         return _View(self._inode.state, self._process, self._views)
 
     def size(self) -> int:
-        return self._sizes[0]
+        return self._file_bytes
 
     def size_in_use(self) -> int:
-        return self._sizes[1]
+        return self._bytes_in_use
 
     def size_limit(self) -> int:
         return _FILE_BYTES_MAX
@@ -256,6 +267,7 @@ class SimBackend:
             self._disk.copies -= 1
 
     async def _copy(self, spare_bytes: int, guard: StepGuard) -> None:
+        """Copy the file in steps, each inside ``guard``. The last step replaces the file with the copy."""
         copy_ns = self._disk.copy_ns
         steps = 1 + max(self._inode.in_use() // DEFRAGMENT_STEP_BYTES, copy_ns // DEFRAGMENT_STEP_NS)
         for _ in range(steps - 1):
@@ -281,24 +293,31 @@ class SimBackend:
         self._closed = True
         self._invalidate_reads()
 
-    def _now(self) -> _View:
+    def _current_view(self) -> _View:
+        """Return the last commit that has returned. Raise ``OSError`` like ``_check_readable``."""
+        if self._closed or self._disk.error_rate:  # otherwise it cannot fail, and every read comes here
+            self._check_readable()
+        return self._current
+
+    def _check_readable(self) -> None:
+        """Raise ``OSError`` if the backend is closed, or if a fault fails this read."""
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         if self._disk.error_rate:
             self._disk.check_error()
-        return self._current
 
     def _with_changes(self, changes: Iterable[Change]) -> tuple[State, int, int]:
-        """Return the state after the changes, its growth in bytes, and a checksum for the run's digest."""
+        """Return the state after the changes, the bytes that they write, and a checksum for the digest."""
         self._process.disk_operation()
         if self._closed:
             raise OSError(errno.EBADF, "the backend was closed")
         state = dict(self._inode.state)
         copied: dict[str, None] = {}  # buckets already copied
-        growth = checksum = 0
+        written_bytes = 0
+        checksum = 0
         for bucket, key, value in changes:
-            if not 0 < len(key) <= 480:
-                raise ValueError(f"need a key of 1 to 480 bytes, got {len(key)}")
+            if not 0 < len(key) <= _KEY_BYTES_MAX:
+                raise ValueError(f"need a key of 1 to {_KEY_BYTES_MAX} bytes, got {len(key)}")
             if bucket not in copied:
                 copied[bucket] = None
                 state[bucket] = state[bucket].copy() if bucket in state else Bucket({}, 0)
@@ -308,17 +327,18 @@ class SimBackend:
                 rows.remove(key)
             else:
                 rows.put(key, bytes(value))
-                growth += len(key) + len(value)
+                written_bytes += len(key) + len(value)
                 checksum = crc32(value, checksum)
-        return state, growth, checksum
+        return state, written_bytes, checksum
 
 
 def _whole_pages(size: int) -> int:
+    """Return the bytes of the pages that a write of ``size`` bytes takes. That is at least one page."""
     return (size // PAGE_BYTES + 1) * PAGE_BYTES
 
 
 class _Commit:
-    """A commit in flight."""
+    """A commit in flight. It implements ``disk.Commit``."""
 
     def __init__(
         self, disk: SimDisk, inode: BackendInode, process: Process, state: State, growth: int, checksum: int

@@ -29,7 +29,10 @@ class Bucket:
 
     def put(self, key: bytes, value: bytes) -> None:
         old = self.rows.get(key)
-        self.used += len(value) - len(old) if old is not None else len(key) + len(value) + _ROW_BYTES
+        if old is None:
+            self.used += len(key) + len(value) + _ROW_BYTES
+        else:
+            self.used += len(value) - len(old)
         self.rows[key] = value
 
     def remove(self, key: bytes) -> None:
@@ -42,7 +45,9 @@ class Bucket:
         order = self._order
         if order is None:
             order = self._order = sorted(self.rows)
-        return order[bisect_left(order, start) : len(order) if end is None else bisect_left(order, end)]
+        first = bisect_left(order, start)
+        stop = len(order) if end is None else bisect_left(order, end)
+        return order[first:stop]
 
 
 State: TypeAlias = dict[str, Bucket]
@@ -66,7 +71,7 @@ class BackendInode(Inode):
         self.high_water = 0  # bytes; the file never shrinks by itself
 
     def settle(self, state: State, *, durable: bool) -> None:
-        """Apply a commit."""
+        """Make a commit visible and, unless the disk lies or has yet to sync it, durable."""
         self.state = state
         if durable:
             self.durable_state = state
@@ -82,6 +87,7 @@ class BackendInode(Inode):
         return bytes_in_use(self.state)
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
+        """Return to the last durable commit. A commit is atomic, so ``mode`` makes no difference."""
         self.state = self.durable_state
         return mode
 

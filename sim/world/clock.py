@@ -21,30 +21,33 @@ EPOCH_NS = 1_700_000_000_000_000_000  # the wall clock's reading at virtual time
 _MILLION = 1_000_000
 
 
-class _Fires(Protocol):
+class _TimerTarget(Protocol):
     def fire(self) -> bool: ...
 
 
 class _Timer:
     __slots__ = ("deadline", "target", "when")
 
-    def __init__(self, deadline: int, target: _Fires) -> None:
+    def __init__(self, deadline: int, target: _TimerTarget) -> None:
         self.deadline = deadline  # local ns
         self.when = 0  # true ns of the valid heap entry
-        self.target: _Fires | None = target
+        self.target: _TimerTarget | None = target
 
 
 class HostClock:
     """The hardware clock of one host. It outlives the host's processes."""
 
     def __init__(self, engine: Engine, host: Host, epoch_ns: int = EPOCH_NS) -> None:
+        """Start a correct clock. ``epoch_ns`` is the wall time at virtual time 0, since 1970."""
         self._engine = engine
         self._host = host
-        self._true = 0
-        self._local = 1_000_000_000 * (host.index + 1)  # monotonic readings are not comparable across hosts
+        # A true time, and the monotonic reading at that time. The clock has had its current rate since then.
+        # Each host starts at another reading, because those of different hosts are not comparable.
+        self._anchor_true_ns = 0
+        self._anchor_local_ns = 1_000_000_000 * (host.index + 1)
         self._rate_ppm = _MILLION
         self._epoch = epoch_ns  # the correct wall time at virtual time 0
-        self._offset = epoch_ns - self._local
+        self._offset = epoch_ns - self._anchor_local_ns
         self._timers: dict[_Timer, None] = {}
 
     @property
@@ -64,8 +67,8 @@ class HostClock:
 
     def monotonic_ns(self) -> int:
         if self._rate_ppm == _MILLION:
-            return self._local + self._now() - self._true
-        return self._local + (self._now() - self._true) * self._rate_ppm // _MILLION
+            return self._anchor_local_ns + self._now() - self._anchor_true_ns
+        return self._anchor_local_ns + (self._now() - self._anchor_true_ns) * self._rate_ppm // _MILLION
 
     def wall_ns(self) -> int:
         return self.monotonic_ns() + self._offset
@@ -74,10 +77,15 @@ class HostClock:
         """Set the rate to ``rate_ppm`` > 0 and reschedule pending timers."""
         if rate_ppm <= 0:
             raise ValueError(f"need rate_ppm > 0, got {rate_ppm}")
-        self._local, self._true = self.monotonic_ns(), self._now()
+        self._set_reading(self.monotonic_ns())
         self._rate_ppm = rate_ppm
         for timer in self._timers:
             self._schedule(timer)
+
+    def _set_reading(self, monotonic_ns: int) -> None:
+        """Let the monotonic clock continue from this reading, now."""
+        self._anchor_local_ns = monotonic_ns
+        self._anchor_true_ns = self._now()
 
     def jump(self, nanoseconds: int) -> None:
         """Step the wall clock forward or backward."""
@@ -85,7 +93,7 @@ class HostClock:
 
     def advance(self, nanoseconds: int) -> None:
         """Advance both clocks, as after a suspend. Timers may become due."""
-        self._local, self._true = self.monotonic_ns() + max(0, nanoseconds), self._now()
+        self._set_reading(self.monotonic_ns() + max(0, nanoseconds))
         for timer in self._timers:
             self._schedule(timer)
 
@@ -94,7 +102,8 @@ class HostClock:
         self.set_rate(_MILLION)
         self._offset = self._epoch + self._now() - self.monotonic_ns()
 
-    def start_timer(self, nanoseconds: int, target: _Fires) -> _Timer:
+    def start_timer(self, nanoseconds: int, target: _TimerTarget) -> _Timer:
+        """Fire ``target`` after ``nanoseconds`` on this clock. ``stop_timer`` takes the result."""
         now = self._now()
         timer = _Timer(self.monotonic_ns() + nanoseconds, target)
         self._timers[timer] = None
@@ -110,21 +119,24 @@ class HostClock:
         self._timers.pop(timer, None)
 
     def _schedule(self, timer: _Timer) -> None:
+        """Add an event for the true time at which a timer is due at the current rate."""
         left = timer.deadline - self.monotonic_ns()
         if self._rate_ppm != _MILLION:
-            left = -(-left * _MILLION // self._rate_ppm)
+            left = (left * _MILLION + self._rate_ppm - 1) // self._rate_ppm  # rounded up, so it is not early
         timer.when = self._now() + max(0, left)
         self._engine.at(timer.when, self._fire, timer)
 
     def _fire(self, timer: _Timer) -> bool:
         target = timer.target
         if target is None or timer.when != self._engine.now:
-            return False
+            return False  # the timer was stopped, or rescheduled after this event was added
         self.stop_timer(timer)
         return target.fire()
 
 
 class _TimeoutContext:
+    """A cancel scope whose deadline is on the host's clock, and which a paused host defers."""
+
     __slots__ = ("_clock", "_process", "_scope", "_seconds", "_timer")
 
     def __init__(self, process: Process, clock: HostClock, seconds: float) -> None:
@@ -173,6 +185,7 @@ class SimClock:
         return self._clock.wall_ns() / 1e9
 
     async def sleep(self, seconds: float) -> None:
+        """Sleep on the host's clock. Raise ``ValueError`` if ``seconds`` is negative or NaN."""
         self._process.check()
         if not seconds >= 0:
             raise ValueError(f"need seconds >= 0, got {seconds}")

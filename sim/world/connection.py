@@ -105,36 +105,37 @@ class Pipe:
         "in_flight",
         "is_held",
         "is_opaque",
-        "last",
+        "is_window_closed",
+        "last_arrival",
         "link",
         "orphaned",
-        "outstanding",
+        "outstanding_bytes",
         "reader",
         "receiver",
         "retransmission",
         "sender",
-        "starved",
         "window_probing",
         "writer",
     )
 
     def __init__(self, engine: Engine, link: Link, back: Link, sender: Endpoint, receiver: Endpoint) -> None:
+        """Create an empty pipe. Data takes ``link``; acknowledgments and window updates take ``back``."""
         self.engine = engine
         self.link = link
         self.back = back
         self.sender = sender
         self.receiver = receiver
         self.in_flight: deque[_Segment] = deque()
-        self.last = 0  # arrival time of the newest segment, to preserve order
+        self.last_arrival = 0  # of the newest segment, to preserve order
         self.delivered_at = 0  # when a segment last reached the receiver's kernel
-        self.outstanding = 0
-        self.starved = False  # the sender waits for the window to open
+        self.outstanding_bytes = 0  # sent, but not read by the receiving program
+        self.is_window_closed = False  # the sender waits for the window to open
         self.blocked = False  # the oldest segment cannot pass the link
         self.is_held = False  # a clog holds that segment, and will release it
         self.retransmission: Backoff | None = None  # exists while an acknowledgment is overdue
-        self.window_probing: Backoff | None = None  # the latest series; it runs while ``starved``
-        self.dead = False
-        self.orphaned = False
+        self.window_probing: Backoff | None = None  # the latest series; it runs while the window is closed
+        self.dead = False  # it carries nothing any more
+        self.orphaned = False  # the sender has vanished, so nothing is retransmitted
         self.buffer: deque[bytes] = deque()
         self.buffered = 0
         self.eof = False
@@ -146,53 +147,66 @@ class Pipe:
         self.writer = Waiter(sender.process)
 
     def send(self, data: bytes, fin: bool = False) -> None:
+        """Put ``data`` and, with ``fin``, the end of the stream in flight. The caller checks the window."""
         now = self.engine.now
         stalled = self.link.source.stalled_until
-        if stalled > now:
+        if stalled > now:  # a blocked program runs ahead of virtual time
             now = stalled
         in_flight = self.in_flight
-        self.outstanding += len(data)
+        self.outstanding_bytes += len(data)
         link = self.link
         if data and self.sender.observer is not None:
             self.sender.observer.on_send(data)
         if self.carries_tls and is_tls_handshake(data):
-            self.handshake_bytes = self.outstanding
-        if data and (link.source.on_io or link.message_faults) and (fault := link.announce()):
+            self.handshake_bytes = self.outstanding_bytes
+        fault = None
+        if data and (link.source.on_io or link.message_faults):
+            fault = link.announce()
+        if fault is not None:
             self._launch_with_fault(now, data, fault)
-        elif self.handshake_bytes and self.handshake_bytes == self.outstanding:
-            self._launch(now, data, fin)
-        elif link.bytes_per_second:  # split, so that early bytes arrive before later ones
-            size = _segment_bytes(link)
-            for start in range(0, len(data) or 1, size):
-                self._launch(now, data[start : start + size], fin and start + size >= len(data))
+        elif self.handshake_bytes and self.handshake_bytes == self.outstanding_bytes:
+            self._launch(now, data, fin)  # whole, because the size of a handshake message is random
+        elif link.bytes_per_second:
+            self._launch_in_segments(now, data, fin)
         elif in_flight and not fin and in_flight[-1].sent == now and not in_flight[-1].fin:
             in_flight[-1].data += data  # coalesce writes made at the same instant
         else:
             self._launch(now, data, fin)
 
+    def _launch_in_segments(self, now: int, data: bytes, fin: bool) -> None:
+        """Split a write on a bandwidth-limited link, so that early bytes arrive before later ones."""
+        size = _segment_bytes(self.link)
+        for start in range(0, len(data) or 1, size):  # a FIN without data needs a segment too
+            is_last = start + size >= len(data)
+            self._launch(now, data[start : start + size], fin and is_last)
+
     def _launch(self, now: int, data: bytes, fin: bool) -> None:
+        """Schedule the arrival of one segment, which the program has sent at ``now``, behind all others."""
         size = _PACKET_BYTES if self.carries_tls and is_tls_handshake(data) else len(data)
         # A stream of heartbeats always has a few in flight. It must not wait for a bulk transfer.
-        is_light = not self.in_flight or self.outstanding <= _segment_bytes(self.link)
+        is_light = not self.in_flight or self.outstanding_bytes <= _segment_bytes(self.link)
         arrival = self.link.arrival(size, is_light=is_light)
-        if arrival < self.last:
-            arrival = self.last
-        self.last = arrival
+        if arrival < self.last_arrival:
+            arrival = self.last_arrival
+        self.last_arrival = arrival
         self.in_flight.append(_Segment(now, arrival, data, fin))
         self.engine.at(arrival, self._arrive)
 
     def _launch_with_fault(self, now: int, data: bytes, fault: MessageFault) -> None:
-        """TCP keeps the order and discards duplicates. It loses data only if the connection breaks."""
-        due = max(self.last, now + self.link.delay())
+        """Launch a segment late, or break the connection before it arrives.
+
+        TCP keeps the order and discards duplicates. It loses data only if the connection breaks.
+        """
+        due = max(self.last_arrival, now + self.link.delay())
         if fault.action == "delay":
-            self.last = due + fault.delay
+            self.last_arrival = due + fault.delay
         elif fault.action == "hold":  # if the sender dies in the meantime, ``discard_after`` removes the data
-            self.last = due + fault.delay
+            self.last_arrival = due + fault.delay
             now += fault.delay
         elif fault.action == "drop":
             self.engine.at(due, self._break)
-            self.last = due + 1
-        self._launch(now, data, False)
+            self.last_arrival = due + 1
+        self._launch(now, data, fin=False)
 
     def _break(self, _: object) -> bool:
         self.kill()
@@ -205,34 +219,34 @@ class Pipe:
         if self.link.target.on_io is not None:
             self.link.announce_receipt()
         if len(buffer[0]) <= limit and len(buffer) == 1:
-            found = buffer.popleft()
+            data = buffer.popleft()
         else:
             joined = b"".join(buffer)
             buffer.clear()
-            found = joined[:limit]
+            data = joined[:limit]
             if len(joined) > limit:
                 buffer.append(joined[limit:])
         if self.receiver.observer is not None:
-            self.receiver.observer.on_read(len(found))
-        self.buffered -= len(found)
-        self.outstanding -= len(found)
+            self.receiver.observer.on_read(len(data))
+        self.buffered -= len(data)
+        self.outstanding_bytes -= len(data)
         if self.handshake_bytes:
-            self.handshake_bytes = max(self.handshake_bytes - len(found), 0)
-        if self.starved:
-            self.starved = False
-            self.engine.after(self.back.delay(), self._window)
-        return found
+            self.handshake_bytes = max(self.handshake_bytes - len(data), 0)
+        if self.is_window_closed:
+            self.is_window_closed = False
+            self.engine.after(self.back.delay(), self._on_window_update)
+        return data
 
     def update_window(self) -> None:
         """Open the window if there is room, after a proxy has consumed sent data."""
-        if self.starved and self.outstanding < CAPACITY:
-            self.starved = False
-            self.engine.after(self.back.delay(), self._window)
+        if self.is_window_closed and self.outstanding_bytes < CAPACITY:
+            self.is_window_closed = False
+            self.engine.after(self.back.delay(), self._on_window_update)
 
     def wait_for_window(self) -> None:
         """Record that the sender has more data than the window allows, and start to probe the window."""
-        if not self.starved:
-            self.starved = True
+        if not self.is_window_closed:
+            self.is_window_closed = True
             self.window_probing = Backoff(self.engine.now)
             self.engine.after(self.window_probing.next_interval(), self._probe_window, self.window_probing)
 
@@ -246,7 +260,7 @@ class Pipe:
         fin = False
         while self.in_flight and self.in_flight[-1].sent > now:
             segment = self.in_flight.pop()
-            self.outstanding -= len(segment.data)
+            self.outstanding_bytes -= len(segment.data)
             fin = fin or segment.fin
         return fin
 
@@ -260,6 +274,7 @@ class Pipe:
     # -- events -----------------------------------------------------------------------------------
 
     def _arrive(self, _: object) -> bool:
+        """Deliver the segments that are due or, if the link blocks them, wait for a release or a retry."""
         if self.dead or self.blocked or not self.in_flight:
             return False
         link = self.link
@@ -330,7 +345,7 @@ class Pipe:
     def _probe_window(self, series: Backoff) -> bool:
         """Probe a closed window, which detects a receiver that has vanished with a full buffer."""
         sender = self.sender
-        if sender.gone or not self.starved or series is not self.window_probing:
+        if sender.gone or not self.is_window_closed or series is not self.window_probing:
             return False
         now = self.engine.now
         user_timeout = sender.settings.user_timeout_ns
@@ -349,6 +364,7 @@ class Pipe:
         return False
 
     def _deliver(self) -> bool:
+        """Move the segments that have arrived into the receive buffer. Return whether a task was woken."""
         now = self.engine.now
         in_flight = self.in_flight
         receiver = self.receiver
@@ -363,14 +379,10 @@ class Pipe:
             self.delivered_at = now
             data = segment.data
             can_split = self.link.split_rate and self.handshake_bytes <= self.buffered
-            cut = self.link.split_point(len(data)) if can_split else 0
-            if cut:
-                segment.data = data[cut:]
-                data = data[:cut]
-                segment.arrival = now + _CHUNK_GAP
-                segment.sent = -1
-                self.last = max(self.last, segment.arrival)
-                self.engine.at(segment.arrival, self._arrive)
+            split_at = self.link.split_point(len(data)) if can_split else 0
+            if split_at:
+                self._delay_rest(segment, data[split_at:])
+                data = data[:split_at]
             else:
                 in_flight.popleft()
             if data:
@@ -378,17 +390,26 @@ class Pipe:
                 self.buffered += len(data)
                 checksum = 0 if self.carries_tls or self.is_opaque else crc32(data)
                 self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, checksum)
-            if segment.fin and not cut:
+            if segment.fin and not split_at:
                 self.eof = True
         if self.buffer or self.eof:
             return self.reader.fire()
         return False
 
-    def _window(self, _: object) -> bool:
+    def _delay_rest(self, segment: _Segment, rest: bytes) -> None:
+        """Let the second part of a split segment arrive a moment after the first."""
+        segment.data = rest
+        segment.arrival = self.engine.now + _CHUNK_GAP
+        segment.sent = -1  # so that no write is coalesced with it, and ``discard_after`` keeps it
+        self.last_arrival = max(self.last_arrival, segment.arrival)
+        self.engine.at(segment.arrival, self._arrive)
+
+    def _on_window_update(self, _: object) -> bool:
+        """Wake the sender, or try again later if the link blocks the update."""
         if self.dead:
             return False
         if self.back.dead or self.back.clogged:
-            self.engine.after(RTO_MIN, self._window)
+            self.engine.after(RTO_MIN, self._on_window_update)
             return False
         return self.writer.fire()
 
@@ -397,10 +418,11 @@ class Endpoint:
     """One end of a connection: the ``Connection`` interface of a process."""
 
     def __init__(self, process: Process, address: str, remote: str) -> None:
+        """Register a socket with ``process``. It is usable after ``attach``. Addresses are "IP:port"."""
         self.process = process
         self.address = address
         self._remote = remote
-        self._error = 0
+        self._error = 0  # the errno with which the connection has failed
         self._error_reported = False  # a send or a receive has raised ``_error``
         self._closed = False
         self._sending_closed = False
@@ -462,11 +484,12 @@ class Endpoint:
     # -- the port ---------------------------------------------------------------------------------
 
     def try_send(self, data: bytes) -> int:
+        """Send as much of ``data`` as the window allows, and return the number of bytes. That may be 0."""
         self._check_can_send()
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
         out = self._out
-        room = CAPACITY - out.outstanding
+        room = CAPACITY - out.outstanding_bytes
         if room >= len(data):
             if data:
                 out.send(bytes(data))
@@ -482,6 +505,7 @@ class Endpoint:
         return room
 
     async def send_all(self, data: bytes) -> None:
+        """Send ``data``, and wait whenever the window is closed. If cancelled, it may have sent a part."""
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -500,12 +524,13 @@ class Endpoint:
         """Wait until ``try_send`` would accept data or raise."""
         await trio.lowlevel.checkpoint()
         out = self._out
-        while out.outstanding >= CAPACITY and not (self._closed or self._error):
+        while out.outstanding_bytes >= CAPACITY and not (self._closed or self._error):
             out.wait_for_window()
             await out.writer.wait()
         self._check_can_send()
 
     async def receive(self, max_bytes: int) -> bytes:
+        """Wait for data, and return at most ``max_bytes``. No bytes mean the end of the stream."""
         self._start_receiving()
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -513,7 +538,7 @@ class Endpoint:
             while not (self.readable or self._closed):
                 await self._in.reader.wait()
             data = self._read(max_bytes)
-            if was_readable:
+            if was_readable:  # otherwise the wait has let other tasks run
                 await self._yield_after_call()
             return data
         finally:
@@ -531,9 +556,9 @@ class Endpoint:
                     await pipe.reader.wait()
                 await trio.lowlevel.checkpoint_if_cancelled()
                 can_split = pipe.link.split_rate and not pipe.handshake_bytes
-                cut = pipe.link.split_point(pipe.buffered) if can_split else 0
+                split_at = pipe.link.split_point(pipe.buffered) if can_split else 0
                 try:
-                    data = self._read(min(cut or RECEIVE_BYTES, RECEIVE_BYTES))
+                    data = self._read(min(split_at or RECEIVE_BYTES, RECEIVE_BYTES))
                 except OSError as problem:
                     raise trio.BrokenResourceError(str(problem)) from problem
                 if not on_data(data) or not data:
@@ -606,7 +631,7 @@ class Endpoint:
     @property
     def has_pending_data(self) -> bool:
         """Whether this end waits for an overdue acknowledgment, or for the peer's window to open."""
-        return self._out.retransmission is not None or self._out.starved
+        return self._out.retransmission is not None or self._out.is_window_closed
 
     def probe_peer(self) -> bool:
         """Send a probe, and return whether it is acknowledged. A peer that is gone sends a reset."""
@@ -630,7 +655,7 @@ class Endpoint:
     def arriving_from(self, within_ns: int) -> Endpoint | None:
         """Return the peer, if its latest data is in flight or has arrived in the last ``within_ns``."""
         pipe = self._in
-        return pipe.sender if pipe.engine.now - pipe.last < within_ns else None
+        return pipe.sender if pipe.engine.now - pipe.last_arrival < within_ns else None
 
     def notify(self, target: DeferredWakeup) -> None:
         """Fire ``target`` whenever this end may have become readable or writable. No task may wait on it."""
@@ -638,7 +663,7 @@ class Endpoint:
 
     def poll_writable(self) -> bool:
         """Return whether ``try_send`` would accept data or raise. If not, a notification will follow."""
-        if self._out.outstanding < CAPACITY or self._error:
+        if self._out.outstanding_bytes < CAPACITY or self._error:
             return True
         self._out.wait_for_window()
         return False
@@ -665,7 +690,7 @@ class Endpoint:
         self._in = incoming
         self._out = outgoing
 
-    def cut(self, reset: bool, silent: bool = False) -> None:
+    def cut(self, *, reset: bool, silent: bool = False) -> None:
         """Close this end permanently.
 
         Args:
@@ -686,9 +711,12 @@ class Endpoint:
                 self._out.kill()
             self.reset_peer()
         else:
-            killed = self.process.ended
-            if killed is not None and self._out.discard_after(killed):
-                self._sending_closed = False
+            # A program that ran ahead of virtual time may have sent data and a FIN after its death.
+            killed_at = self.process.ended
+            if killed_at is not None:
+                has_discarded_fin = self._out.discard_after(killed_at)
+                if has_discarded_fin:
+                    self._sending_closed = False
             if not self._sending_closed:
                 self._sending_closed = True
                 self._out.send(b"", fin=True)
@@ -726,18 +754,20 @@ class Endpoint:
         if not link.source.up:
             return
         peer = self._out.receiver
-
         engine = self._out.engine
 
         def arrives(_: object) -> bool:
-            if self._out.last > engine.now and self._has_data_ahead_of_reset():
-                engine.at(self._out.last, arrives)
+            if self._out.last_arrival > engine.now and self._has_data_ahead_of_reset():
+                engine.at(self._out.last_arrival, arrives)
                 return False
-            return False if link.dead else peer.fail(errno.ECONNRESET)
+            if link.dead:
+                return False
+            return peer.fail(errno.ECONNRESET)
 
         engine.after(link.delay(), arrives)
 
     def _forget(self) -> None:
+        """Close this end locally: discard its unread data, and wake the tasks that wait on it."""
         self._closed = True
         self.gone = True
         self._stop_keepalive()
@@ -773,12 +803,16 @@ class Endpoint:
 def connected_pair(
     engine: Engine, forward: Link, back: Link, client: Process, server: Process, addresses: tuple[str, str]
 ) -> tuple[Endpoint, Endpoint]:
-    """Return both endpoints of an established connection between two processes."""
-    near = Endpoint(client, addresses[0], addresses[1])
-    far = Endpoint(server, addresses[1], addresses[0])
+    """Return the client's and the server's end of a new connection. ``addresses`` has the same order."""
+    client_address, server_address = addresses
+    client_end = Endpoint(client, client_address, server_address)
+    server_end = Endpoint(server, server_address, client_address)
     proxy = forward.proxy
-    out = Pipe(engine, forward, back, near, far) if proxy is None else proxy.open(engine, back, near, far)
-    reverse = Pipe(engine, back, forward, far, near)
-    near.attach(reverse, out)
-    far.attach(out, reverse)
-    return near, far
+    if proxy is None:
+        to_server = Pipe(engine, forward, back, client_end, server_end)
+    else:
+        to_server = proxy.open(engine, back, client_end, server_end)
+    to_client = Pipe(engine, back, forward, server_end, client_end)
+    client_end.attach(to_client, to_server)
+    server_end.attach(to_server, to_client)
+    return client_end, server_end

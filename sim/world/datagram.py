@@ -6,7 +6,6 @@ Each datagram has its own delay, so a later one can arrive first. A lossy link d
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
 from typing import Any, Final, Protocol
 from zlib import crc32
 
@@ -43,6 +42,7 @@ class SimDatagramSocket:
     """The ``DatagramSocket`` of one process, bound to a free ``port``. An ``ip`` of None means any."""
 
     def __init__(self, network: _Network, process: Process, ip: str | None, port: int) -> None:
+        """Register the socket with ``network`` and ``process``. The caller has checked the port."""
         self.address = f"{ip or process.host.address}:{port}"
         self.ip = ip
         self.port = port
@@ -74,35 +74,39 @@ class SimDatagramSocket:
         return self.ip or ("127.0.0.1" if is_loopback else self._process.host.address)
 
     def send(self, data: bytes, address: tuple[Any, ...]) -> None:
+        """Send a datagram to an IP address and port. One that is too large or has no route is dropped."""
         self._process.check()
-        if len(data) > _PAYLOAD_BYTES_MAX:
+        if self._closed or len(data) > _PAYLOAD_BYTES_MAX:
             return
-        network = self._network
-        host = self._process.host
-        targets = list(network.hosts.values()) if address[0] == BROADCAST else []
-        with suppress(OSError):
-            targets = targets or [network.resolve(address[0], host)]
-        for target in () if self._closed else targets:
+        for target in self._hosts_at(address[0]):
             self._transmit(target, data, address)
 
+    def _hosts_at(self, ip: str) -> list[Host]:
+        if ip == BROADCAST:
+            return list(self._network.hosts.values())
+        try:
+            return [self._network.resolve(ip, self._process.host)]
+        except OSError:
+            return []
+
     def _transmit(self, target: Host, data: bytes, address: tuple[Any, ...]) -> None:
+        """Schedule the arrival of a datagram at one host. A fault may lose, delay or duplicate it."""
         engine = self._network.engine
         process = self._process
+        ip, port = address[:2]
         sender = (self.source(address), self.port)
         link = self._network.link(process.host, target)
-        sent = max(engine.now, process.host.stalled_until)
+        back = self._network.link(target, process.host)
+        sent_at = max(engine.now, process.host.stalled_until)
 
         def arrive(_: object) -> bool:
-            if link.dead or link.clogged or (process.ended is not None and process.ended < sent):
+            """Queue the datagram at its receiver, or report a closed port to a connected sender."""
+            if link.dead or link.clogged or (process.ended is not None and process.ended < sent_at):
                 return False
-            if address[0] not in (target.address, BROADCAST) and not is_local(address[0]):
+            if ip not in (target.address, BROADCAST) and not is_local(ip):
                 return False  # the host has left this address
-            receiver = self._network.udp_sockets.get((link.target.name, address[1]))
-            if (
-                receiver is None
-                or receiver.ip not in (None, address[0])
-                or receiver.peer not in (None, sender)
-            ):
+            receiver = self._network.udp_sockets.get((target.name, port))
+            if receiver is None or not receiver._accepts(ip, sender):
                 if self.peer == address:
                     engine.after(back.delay(), refuse)
                 return False
@@ -114,23 +118,27 @@ class SimDatagramSocket:
             return receiver.waiter.fire()
 
         def refuse(_: object) -> bool:
-            self.refused |= not back.dead
+            if not back.dead:
+                self.refused = True
             return self.waiter.fire()
 
-        back = self._network.link(target, process.host)
         fault = link.announce("datagram")
-        if fault is not None and fault.action == "hold":
-            sent += fault.delay  # so that ``arrive`` discards it if the sender dies in the meantime
-            engine.at(sent + link.delay(), arrive)
-        elif fault is not None:
-            if fault.action != "drop":
-                engine.at(sent + link.delay() + fault.delay, arrive)
+        if fault is None:
+            if not link.loses_packet():
+                engine.at(sent_at + link.delay(), arrive)
+                if link.loss and link.loses_packet():  # a lossy link duplicates at the same rate
+                    engine.at(sent_at + link.delay(), arrive)
+        elif fault.action == "hold":
+            sent_at += fault.delay  # so that ``arrive`` discards it if the sender dies in the meantime
+            engine.at(sent_at + link.delay(), arrive)
+        elif fault.action != "drop":
+            engine.at(sent_at + link.delay() + fault.delay, arrive)
             if fault.action == "duplicate":
-                engine.at(sent + link.delay(), arrive)
-        elif not link.loses_packet():
-            engine.at(sent + link.delay(), arrive)
-            if link.loss and link.loses_packet():
-                engine.at(sent + link.delay(), arrive)
+                engine.at(sent_at + link.delay(), arrive)
+
+    def _accepts(self, ip: str, sender: tuple[str, int]) -> bool:
+        """Return whether this socket receives a datagram that ``sender`` has sent to ``ip``."""
+        return self.ip in (None, ip) and self.peer in (None, sender)
 
     def move_to(self, process: Process) -> None:
         """Let the socket last as long as another process of the host."""
@@ -141,7 +149,7 @@ class SimDatagramSocket:
         if not self._closed and self._process.alive:
             self.cut(reset=False)
 
-    def cut(self, reset: bool, silent: bool = False) -> None:
+    def cut(self, *, reset: bool, silent: bool = False) -> None:
         """Release the port. UDP notifies no peer."""
         self._closed = True
         del self._network.udp_sockets[self._key]

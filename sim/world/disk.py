@@ -95,6 +95,7 @@ class SimDisk:
     """
 
     def __init__(self, engine: Engine, host: Host, model: Model) -> None:
+        """Create an empty disk without faults. The seed chooses its fsync latency, from 0.2 to 1 ms."""
         self.engine = engine
         self.host = host
         self.model = model  # what a power cut can lose
@@ -126,23 +127,23 @@ class SimDisk:
         self.mounted: Mounted | None = None
         #: Called with a description of each change that a power cut has made to ``mounted``.
         self.on_loss: Callable[[str], None] | None = None
-        #: For each file that a thread is writing and syncing: the write's mark, offset and length in bytes.
+        #: For each file that a thread is writing and syncing: ``Inode.written``, the offset and the length.
         self.writes_in_flight: dict[Inode, tuple[int, int, int]] = {}
         # The entries that are durable in their own directory. A power cut may still lose that directory.
         self._durable_files: dict[str, Inode] = {}
         self._durable_directories: dict[str, None] = {"/": None}
         self._journal = Journal(model, self._persist_names)  # the other changes of names
-        # By directory path or inode number: the journal's stamp at the last change of its names or size.
-        self._logged: dict[str | int, int] = {}
-        self._synced_stamp = 0  # ext4 and XFS have persisted all changes up to this stamp
+        # By directory path or inode number: the sequence number of the last change of its names or size.
+        self._last_changes: dict[str | int, int] = {}
+        self._synced_sequence = 0  # ext4 and XFS have persisted all changes up to this sequence number
         self._pending_syncs: dict[_PendingSync, None] = {}
-        self._inodes = 0
-        self._power = 0  # number of power cuts; a sync started before one never completes
+        self._last_inode_number = 0
+        self._power_cuts = 0  # a sync that started before one never completes
 
     def used(self) -> int:
         """Return the total size of all files in bytes."""
-        own = sum(inode.size for inode in self.files.values())
-        return own if self.mounted is None else own + self.mounted.used()
+        member_bytes = sum(inode.size for inode in self.files.values())
+        return member_bytes if self.mounted is None else member_bytes + self.mounted.used()
 
     def space(self) -> DiskSpace:
         """Return the size and the free space that the file system reports."""
@@ -159,12 +160,12 @@ class SimDisk:
         if not self._is_reachable(directory):
             return []
         prefix = f"{directory}/"
-        found = [
+        descendants = [
             (path.removeprefix(prefix), inode)
             for path, inode in self._durable_files.items()
             if path.startswith(prefix) and path.endswith(suffix)
         ]
-        return sorted(entry for entry in found if "/" not in entry[0])
+        return sorted((name, inode) for name, inode in descendants if "/" not in name)
 
     def _is_reachable(self, directory: str) -> bool:
         """Return whether a directory and all directories above it are durable. "" stands for the root."""
@@ -177,7 +178,7 @@ class SimDisk:
     def copy_from(self, other: SimDisk) -> None:
         """Fill this empty disk with copies of another one's files, including what POSIX does not promise."""
         copy = cache(Inode.copy)  # a file can have several names
-        self._inodes = other._inodes
+        self._last_inode_number = other._last_inode_number
         self.directories = dict(other.directories)
         self.files = {path: copy(inode) for path, inode in other.files.items()}
         self._durable_directories = dict(other._durable_directories)
@@ -187,12 +188,12 @@ class SimDisk:
             self._record(change._replace(files=files))
 
     def new_inode(self) -> Inode:
-        self._inodes += 1
-        return Inode(self._inodes)
+        self._last_inode_number += 1
+        return Inode(self._last_inode_number)
 
     def new_backend(self) -> BackendInode:
-        self._inodes += 1
-        return BackendInode(self._inodes)
+        self._last_inode_number += 1
+        return BackendInode(self._last_inode_number)
 
     def replace_backend(self, old: BackendInode, process: Process) -> BackendInode:
         """Rename a compact, synced copy over a backend, sync the directory, and return the copy.
@@ -230,19 +231,20 @@ class SimDisk:
         self._record(change)
 
     def _record(self, change: _NameChange) -> None:
+        """Add a change of names to the journal, and note it for each directory and file that it involves."""
         paths = [change.directory] if change.directory else list(change.files)
         parents = [posixpath.dirname(path) for path in paths]
-        stamp = self._journal.record(change, parents, paths)
-        self._logged.update(dict.fromkeys(parents, stamp))
+        sequence = self._journal.record(change, parents, paths)
+        self._last_changes.update(dict.fromkeys(parents, sequence))
         if change.directory:
-            self._logged[change.directory] = stamp
+            self._last_changes[change.directory] = sequence
         for inode in change.files.values():
             if inode is not None:
-                self._logged[inode.number] = stamp
+                self._last_changes[inode.number] = sequence
 
     def note_resize(self, inode: Inode) -> None:
         """Record a change of a file's size. On ext4 and XFS, its sync then persists all earlier names."""
-        self._logged[inode.number] = self._journal.stamp
+        self._last_changes[inode.number] = self._journal.sequence
 
     def commit_directory(self, directory: str) -> None:
         """Make all earlier changes to a directory's entries durable, unless the disk is lying."""
@@ -251,17 +253,16 @@ class SimDisk:
         if self.on_sync is not None and self._journal.owned_by(directory):
             self.on_sync()
         now = self.program_now()
-        commit = partial(
-            self._commit_names, self._journal.owned_by(directory), self._logged.get(directory, 0)
-        )
+        changes = self._journal.owned_by(directory)
+        commit = partial(self._commit_names, changes, self._last_changes.get(directory, 0))
         if now == self.engine.now:
             commit()
-        else:
+        else:  # the program runs ahead of virtual time, and may still die before this call
             self.schedule_durable(now, now, commit)
 
-    def _commit_names(self, stamps: list[int], logged: int) -> None:
-        self._synced_stamp = max(self._synced_stamp, logged)
-        if self._journal.commit(stamps) and self.on_namespace_change is not None:
+    def _commit_names(self, sequences: list[int], last_change: int) -> None:
+        self._synced_sequence = max(self._synced_sequence, last_change)
+        if self._journal.commit(sequences) and self.on_namespace_change is not None:
             self.on_namespace_change()
 
     def _persist_names(self, change: _NameChange) -> None:
@@ -304,10 +305,10 @@ class SimDisk:
 
     def interrupt_writes(self) -> None:
         """Handle a kill, which can end a write that is in flight at a page boundary."""
-        for inode, (mark, offset, length) in self.writes_in_flight.items():
+        for inode, (write_count, offset, length) in self.writes_in_flight.items():
             part = self.partial_length(offset, length)
             if part:
-                inode.shorten_write(mark, part)
+                inode.shorten_write(write_count, part)
         self.writes_in_flight.clear()
 
     def partial_length(self, offset: int, length: int) -> int:
@@ -318,31 +319,41 @@ class SimDisk:
         return 0
 
     def power_cut(self, mode: str | None = None) -> str:
-        """Lose unsynced data. ``mode`` is lose, keep, prefix, scatter or tear; None picks one of the first
-        four.
+        """Lose unsynced data, and return the mode that was used.
+
+        Args:
+            mode: One of ``CUT_MODES``, or "tear" (see ``Inode.power_cut``). None lets the seed choose among
+                ``CUT_MODES``. The fault ``torn`` overrides it.
         """
-        chosen = "tear" if self.torn else mode or CUT_MODES[self.rng.randrange(4)]
-        self._power += 1
+        if self.torn:
+            chosen = "tear"
+        else:
+            chosen = mode or CUT_MODES[self.rng.randrange(len(CUT_MODES))]
+        self._power_cuts += 1
         self._pending_syncs.clear()
         self.writes_in_flight.clear()
         # A single dirty file needs no mode of its own, which would only halve the number of torn writes.
-        is_mixed = len(self._journal.pending()) + sum(inode.dirty for inode in self.files.values()) > 1
+        dirty_files = sum(inode.dirty for inode in self.files.values())
+        is_mixed = len(self._journal.pending()) + dirty_files > 1
         self._cut_names(chosen)
         for path in sorted(self.files):
             inode = self.files[path]
             file_mode = inode.own_cut_mode(chosen, self.rng) if is_mixed else chosen
-            if inode.power_cut(file_mode, self.rng) == "tear":
+            effect = inode.power_cut(file_mode, self.rng)
+            if effect == "tear":
                 self.host.count("disk.torn")
-        for text in () if self.mounted is None else self.mounted.power_cut(chosen):
-            if self.on_loss is not None:
-                self.on_loss(text)
+        if self.mounted is not None:
+            for loss in self.mounted.power_cut(chosen):
+                if self.on_loss is not None:
+                    self.on_loss(loss)
         return chosen
 
     def _cut_names(self, mode: str) -> None:
         """Lose changes of names, and the contents of each lost directory."""
         if self._journal.is_ordered:
-            self._journal.commit(self._journal.up_to(self._synced_stamp))
-        if self._journal.power_cut(mode, self.rng) is not None:
+            self._journal.commit(self._journal.up_to(self._synced_sequence))
+        first_lost = self._journal.power_cut(mode, self.rng)
+        if first_lost is not None:
             self.host.count("disk.lost-name")
             self._durable_files = {
                 path: inode
@@ -355,7 +366,7 @@ class SimDisk:
     def wipe(self) -> None:
         """Replace the disk with an empty one."""
         self.host.count("disk.wiped")
-        self._power += 1
+        self._power_cuts += 1
         self._pending_syncs.clear()
         self._journal.clear()
         self._durable_files.clear()
@@ -368,6 +379,7 @@ class SimDisk:
         return self.capacity is None or growth <= 0 or self.used() + growth <= self.capacity
 
     def check_space(self, growth: int) -> None:
+        """Raise ``OSError`` with ENOSPC unless the files can grow by ``growth`` bytes."""
         if not self.has_space(growth):
             self.host.count("disk.full")
             self.host.crash_at("disk-full")
@@ -383,6 +395,7 @@ class SimDisk:
         return bytes(wrong)
 
     def check_error(self) -> None:
+        """Count an operation, and raise ``OSError`` if a fault fails it."""
         if (problem := self.random_error()) is not None:
             raise problem
 
@@ -415,11 +428,11 @@ class SimDisk:
             self.on_sync()
         problem = self.random_error()
         job = _Sync(self, inode, process, fails=problem is not None)
-        done = job.begun + self.sync_delay()
+        ends_at = job.begun + self.sync_delay()
         # worst case: any message that did not wait for the sync has been delivered
         if self.host.is_due("sync"):
-            self._crash_later(done - 1)
-        self.engine.at(done, job.complete)
+            self._crash_later(ends_at - 1)
+        self.engine.at(ends_at, job.complete)
         with trio.CancelScope(shield=True):
             while not job.finished:
                 await job.waiter.wait()
@@ -433,7 +446,7 @@ class SimDisk:
     async def wait_for_thread(self, process: Process, limit_ns: int = 0) -> None:
         """Wait for a handoff to or from a disk thread: a random time, by default up to 1/8 of an fsync."""
         process.check()
-        limit_ns = limit_ns or self.sync_latency_ns * self.slow_factor >> 3
+        limit_ns = limit_ns or self.sync_latency_ns * self.slow_factor // 8
         await self.keep_busy(process, self.rng.randint(0, limit_ns))
 
     async def keep_busy(self, process: Process, duration_ns: int) -> None:
@@ -456,10 +469,12 @@ class SimDisk:
         if self.host.is_due("sync"):
             self.host.crash_at("sync")
             process.check()
-        self.block(partial(self._complete, inode, inode.written, self._logged.get(inode.number, 0)))
+        self.block(
+            partial(self._complete_sync, inode, inode.written, self._last_changes.get(inode.number, 0))
+        )
 
-    def _fail_sync(self, inode: Inode, mark: int) -> None:
-        inode.fail_sync(mark, self.rng, may_revert=self.model == "posix")
+    def _fail_sync(self, inode: Inode, write_count: int) -> None:
+        inode.fail_sync(write_count, self.rng, may_revert=self.model == "posix")
 
     def block(self, persist: Callable[[], None]) -> None:
         """Block the program's event loop for one sync, at the end of which ``persist`` persists the data."""
@@ -499,19 +514,26 @@ class SimDisk:
         self.engine.note(_NOTE_COMMIT, self.host.index, checksum)
 
     def _crash_later(self, when: int) -> None:
+        """Cut the power at ``when``, in the middle of a sync, unless the host has crashed by then."""
         self.host.arm("sync", 0)  # the fault may be healed before then
-        self.engine.at(when, self._crash_in_sync, self._power)
+        self.engine.at(when, self._crash_in_sync, self._power_cuts)
 
-    def _crash_in_sync(self, power: int) -> None:
-        if power == self._power and self.host.is_armed("sync"):
+    def _crash_in_sync(self, power_cuts: int) -> None:
+        if power_cuts == self._power_cuts and self.host.is_armed("sync"):
             self.host.crash_at("sync")
 
-    def _complete(self, inode: Inode, mark: int, logged: int) -> None:
+    def _complete_sync(self, inode: Inode, write_count: int, last_change: int) -> None:
+        """End a successful sync. A lying disk persists nothing.
+
+        Args:
+            write_count: ``Inode.written`` when the sync began.
+            last_change: The sequence number of the file's last change in the journal at that time.
+        """
         self.syncs += 1
         if not self.lying:
-            inode.commit(mark)
-            self._synced_stamp = max(self._synced_stamp, logged)
-        self.engine.note(_NOTE_SYNC, self.host.index, mark)
+            inode.commit(write_count)
+            self._synced_sequence = max(self._synced_sequence, last_change)
+        self.engine.note(_NOTE_SYNC, self.host.index, write_count)
 
 
 class Commit(Protocol):
@@ -527,38 +549,44 @@ class Commit(Protocol):
 
 
 class _Sync:
+    """An fsync in flight. It covers the writes that the file had when it began."""
+
     __slots__ = (
         "begun",
         "disk",
         "fails",
         "finished",
         "inode",
-        "logged",
-        "mark",
-        "power",
+        "last_change",
+        "power_cuts",
         "process",
         "waiter",
+        "write_count",
     )
 
     def __init__(self, disk: SimDisk, inode: Inode, process: Process, *, fails: bool) -> None:
+        """Begin a sync. With ``fails``, it will lose writes instead of persisting them."""
         self.disk = disk
         self.inode = inode
         self.process = process
         self.fails = fails
         self.begun = disk.program_now()
-        self.mark = inode.written
-        self.logged = disk._logged.get(inode.number, 0)
-        self.power = disk._power
+        self.write_count = inode.written
+        self.last_change = disk._last_changes.get(inode.number, 0)
+        self.power_cuts = disk._power_cuts
         self.finished = False
         self.waiter = Waiter(process)
 
     def complete(self, _: object) -> bool:
+        """Apply the result of the sync, unless a crash has interrupted it, and wake its caller."""
         ended = self.process.ended
-        if self.power != self.disk._power or (ended is not None and ended < self.begun):
-            pass  # a caller that has outlived its disk still resumes, because it cannot be cancelled
-        elif self.fails:
-            self.disk._fail_sync(self.inode, self.mark)
-        else:
-            self.disk._complete(self.inode, self.mark, self.logged)
+        has_lost_power = self.power_cuts != self.disk._power_cuts
+        has_died_before = ended is not None and ended < self.begun
+        if not has_lost_power and not has_died_before:
+            if self.fails:
+                self.disk._fail_sync(self.inode, self.write_count)
+            else:
+                self.disk._complete_sync(self.inode, self.write_count, self.last_change)
+        # A caller that has outlived its disk still resumes, because it cannot be cancelled.
         self.finished = True
         return self.waiter.fire()

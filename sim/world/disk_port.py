@@ -48,11 +48,14 @@ class _File:
         self._inode = inode
         self._open = True
 
-    def _operation(self, blocking: str = "") -> None:
-        if blocking:
-            self._process.blocking_disk_operation(blocking)
-        else:
-            self._process.disk_operation()
+    def _operation(self) -> None:
+        """Count a disk operation, at which a fault may crash the process or raise ``OSError``."""
+        self._process.disk_operation()
+        self._disk.check_error()
+
+    def _blocking_operation(self, name: str) -> None:
+        """Like ``_operation``, for a call that must not run on the event loop of a Raft core."""
+        self._process.blocking_disk_operation(name)
         self._disk.check_error()
 
     def _require_open(self) -> None:
@@ -69,12 +72,13 @@ class _File:
         self._write_or_fail(offset, data)
 
     def _write_or_fail(self, offset: int, data: bytes) -> None:
+        """Write to the page cache, or raise ``OSError``. A failed write may leave its first pages."""
         disk = self._disk
         try:
             self._operation()
             if disk.capacity is not None:
                 disk.check_space(offset + len(data) - self._inode.size)
-        except OSError:  # the first pages may have been written
+        except OSError:
             part = disk.partial_length(offset, len(data))
             if part and self._process.alive and disk.has_space(offset + part - self._inode.size):
                 self._write(offset, data[:part])
@@ -95,12 +99,12 @@ class _File:
 
     def truncate(self, size: int) -> None:
         self._require_open()
-        self._operation("truncate")
+        self._blocking_operation("truncate")
         self._resize(size)
 
     def allocate(self, size: int) -> None:
         self._require_open()
-        self._operation("allocate")
+        self._blocking_operation("allocate")
         if size > self._inode.size:
             self._resize(size)
 
@@ -120,6 +124,7 @@ class _File:
         self._process.check()
 
     async def persist(self, offset: int, data: bytes) -> float:
+        """Write and fsync in a disk thread. A kill before the sync has ended may shorten the write."""
         self._require_open()
         await self._disk.start_job()
         if self._disk.rng.random() < _LATE_WRITE_RATE:
@@ -173,11 +178,9 @@ class DiskPort:
         self._process.check()
         path = _absolute(path)
         self._require_directory(path)
-        names = dict.fromkeys(posixpath.basename(p) for p in self._disk.files if posixpath.dirname(p) == path)
-        names |= dict.fromkeys(
-            posixpath.basename(p) for p in self._disk.directories if p != "/" and posixpath.dirname(p) == path
-        )
-        return sorted(names)
+        paths = (*self._disk.files, *self._disk.directories)
+        children = (child for child in paths if child != "/" and posixpath.dirname(child) == path)
+        return sorted({posixpath.basename(child) for child in children})
 
     def make_dirs(self, path: str) -> None:
         self._process.blocking_disk_operation("make_dirs")
@@ -199,6 +202,7 @@ class DiskPort:
         return inode.read(0, inode.size)
 
     def write_atomic(self, path: str, data: bytes) -> None:
+        """Replace a file durably: write and sync a temporary file, rename it, and sync the directory."""
         self._process.blocking_disk_operation("write_atomic")
         path = _absolute(path)
         self._require_directory(posixpath.dirname(path))
@@ -216,6 +220,7 @@ class DiskPort:
         self.sync_dir(posixpath.dirname(path))
 
     def open(self, path: str, *, create: bool = False) -> _File:
+        """Open a file. The name of one that it creates is durable only after ``sync_dir``."""
         self._process.blocking_disk_operation("open")
         path = _absolute(path)
         inode = self._disk.files.get(path)
@@ -229,6 +234,7 @@ class DiskPort:
         return _File(self._process, self._disk, path, inode)
 
     def open_backend(self, path: str, *, quota_bytes: int = 0) -> SimBackend:
+        """Open a backend, or create it with a durable name. Raise ``Corruption`` for any other file."""
         self._process.blocking_disk_operation("open_backend")
         path = _absolute(path)
         self._disk.check_error()
@@ -263,6 +269,7 @@ class DiskPort:
         self._disk.commit_directory(path)
 
     def lock(self, path: str) -> _Lock:
+        """Create a lock file if necessary, and lock it. Raise ``BlockingIOError`` if this process has it."""
         self._process.check()
         path = _absolute(path)
         self._require_directory(posixpath.dirname(path))

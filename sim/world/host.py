@@ -81,7 +81,7 @@ class Mortal(Protocol):
 class Socket(Protocol):
     """A kernel socket that must be cleaned up when its process exits."""
 
-    def cut(self, reset: bool, silent: bool = False) -> None:
+    def cut(self, *, reset: bool, silent: bool = False) -> None:
         """Close the socket permanently. ``reset`` and ``silent`` determine what the peer observes."""
 
 
@@ -112,6 +112,7 @@ class Host:
     """A simulated host. ``index`` starts at 0 and gives the first address, 10.0.0.(index + 1)."""
 
     def __init__(self, engine: Engine, name: str, index: int) -> None:
+        """Create a host that has power, but no process and no faults."""
         self.engine = engine
         self.name = name
         self.index = index
@@ -129,18 +130,19 @@ class Host:
         self.process: Process | None = None  # the latest main process: a member, or the service manager
         self.children: list[Process] = []  # the live processes of the service manager, oldest first
         self.service_manager: ServiceManager | None = None
-        self.last_pid = self.pid_at_boot = 1000 * (index + 1)
+        self.pid_at_boot = 1000 * (index + 1)
+        self.last_pid = self.pid_at_boot
         self.has_rebooted = False  # it has lost power since it last assigned a PID
         self.incarnations = 0
         self.next_port = 32_768
         self.disk_operations = 0
         self.network_operations = 0
-        self.points: dict[str, int] = {}
+        self.points: dict[str, int] = {}  # the hits of each failpoint and coverage mark
         self.lines: deque[LogLine] = deque(maxlen=_MAX_LOG_LINES)  # most recent log lines of all incarnations
         self._deferred: dict[DeferredWakeup, None] = {}
         #: Called when an armed crash point is reached; kills the current process.
         self.on_crash_point: Callable[[Host, str], None] | None = None
-        self._armed: dict[str, int] = {}
+        self._armed: dict[str, int] = {}  # by kind of operation: the ``count`` of ``arm`` that remains
         #: Called with the name of each rare failpoint that is hit.
         self.on_rare_point: Callable[[str], None] | None = None
         #: Called with this host's name, "send", "datagram", "receive", "write" or "sync", and the peer or "".
@@ -164,7 +166,8 @@ class Host:
         self._deferred[waiter] = None
 
     def pause(self) -> None:
-        self.paused = self.blocked = True
+        self.paused = True
+        self.blocked = True
 
     def resume(self) -> None:
         """Unpause the host and deliver the deferred wakeups in order."""
@@ -182,6 +185,7 @@ class Host:
         self.engine.at(self.stalled_until, self._unblock)
 
     def _unblock(self, _: object) -> bool:
+        """Deliver the deferred wakeups, unless the host is still paused or stalled."""
         if self.paused or self.stalled_until > self.engine.now:
             return False
         self.blocked = False
@@ -195,12 +199,12 @@ class Host:
     def clear_deferred(self) -> None:
         """Discard deferred wakeups after the program has died."""
         self._deferred.clear()
-        self.paused = self.blocked = False
+        self.paused = False
+        self.blocked = False
         self.stalled_until = 0
 
     def arm(self, operation: str, count: int) -> None:
-        """Arm a crash at the ``count``-th operation from now (1-based). With 0, the caller triggers the
-        crash.
+        """Arm a crash at the ``count``-th operation from now, from 1. With 0, the caller triggers it.
 
         ``disk`` and ``network`` crash before the operation takes effect, and ``sync`` just before it
         completes. ``point`` crashes at any failpoint, and a failpoint's name only at that one. ``step``
@@ -246,6 +250,7 @@ class Process:
     world: World  # its interfaces to the host
 
     def __init__(self, host: Host, number: int) -> None:
+        """Create a live process without handles. The creator sets ``world``."""
         self.host = host
         self.number = number
         self.pid = host.pid_at_boot
@@ -279,7 +284,9 @@ class Process:
         for waiter in list(self.waiting):
             waiter.die()
         while self.on_end:
-            self.on_end.pop(next(iter(self.on_end)))()
+            oldest = next(iter(self.on_end))
+            callback = self.on_end.pop(oldest)
+            callback()
 
     def next_handle(self) -> int:
         self._handles += 1
@@ -313,7 +320,8 @@ class Process:
             AssertionError: The program made the call on the event loop while its Raft core runs.
         """
         core = self.core_task
-        if core is not None and not self.in_disk_thread and CURRENT_PROCESS.get(None) is self:
+        is_on_event_loop = not self.in_disk_thread and CURRENT_PROCESS.get(None) is self
+        if core is not None and is_on_event_loop:
             if self.alive and inspect.getcoroutinestate(core.coro) != inspect.CORO_CLOSED:
                 raise AssertionError(f"{self.host.name} called {name} on the event loop of its Raft core")
         self.disk_operation()

@@ -94,19 +94,22 @@ class Inode:
         happened = bisect_right(self._times, now)
         if happened == len(self._times):
             return
-        del self._pending[happened:], self._times[happened:]
+        del self._pending[happened:]
+        del self._times[happened:]
         self._rebuild_cache()
 
-    def shorten_write(self, mark: int, length: int) -> None:
-        """Keep only ``length`` bytes of the last write, if the ``written`` mark is still ``mark``."""
-        if self._pending and mark == self.written:
+    def shorten_write(self, write_count: int, length: int) -> None:
+        """Keep only ``length`` bytes of the last write, if ``written`` is still ``write_count``."""
+        if self._pending and write_count == self.written:
             offset, data = self._pending[-1]
             assert data is not None
             self._pending[-1] = (offset, data[:length])
             self._rebuild_cache()
 
     def _rebuild_cache(self) -> None:
-        self.data, self.size = bytearray(self._durable), self._durable_size
+        """Compute the page cache from the durable contents and the pending operations."""
+        self.data = bytearray(self._durable)
+        self.size = self._durable_size
         for offset, data in self._pending:
             if data is None:
                 del self.data[offset:]
@@ -115,22 +118,23 @@ class Inode:
                 _put(self.data, offset, data)
                 self.size = max(self.size, offset + len(data))
 
-    def fail_sync(self, mark: int, rng: random.Random, *, may_revert: bool, kept: int = 0) -> None:
+    def fail_sync(self, write_count: int, rng: random.Random, *, may_revert: bool, kept: int = 0) -> None:
         """Handle a failed sync: it loses some or all unsynced writes, and no later sync will persist them.
 
         Linux marks the pages as clean. ext4 and XFS keep the lost data in the page cache, and Btrfs reverts
         it (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
 
         Args:
-            mark: The ``written`` mark when the sync began.
+            write_count: ``written`` when the sync began.
             may_revert: Whether the cache may lose the data too.
-            kept: The ``written`` mark up to which nothing is lost.
+            kept: The number of operations, as ``written`` counts them, that are certainly not lost.
         """
-        self.commit(max(kept, mark - rng.choice((1, 2, mark))))
+        lost_count = rng.choice((1, 2, write_count))
+        self.commit(max(kept, write_count - lost_count))
         stays_cached = not may_revert or rng.random() < 0.5
         data = bytearray(self.data)
         size = self.size
-        self.roll_back_after(-1)
+        self.roll_back_after(-1)  # all that are still pending
         if stays_cached:
             self.data = data
             self.size = size
@@ -147,7 +151,7 @@ class Inode:
 
     @property
     def written(self) -> int:
-        """The number of operations so far, for use as a ``commit`` mark."""
+        """The number of writes and size changes so far, for use with ``commit``."""
         for mirror in self.mirrors:
             mirror.flush(0, self.size)
         return self._committed + len(self._pending)
@@ -157,26 +161,28 @@ class Inode:
         return bool(self._pending)
 
     def durable_bytes(self) -> bytes:
-        """Return the contents after a power cut that loses all unsynced data. Trailing zeros may be
-        omitted.
-        """
+        """Return the contents that a power cut cannot lose. Trailing zeros may be omitted."""
         return bytes(self._durable)
 
-    def commit(self, mark: int) -> None:
-        """Make everything up to the ``written`` mark durable."""
-        count = min(mark - self._committed, len(self._pending))
+    def commit(self, write_count: int) -> None:
+        """Make the first ``write_count`` operations durable, as ``written`` counts them."""
+        count = min(write_count - self._committed, len(self._pending))
         if count <= 0:
             return
         for operation in self._pending[:count]:
             self._apply(operation)
-        del self._pending[:count], self._times[:count]
+        del self._pending[:count]
+        del self._times[:count]
         self._committed += count
 
     def copy(self) -> Inode:
         """Return an independent file with the same cached, pending and durable contents."""
         other = copy(self)
-        other.data, other._durable = self.data.copy(), self._durable.copy()
-        other._pending, other._times, other.mirrors = self._pending.copy(), self._times.copy(), ()
+        other.data = self.data.copy()
+        other._durable = self._durable.copy()
+        other._pending = self._pending.copy()
+        other._times = self._times.copy()
+        other.mirrors = ()
         return other
 
     def own_cut_mode(self, mode: str, rng: random.Random) -> str:
@@ -184,9 +190,13 @@ class Inode:
         return rng.choice(("lose", mode)) if mode in PARTIAL_MODES and self._pending else mode
 
     def power_cut(self, mode: str, rng: random.Random) -> str:
-        """Lose unsynced data and return the mode applied. ``mode`` is lose, keep, prefix, scatter or tear.
+        """Lose unsynced data, and return the mode that was applied, or "clean" if there was none.
 
-        "tear" keeps everything except some sectors of the last write. A single-sector write cannot be torn.
+        Args:
+            mode: What survives. "lose": nothing. "keep": everything. "prefix": the oldest operations, and the
+                first sectors of the next one. "scatter": random sectors. "tear": everything except some
+                sectors of the last write. If that write has only one sector, it is lost, and the result is
+                "lose".
         """
         pending = self._pending
         self._pending = []
@@ -206,19 +216,22 @@ class Inode:
         return mode if pending else "clean"
 
     def _keep_prefix(self, pending: list[_Operation], rng: random.Random) -> None:
+        """Persist a random number of the oldest operations, and of the first sectors of the next one."""
         count = rng.randrange(len(pending) + 1)
         for operation in pending[:count]:
             self._apply(operation)
-        if count < len(pending):
-            offset, data = pending[count]
-            if data is not None:
-                sectors = (offset + len(data) - 1) // SECTOR - offset // SECTOR + 1 if data else 0
-                kept = rng.randrange(sectors + 1)
-                end = (offset // SECTOR + kept) * SECTOR - offset
-                if kept and end > 0:
-                    self._apply((offset, data[:end]))
+        if count == len(pending):
+            return
+        offset, data = pending[count]
+        if data is None:
+            return  # a change of the size is atomic
+        sectors = _by_sector(offset, data)
+        kept_count = rng.randrange(len(sectors) + 1)
+        for sector in sectors[:kept_count]:
+            self._apply(sector)
 
     def _tear(self, pending: list[_Operation], rng: random.Random) -> str:
+        """Persist all but a part of the last write. Return "tear", or "lose" if that cannot be split."""
         last = pending.pop() if pending else (0, None)
         for operation in pending:
             self._apply(operation)
@@ -231,6 +244,7 @@ class Inode:
         return "tear"
 
     def _keep_sectors(self, pending: list[_Operation], rng: random.Random) -> None:
+        """Persist each sector of each write, and each change of the size, with a probability of 50%."""
         for offset, data in pending:
             if data is None:
                 if rng.getrandbits(1):
@@ -241,6 +255,7 @@ class Inode:
                     self._apply((start, piece))
 
     def _apply(self, operation: _Operation) -> None:
+        """Make one operation durable."""
         offset, data = operation
         if data is None:
             del self._durable[offset:]
@@ -269,6 +284,7 @@ class Inode:
 
 
 def _put(store: bytearray, offset: int, data: bytes) -> None:
+    """Write ``data`` at ``offset``, and fill a gap before it with zeros."""
     gap = offset - len(store)
     if gap > 0:
         store.extend(bytes(gap))
@@ -276,6 +292,7 @@ def _put(store: bytearray, offset: int, data: bytes) -> None:
 
 
 def _by_sector(offset: int, data: bytes) -> list[tuple[int, bytes]]:
+    """Split a write at the sector boundaries, and return the offset and the data of each piece."""
     pieces = []
     at = 0
     while at < len(data):

@@ -11,6 +11,8 @@ entries, and that of a file persists its attributes. A power cut keeps any subse
 that a change never persists without those that made it possible: the earlier changes of the same names, and
 those that emptied a removed directory. Moves of directories persist in order, or they could form a cycle.
 
+Each change gets a *sequence number*, which counts the changes and the writes of its file system from 1.
+
 The files of members (``sim.world.disk``) and of programs (``sim.host_os.fs.file_system``) both use
 this journal.
 """
@@ -39,7 +41,7 @@ class _Entry(NamedTuple, Generic[Change]):
     change: Change
     owners: list[Hashable]
     keys: list[Hashable]
-    after: list[int]  # the stamps of the changes without which it cannot persist
+    prerequisites: list[int]  # the numbers of the changes without which it cannot persist
 
 
 class Journal(Generic[Change]):
@@ -51,16 +53,16 @@ class Journal(Generic[Change]):
 
     def __init__(self, model: Model, persist: Callable[[Change], None]) -> None:
         self.is_ordered = model == "common"  # changes persist in the order of the calls
-        self.stamp = 0  # numbers the changes and the writes, from 1
+        self.sequence = 0  # the last number that was assigned
         self._persist = persist
-        self._pending: dict[int, _Entry[Change]] = {}  # by increasing stamp
-        self._by_owner: dict[Hashable, dict[int, None]] = {}  # the stamps of each owner's pending changes
-        self._last: dict[Hashable, int] = {}  # the stamp of the last pending change of each key
+        self._pending: dict[int, _Entry[Change]] = {}  # by increasing number
+        self._by_owner: dict[Hashable, dict[int, None]] = {}  # the numbers of each owner's pending changes
+        self._last: dict[Hashable, int] = {}  # the number of the last pending change of each key
 
-    def next_stamp(self) -> int:
-        """Return the stamp for a new change or write."""
-        self.stamp += 1
-        return self.stamp
+    def next_sequence(self) -> int:
+        """Return the number for a new change or write."""
+        self.sequence += 1
+        return self.sequence
 
     def record(
         self,
@@ -69,7 +71,7 @@ class Journal(Generic[Change]):
         keys: Iterable[Hashable] = (),
         emptied: Hashable | None = None,
     ) -> int:
-        """Add a change, and return its stamp.
+        """Add a change, and return its number.
 
         Args:
             owners: The files or directories whose fsync persists the change.
@@ -77,53 +79,53 @@ class Journal(Generic[Change]):
             emptied: The directory that it removes, or None.
         """
         entry = _Entry(change, list(dict.fromkeys(owners)), list(keys), [])
-        entry.after.extend(self._last[key] for key in entry.keys if key in self._last)
+        entry.prerequisites.extend(self._last[key] for key in entry.keys if key in self._last)
         if emptied is not None:
-            entry.after.extend(self.owned_by(emptied))
-        self._add(self.next_stamp(), entry)
-        return self.stamp
+            entry.prerequisites.extend(self.owned_by(emptied))
+        self._add(self.next_sequence(), entry)
+        return self.sequence
 
-    def _add(self, stamp: int, entry: _Entry[Change]) -> None:
-        self._pending[stamp] = entry
-        self._last.update(dict.fromkeys(entry.keys, stamp))
+    def _add(self, sequence: int, entry: _Entry[Change]) -> None:
+        self._pending[sequence] = entry
+        self._last.update(dict.fromkeys(entry.keys, sequence))
         for owner in entry.owners:
-            self._by_owner.setdefault(owner, {})[stamp] = None
+            self._by_owner.setdefault(owner, {})[sequence] = None
 
     def pending(self) -> list[Change]:
         """Return the changes that are not durable, oldest first."""
         return [entry.change for entry in self._pending.values()]
 
     def owned_by(self, owner: Hashable) -> list[int]:
-        """Return the stamps of the changes that an fsync of ``owner`` persists according to POSIX."""
+        """Return the numbers of the changes that an fsync of ``owner`` persists according to POSIX."""
         return list(self._by_owner.get(owner, ()))
 
     def up_to(self, last: int) -> list[int]:
-        """Return the stamps of the pending changes up to and including ``last``."""
-        return list(takewhile(lambda stamp: stamp <= last, self._pending))
+        """Return the numbers of the pending changes up to and including ``last``."""
+        return list(takewhile(lambda sequence: sequence <= last, self._pending))
 
-    def needed_by(self, owner: Hashable, logged: int) -> list[int]:
-        """Return the stamps of the changes that an fsync of ``owner`` persists in this journal's model.
+    def needed_by(self, owner: Hashable, last_change: int) -> list[int]:
+        """Return the numbers of the changes that an fsync of ``owner`` persists in this journal's model.
 
-        ``logged`` is the stamp of the last change of the owner's names, size or attributes.
+        ``last_change`` is the number of the last change of the owner's names, size or attributes.
         """
-        return self.up_to(logged) if self.is_ordered else self.owned_by(owner)
+        return self.up_to(last_change) if self.is_ordered else self.owned_by(owner)
 
-    def commit(self, stamps: Iterable[int]) -> bool:
+    def commit(self, sequences: Iterable[int]) -> bool:
         """Make these changes durable, and those that they need. Return whether any was still pending."""
         entries: dict[int, _Entry[Change]] = {}
-        wanted = list(stamps)
+        wanted = list(sequences)
         while wanted:
-            stamp = wanted.pop()
-            if stamp in self._pending:
-                entries[stamp] = self._pending.pop(stamp)
-                wanted += entries[stamp].after
-        for stamp, entry in sorted(entries.items()):
+            sequence = wanted.pop()
+            if sequence in self._pending:
+                entries[sequence] = self._pending.pop(sequence)
+                wanted += entries[sequence].prerequisites
+        for sequence, entry in sorted(entries.items()):
             self._persist(entry.change)
             for key in entry.keys:
-                if self._last.get(key) == stamp:
+                if self._last.get(key) == sequence:
                     del self._last[key]
             for owner in entry.owners:
-                del self._by_owner[owner][stamp]
+                del self._by_owner[owner][sequence]
                 if not self._by_owner[owner]:
                     del self._by_owner[owner]
         return bool(entries)
@@ -132,10 +134,10 @@ class Journal(Generic[Change]):
         """Forget the first pending change that matches, and all later ones. Return whether one matched."""
         entries = list(self._pending.items())
         self.clear()
-        for stamp, entry in entries:
+        for sequence, entry in entries:
             if is_first(entry.change):
                 return True
-            self._add(stamp, entry)
+            self._add(sequence, entry)
         return False
 
     def clear(self) -> None:
@@ -145,7 +147,7 @@ class Journal(Generic[Change]):
         self._last.clear()
 
     def power_cut(self, mode: str, rng: random.Random) -> int | None:
-        """Persist some changes, forget the others, and return the stamp of the first lost one or None.
+        """Persist some changes, forget the others, and return the number of the first lost one or None.
 
         ``mode`` is that of ``SimDisk.power_cut``.
         """
@@ -153,17 +155,28 @@ class Journal(Generic[Change]):
             # The journal is committed every few seconds, and each file is written back at its own time. So
             # the most common damage is a file whose name survives without its data.
             mode = rng.choice(("keep", mode))
-        stamps = list(self._pending)
-        if mode == "scatter" and not self.is_ordered and stamps:
-            # Most bugs need one lost change among many that persist, which independent choices rarely give.
-            lost = {rng.choice(stamps)} if rng.getrandbits(1) else {n for n in stamps if rng.getrandbits(1)}
-            for stamp, entry in self._pending.items():
-                if not lost.isdisjoint(entry.after):
-                    lost.add(stamp)
-            stamps = [stamp for stamp in stamps if stamp not in lost]
+        sequences = list(self._pending)
+        if mode == "scatter" and not self.is_ordered and sequences:
+            lost = self._choose_lost(rng)
+            sequences = [sequence for sequence in sequences if sequence not in lost]
         elif mode in PARTIAL_MODES:
-            del stamps[rng.randrange(len(stamps) + 1) :]
-        self.commit(() if mode == "lose" else stamps)
+            kept_count = rng.randrange(len(sequences) + 1)
+            sequences = sequences[:kept_count]
+        elif mode == "lose":
+            sequences = []
+        self.commit(sequences)
         first_lost = next(iter(self._pending), None)
         self.clear()
         return first_lost
+
+    def _choose_lost(self, rng: random.Random) -> set[int]:
+        """Return the numbers of random pending changes, and of all that cannot persist without them."""
+        # Most bugs need one lost change among many that persist, which independent choices rarely give.
+        if rng.getrandbits(1):
+            lost = {rng.choice(list(self._pending))}
+        else:
+            lost = {sequence for sequence in self._pending if rng.getrandbits(1)}
+        for sequence, entry in self._pending.items():
+            if not lost.isdisjoint(entry.prerequisites):
+                lost.add(sequence)
+        return lost

@@ -18,8 +18,8 @@ __all__ = ["RTO_MIN", "Link", "LinkClock", "LinkEnd", "MessageFault"]
 
 RTO_MIN = SECOND // 5
 _LOSS_RTO_MAX = 3 * SECOND  # random loss spares a segment whose retransmission timeout has grown beyond this
-_LOOPBACK = 20_000
-_QUEUE = SECOND // 4  # maximum queueing delay of a bandwidth-limited link
+_LOOPBACK_NS = 20_000
+_QUEUE_NS = SECOND // 4  # maximum queueing delay of a bandwidth-limited link
 
 
 class LinkClock(Protocol):
@@ -79,21 +79,24 @@ class Link:
         "source",
         "split_rate",
         "target",
-    )  # fmt: skip
+    )
 
     def __init__(self, engine: LinkClock, source: LinkEnd, target: LinkEnd) -> None:
+        """Create a healthy link. Between two hosts, the seed chooses its latency, from 0.2 to 1.2 ms."""
         self._engine = engine
         self.source = source
         self.target = target
-        self._rng = rng = stream(engine.seed, "link", f"{source.name}>{target.name}")
-        local = source is target
-        self.latency = _LOOPBACK if local else 200_000 + rng.randrange(1_000_000)  # ns, one way
-        self.jitter = 0 if local else self.latency // 2
+        self._rng = stream(engine.seed, "link", f"{source.name}>{target.name}")
+        is_loopback = source is target
+        self.latency = (
+            _LOOPBACK_NS if is_loopback else 200_000 + self._rng.randrange(1_000_000)
+        )  # ns, one way
+        self.jitter = 0 if is_loopback else self.latency // 2
         self.extra_latency = 0
         self.extra_jitter = 0
         self.loss = 0.0  # probability that a segment must be retransmitted
         self.bytes_per_second = 0  # 0: no limit
-        self.free_at = 0
+        self.free_at = 0  # when a bandwidth-limited link has transmitted its backlog
         self.split_rate = 0.0  # probability that a delivery is split in two
         self.cut = 0
         self.clogged = 0
@@ -143,13 +146,15 @@ class Link:
         """
         now = self._engine.now
         stalled = self.source.stalled_until
-        if stalled > now:
+        if stalled > now:  # a blocked program runs ahead of virtual time
             now = stalled
         when = now + self.delay()
         if self.bytes_per_second:
             start = max(now, self.free_at)
             self.free_at = start + size * SECOND // self.bytes_per_second
-            when += self.free_at - start + (min(start - now, _QUEUE) if is_light else start - now)
+            transmission_ns = self.free_at - start
+            queueing_ns = min(start - now, _QUEUE_NS) if is_light else start - now
+            when += queueing_ns + transmission_ns
         if self.loss:
             timeout = RTO_MIN
             while self._rng.random() < self.loss and timeout <= _LOSS_RTO_MAX:
@@ -176,5 +181,5 @@ class Link:
         if self.clogged == 0:
             waiting = self._waiting
             self._waiting = []
-            for one in waiting:
-                one.engine.after(0, one.released)
+            for pipe in waiting:
+                pipe.engine.after(0, pipe.released)

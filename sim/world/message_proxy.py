@@ -46,6 +46,7 @@ class Proxy:
     """The proxy on one link. Rates are probabilities per message unless noted otherwise."""
 
     def __init__(self, link: Link) -> None:
+        """Create a proxy without faults. A fault affects only connections that open while one is active."""
         self.link = link
         self.duplicate_rate = 0.0
         self.delay_rate = 0.0
@@ -53,9 +54,7 @@ class Proxy:
         self.withheld: frozenset[str] = frozenset()  # message type names to drop
         self.snapshot_frames = 0  # break a snapshot connection after this many frames; 0: never
         self.snapshot_damage_rate = 0.0  # per connection: one of its first chunks is damaged
-        self.sent: deque[Message] = deque(
-            maxlen=_REPLAY_BUFFER
-        )  # sent messages, for replay on any connection
+        self.sent: deque[Message] = deque(maxlen=_REPLAY_BUFFER)  # for replay on any connection
         self.rng = stream(link.seed, "wire", f"{link.source.name}>{link.target.name}")
 
     @property
@@ -78,31 +77,38 @@ class Proxy:
 class _ProxiedPipe(Pipe):
     """The dialer's outgoing pipe, filtered by the proxy."""
 
-    __slots__ = ("_intact_chunks", "_passthrough", "_proxy", "_rest", "_saw_preamble", "_snapshot")
+    __slots__ = (
+        "_intact_chunks",
+        "_partial_frame",
+        "_passthrough",
+        "_proxy",
+        "_saw_preamble",
+        "_snapshot_frames",
+    )
 
     def __init__(
         self, proxy: Proxy, engine: Engine, back: Link, sender: Endpoint, receiver: Endpoint
     ) -> None:
         super().__init__(engine, proxy.link, back, sender, receiver)
         self._proxy = proxy
-        self._rest = b""  # incomplete frame
+        self._partial_frame = b""
         self._saw_preamble = False
         self._passthrough = False  # forward everything without decoding
-        self._snapshot = 0  # snapshot frames seen
+        self._snapshot_frames = 0  # so far; 0 unless this is a snapshot connection
         self._intact_chunks = -1  # snapshot chunks before the one to damage; negative: none is damaged
         if proxy.snapshot_damage_rate and proxy.rng.random() < proxy.snapshot_damage_rate:
             self._intact_chunks = proxy.rng.randrange(_DAMAGED_CHUNKS)
 
     def send(self, data: bytes, fin: bool = False) -> None:
         if not self._passthrough:
-            data = self._forward(self._rest + data)
+            data = self._forward(self._partial_frame + data)
         if data or fin:
             super().send(data, fin)
         self.update_window()  # buffered or dropped data does not occupy the window
 
-    def _count(self, what: str) -> None:
+    def _count(self, fault: str) -> None:
         """Count a fault injected into a message."""
-        self.sender.process.host.count(f"wire.{what}")
+        self.sender.process.host.count(f"wire.{fault}")
 
     def _forward(self, data: bytes) -> bytes:
         """Return the bytes to forward now, and buffer any incomplete frame."""
@@ -110,18 +116,19 @@ class _ProxiedPipe(Pipe):
         if not self._saw_preamble:
             if not data.startswith(MAGIC):
                 self._passthrough = True
-                self._rest = b""
+                self._partial_frame = b""
                 return data
             self._saw_preamble = True
             passed = MAGIC
             data = data[len(MAGIC) :]
         while len(data) >= _PREFIX.size:
-            end = _PREFIX.size + _PREFIX.unpack_from(data)[0]
+            length, _checksum = _PREFIX.unpack_from(data)
+            end = _PREFIX.size + length
             if len(data) < end:
                 break
             passed += self._filter_frame(data[:end])
             data = data[end:]
-        self._rest = data
+        self._partial_frame = data
         if self._proxy.inactive and not data:
             self._passthrough = True
         return passed
@@ -129,14 +136,18 @@ class _ProxiedPipe(Pipe):
     def _filter_frame(self, frame: bytes) -> bytes:
         """Apply faults to a complete frame and return the bytes to forward."""
         proxy = self._proxy
-        (found,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
-        if isinstance(found, SnapshotChunk) and proxy.snapshot_damage_rate:
-            frame = self._damage(found) if self._intact_chunks == 0 else frame
+        (content,) = FrameDecoder(FRAME_BYTES_MAX).feed(frame)
+        if isinstance(content, SnapshotChunk) and proxy.snapshot_damage_rate:
+            if self._intact_chunks == 0:
+                frame = self._damage(content)
             self._intact_chunks -= 1
-        if self._snapshot or (isinstance(found, Hello) and found.purpose is Purpose.SNAPSHOT):
+        begins_snapshot = isinstance(content, Hello) and content.purpose is Purpose.SNAPSHOT
+        if begins_snapshot or self._snapshot_frames:
             return self._filter_snapshot_frame(frame)
-        if isinstance(found, Batch) and not proxy.inactive:
-            frame = b"".join([encode(Batch((one,))) for one in found.messages if self._should_forward(one)])
+        if isinstance(content, Batch) and not proxy.inactive:
+            frame = b""
+            for message in content.messages:
+                frame += self._filter_message(message)
         if frame and proxy.rng.random() < proxy.corrupt_rate:
             bit = proxy.rng.randrange(8 * len(frame))
             damaged = bytearray(frame)
@@ -148,18 +159,20 @@ class _ProxiedPipe(Pipe):
     def _damage(self, chunk: SnapshotChunk) -> bytes:
         """Return frames with valid checksums that repeat a chunk, omit it, or change one of its rows."""
         self._count("damaged-snapshot")
-        (bucket, key, value), *rest = chunk.rows
-        row = self._proxy.rng.choice(((bucket, key, value[::-1]), (bucket, key[::-1], value)))
-        changed = SnapshotChunk(chunk.number, (row, *rest))
-        return b"".join(map(encode, self._proxy.rng.choice(([chunk, chunk], [], [changed]))))
+        rng = self._proxy.rng
+        bucket, key, value = chunk.rows[0]
+        changed_row = rng.choice(((bucket, key, value[::-1]), (bucket, key[::-1], value)))
+        changed = SnapshotChunk(chunk.number, (changed_row, *chunk.rows[1:]))
+        replacements = rng.choice(([chunk, chunk], [], [changed]))
+        return b"".join(map(encode, replacements))
 
     def _filter_snapshot_frame(self, frame: bytes) -> bytes:
         """Forward a snapshot frame, or break the connection once the frame limit is exceeded."""
-        self._snapshot += 1
+        self._snapshot_frames += 1
         limit = self._proxy.snapshot_frames
-        if not limit or self._snapshot <= limit:
+        if not limit or self._snapshot_frames <= limit:
             return frame
-        if self._snapshot == limit + 1:
+        if self._snapshot_frames == limit + 1:
             self._count("cut-snapshot")
             self.engine.after(SECOND // 20, self._break)  # let the forwarded frames arrive first
         return b""
@@ -168,26 +181,29 @@ class _ProxiedPipe(Pipe):
         woke = self.receiver.fail(errno.ECONNRESET)
         return self.sender.fail(errno.ECONNRESET) or woke
 
-    def _should_forward(self, message: Message) -> bool:
-        """Return whether to forward a message now. May also schedule a delayed or duplicate delivery."""
+    def _filter_message(self, message: Message) -> bytes:
+        """Return a frame with the message, or no bytes if it is dropped or delayed.
+
+        It may also schedule the replay of any recent message of this link.
+        """
         proxy = self._proxy
-        rng = self._proxy.rng
+        rng = proxy.rng
         if type(message).__name__ in proxy.withheld:
             self._count("withheld")
-            return False
+            return b""
         if not isinstance(message, ProposeRequest):
             proxy.sent.append(message)
             if rng.random() < proxy.duplicate_rate:
-                self.engine.after(
-                    proxy.random_delay(), partial(self._deliver_late, rng.choice(proxy.sent), "repeated")
-                )
+                delay = proxy.random_delay()
+                repeated = rng.choice(proxy.sent)
+                self.engine.after(delay, partial(self._deliver_late, repeated, "repeated"))
         if rng.random() < proxy.delay_rate:
             self.engine.after(proxy.random_delay(), partial(self._deliver_late, message, "delayed"))
-            return False
-        return True
+            return b""
+        return encode(Batch((message,)))
 
-    def _deliver_late(self, message: Message, what: str, _: object) -> bool:
+    def _deliver_late(self, message: Message, fault: str, _: object) -> bool:
         if not (self.dead or self.orphaned or self.sender.gone):
-            self._count(what)
+            self._count(fault)
             super().send(encode(Batch((message,))))
         return False

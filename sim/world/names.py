@@ -36,6 +36,7 @@ class NameServer:
     """Resolves the names of ``hosts``. A lookup is immediate: its caller first waits for ``delay_of``."""
 
     def __init__(self, hosts: Mapping[str, Host]) -> None:
+        """Create a server without faults. It also resolves the hosts that are added to ``hosts`` later."""
         self._hosts = hosts  # by name
         #: How long a query takes, in seconds.
         self.delay = 0.0
@@ -75,8 +76,9 @@ class NameServer:
         if name == caller.name:
             return caller.address
         host = self._hosts.get(name)
-        if host is None and (address := _without_lookup(name)) is not None:
-            return address
+        literal_address = _without_lookup(name) if host is None else None
+        if literal_address is not None:
+            return literal_address
         self._require_up(name, caller)
         if host is None and self.on_unknown_name is not None:
             self.on_unknown_name(name)

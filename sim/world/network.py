@@ -13,6 +13,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import product
 from typing import TypeVar
 from zlib import crc32
 
@@ -43,6 +44,8 @@ T = TypeVar("T")
 
 _NOTE_CONNECT = 0x22
 PORT_MAX = 65_535  # of TCP; see ``unix_port``
+_FIRST_EPHEMERAL_PORT = 32_768
+_EPHEMERAL_PORTS = 28_000
 #: The options that ``net.real.world`` sets on the connections of members and of Tercet's client.
 _REAL_WORLD_SETTINGS = TcpSettings(
     KeepaliveSettings(KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS, KEEPALIVE_PROBES)
@@ -62,6 +65,7 @@ class SimNetwork:
     """All links and listening ports of one world."""
 
     def __init__(self, engine: Engine) -> None:
+        """Create a network without hosts. Each link is created when it is first used."""
         self.engine = engine
         self.hosts: dict[str, Host] = {}
         self.names = NameServer(self.hosts)
@@ -84,17 +88,20 @@ class SimNetwork:
         self._listeners: dict[tuple[str, int], list[SimListener]] = {}
 
     def link(self, source: Host, target: Host) -> Link:
-        found = self._links.get((source.name, target.name))
-        if found is None:
-            found = self._links[source.name, target.name] = Link(self.engine, source, target)
+        """Return the link from ``source`` to ``target``, creating it if necessary."""
+        link = self._links.get((source.name, target.name))
+        if link is None:
+            link = self._links[source.name, target.name] = Link(self.engine, source, target)
             if self.jitter_ns and source is not target:
-                found.jitter = self.jitter_ns
-        return found
+                link.jitter = self.jitter_ns
+        return link
 
     def links(self, sources: Iterable[str], targets: Iterable[str]) -> list[Link]:
         """Return the links from each of ``sources`` to each other host in ``targets``, in that order."""
-        far = list(targets)
-        return [self.link(self.hosts[a], self.hosts[b]) for a in sources for b in far if a != b]
+        pairs = product(sources, targets)
+        return [
+            self.link(self.hosts[source], self.hosts[target]) for source, target in pairs if source != target
+        ]
 
     def cuts(self) -> dict[tuple[str, str], int]:
         """Return the number of active cuts of each cut link, by the names of its source and its target."""
@@ -115,7 +122,9 @@ class SimNetwork:
         self._listeners.setdefault(listener.key, []).append(listener)
 
     def unbind(self, listener: SimListener) -> None:
-        if others := [one for one in self._listeners.pop(listener.key, ()) if one is not listener]:
+        listeners = self._listeners.pop(listener.key, [])
+        others = [other for other in listeners if other is not listener]
+        if others:
             self._listeners[listener.key] = others
 
     def listeners(self) -> list[SimListener]:
@@ -125,12 +134,16 @@ class SimNetwork:
 
     def bound(self, host: Host, address: str, port: int) -> SimListener | None:
         """Return a socket of ``host`` on ``port`` whose address overlaps with ``address``, or None."""
-        sockets = self._listeners.get((host.name, port), ())
-        return next((one for one in sockets if one.ip == address or ANY in (one.ip, address)), None)
+        for listener in self._listeners.get((host.name, port), ()):
+            if listener.ip == address or ANY in (listener.ip, address):
+                return listener
+        return None
 
     def free_port(self, host: Host) -> int:
+        """Return the host's next ephemeral port to which no socket is bound. The numbers wrap around."""
         while True:
-            host.next_port = 32_768 + (host.next_port - 32_767) % 28_000
+            offset = host.next_port + 1 - _FIRST_EPHEMERAL_PORT
+            host.next_port = _FIRST_EPHEMERAL_PORT + offset % _EPHEMERAL_PORTS
             key = host.name, host.next_port
             if key not in self._listeners and key not in self.udp_sockets:
                 return host.next_port
@@ -138,21 +151,21 @@ class SimNetwork:
     def _sockets_of(self, host: LinkEnd) -> list[object]:
         return [socket for process in self.hosts[host.name].processes for socket in process.sockets.values()]
 
-    def reset_between(self, one: LinkEnd, other: LinkEnd) -> int:
+    def reset_between(self, host: LinkEnd, other: LinkEnd) -> int:
         """Reset both ends of every connection between two hosts, and return the number of connections."""
         count = 0
-        for socket in self._sockets_of(one):
-            if isinstance(socket, Endpoint) and socket._out.receiver.process.host is other:
-                socket._out.receiver.fail(errno.ECONNRESET)
+        for socket in self._sockets_of(host):
+            if isinstance(socket, Endpoint) and socket.other_end.process.host is other:
+                socket.other_end.fail(errno.ECONNRESET)
                 socket.fail(errno.ECONNRESET)
                 count += 1
         return count
 
-    def half_open_between(self, one: LinkEnd, other: LinkEnd) -> int:
-        """Drop ``one``'s end of its connections to ``other``, leaving them half-open. Return their number."""
+    def half_open_between(self, host: LinkEnd, other: LinkEnd) -> int:
+        """Drop ``host``'s end of its connections to ``other``, leaving them half-open. Return how many."""
         count = 0
-        for socket in self._sockets_of(one):
-            if isinstance(socket, Endpoint) and socket._out.receiver.process.host is other:
+        for socket in self._sockets_of(host):
+            if isinstance(socket, Endpoint) and socket.other_end.process.host is other:
                 socket.fail(errno.ECONNRESET)
                 count += 1
         return count
@@ -162,6 +175,7 @@ class SimListener:
     """The ``Listener`` interface of one process. With a backlog of 0, it is bound but refuses connections."""
 
     def __init__(self, network: SimNetwork, process: Process, ip: str, port: int, backlog: int) -> None:
+        """Register the socket with ``process``. Connections reach it only after ``SimNetwork.bind``."""
         self.process = process
         self.ip = ip
         self.key = (process.host.name, port)
@@ -191,6 +205,7 @@ class SimListener:
         return len(self._queue) >= self.backlog
 
     async def accept(self) -> Endpoint:
+        """Wait for the oldest established connection, and return it. Only one task may wait."""
         await trio.lowlevel.checkpoint_if_cancelled()  # a burst of connections is accepted without yielding
         if self._accepting:
             raise trio.BusyResourceError("another task is accepting")
@@ -223,13 +238,14 @@ class SimListener:
             endpoint.move_to(process)
 
     def arrived(self, endpoint: Endpoint) -> bool:
+        """Queue the server's end of a new connection, and return whether a task was woken."""
         if self.is_opaque:
             endpoint.make_opaque()
         endpoint.configure(self.settings)
         self._queue.append(endpoint)
         return self.waiter.fire()
 
-    def cut(self, reset: bool, silent: bool = False) -> None:
+    def cut(self, *, reset: bool, silent: bool = False) -> None:
         """Stop listening and reset the connections that have not been accepted."""
         self._closed = True
         self._network.unbind(self)
@@ -258,15 +274,17 @@ class ConnectionAttempt:
         "started",
         "target",
         "waiter",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, network: SimNetwork, process: Process, ip: str, port: int, source: int, settings: TcpSettings
     ) -> None:
+        """Prepare an attempt, which ``syn_sent`` starts. Raise ``OSError`` if no host has had ``ip``."""
         self.network = network
         self.settings = settings
         self.process = process
-        self.target = target = network.resolve(ip, process.host)
+        target = network.resolve(ip, process.host)
+        self.target = target
         self.ip = LOOPBACK if ip == ANY else ip
         self.source = source  # the local port; 0: any free one
         self.port = port
@@ -283,6 +301,7 @@ class ConnectionAttempt:
         self.network.engine.after(self.forward.delay(), self.syn_arrives)
 
     def syn_arrives(self, _: object) -> bool:
+        """Handle the SYN at the server: lose it, refuse it, or establish the connection."""
         if self.aborted:
             return False
         if self.forward.dead or self.forward.clogged:
@@ -299,19 +318,25 @@ class ConnectionAttempt:
         # If the SYN-ACK is lost, the server's program must not see a connection.
         if listener.full or self.back.dead or self.back.clogged:
             return self.lost()
+        return self._establish(listener)
+
+    def _establish(self, listener: SimListener) -> bool:
+        """Create the connection, and send the SYN-ACK. Return whether the server's task was woken."""
+        engine = self.network.engine
         host = self.process.host
-        near = LOOPBACK if is_local(self.ip) else host.address
-        addresses = (f"{near}:{self.source or self.network.free_port(host)}", f"{self.ip}:{self.port}")
-        self.endpoint, far = connected_pair(
+        client_ip = LOOPBACK if is_local(self.ip) else host.address
+        client_port = self.source or self.network.free_port(host)
+        addresses = (f"{client_ip}:{client_port}", f"{self.ip}:{self.port}")
+        self.endpoint, server_end = connected_pair(
             engine, self.forward, self.back, self.process, listener.process, addresses
         )
         self.endpoint.configure(self.settings)
         self.endpoint.tap = self.network.tap(self.process, self.port)
         if self.network.on_connect is not None:
-            self.network.on_connect(self.endpoint, far)
+            self.network.on_connect(self.endpoint, server_end)
         engine.note(_NOTE_CONNECT, host.index, self.target.index << 32 | self.port)
         engine.after(self.back.delay(), self.syn_ack_arrives)
-        return listener.arrived(far)
+        return listener.arrived(server_end)
 
     def syn_ack_arrives(self, _: object) -> bool:
         if self.aborted:
@@ -321,6 +346,7 @@ class ConnectionAttempt:
         return self.waiter.fire()
 
     def refused(self, _: object) -> bool:
+        """Handle the server's reset at the client. If the link loses it, the client repeats its SYN."""
         if self.aborted:
             return False
         if self.back.dead or self.back.clogged:
@@ -350,6 +376,7 @@ class ConnectionAttempt:
         return self.waiter.fire()
 
     def abort(self) -> None:
+        """Give up, and reset the connection if the server has already established it."""
         self.aborted = True
         if self.endpoint is not None and self.process.alive:
             self.endpoint.cut(reset=True)
@@ -391,11 +418,11 @@ class NetworkPort:
     def _bind_address(self, host: str, port: int) -> tuple[str, int]:
         """Resolve an address of this host, and choose a free port for 0. Raises ``OSError``."""
         self._process.network_operation()
-        mine = self._process.host
-        ip = self._network.names.destination_of(host, mine)
-        if ip != mine.address and not is_local(ip):
+        caller = self._process.host
+        ip = self._network.names.destination_of(host, caller)
+        if ip != caller.address and not is_local(ip):
             raise OSError(errno.EADDRNOTAVAIL, f"Cannot assign requested address {host}")
-        return ip, port or self._network.free_port(mine)
+        return ip, port or self._network.free_port(caller)
 
     async def listen_unix(self, path: str) -> SimListener:
         """Listen on a Unix socket, modeled as a port number outside the TCP range."""
@@ -436,6 +463,12 @@ class NetworkPort:
     async def connect(
         self, host: str, port: int, source_port: int = 0, *, first_address: int = 0, timeout: float = math.inf
     ) -> Endpoint:
+        """Resolve ``host`` and connect to it. A host has one address, so ``first_address`` is ignored.
+
+        Raises:
+            OSError: The lookup has failed, the connection is refused, or it is not established within
+                ``timeout`` seconds or the retries of TCP.
+        """
         await trio.lowlevel.checkpoint()
         names = self._network.names
         caller = self._process.host
@@ -443,7 +476,8 @@ class NetworkPort:
         self._process.network_operation()
         ip = names.destination_of(host, caller)
         attempt = ConnectionAttempt(self._network, self._process, ip, port, source_port, _REAL_WORLD_SETTINGS)
-        attempt.waiter = waiter = Waiter(self._process)
+        waiter = Waiter(self._process)
+        attempt.waiter = waiter
         attempt.syn_sent()
         try:
             with self._process.world.clock.timeout(timeout) as scope:

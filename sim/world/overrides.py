@@ -30,9 +30,11 @@ class Overrides:
         setattr(target, field, value)
 
         def remove() -> None:
+            """Remove the override, and restore the newest of the others or the default."""
             overrides = self._values.get(key, {})
-            if overrides.pop(number, self) is self:
+            if number not in overrides:
                 return
+            del overrides[number]
             newest = next(reversed(overrides.values()), default)
             setattr(target, field, newest)
             if not overrides:

@@ -32,9 +32,11 @@ class SimProbe:
     """
 
     def __init__(
-        self, process: Process, step: Callable[[object, object, object], None] | None,
+        self,
+        process: Process,
+        step: Callable[[object, object, object], None] | None,
         failures: list[tuple[int, str, BaseException]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._failures = failures
         self._process = process
         self._step = step
@@ -44,7 +46,7 @@ class SimProbe:
 
     @property
     def step(self) -> Callable[[object, object, object], None] | None:
-        return self._step and self._record_step
+        return None if self._step is None else self._record_step
 
     def _record_step(self, event: object, effects: object, state: object) -> None:
         """Record a step of the core, after checking that the task that started the core took it."""
@@ -84,6 +86,11 @@ class SimProbe:
         self.sources.append(source)
 
     def point(self, name: str) -> None:
+        """Count a failpoint, and inject the stall, disk error or crash that is armed for it.
+
+        Raises:
+            ProcessDied: The process has crashed, here or earlier.
+        """
         process = self._process
         host = process.host
         host.count(name)

@@ -27,7 +27,7 @@ __all__ = ["HARMS", "HarmfulCalls", "RunawayCall", "SimUserCode", "abort_runaway
 #: CPU seconds that one call may use in a simulation.
 CPU_SECONDS = 10.0
 #: The probability that a job is slow, and the virtual seconds for which it then stops.
-_SLOW: Final = 0.1
+_SLOW_RATE: Final = 0.1
 _STOP_SECONDS: Final = (0.001, 0.005, 0.02, 0.1)
 
 #: The call exceeds its time limit, ends the process, or does not run because no thread can be started.
@@ -96,7 +96,7 @@ class SimUserCode:
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
         """As in ``UserCode``, but ``seconds`` is ignored."""
         global _running
-        is_slow = self._rng.random() < _SLOW
+        is_slow = self._rng.random() < _SLOW_RATE
         outcome = None
         clock = self._process.world.clock
         with suppress(StopIteration):
@@ -108,18 +108,24 @@ class SimUserCode:
                 call.on_unawaited_error = self._report
                 _running = call
                 outcome = call.run()
-                if _running is None:
+                if _running is None:  # the watchdog has reported it, but the call has caught the interruption
                     raise RunawayCall
                 _running = None
                 if self.harm is not None:
-                    (harm, number), self.harm = self.harm, None
-                    if harm == "exit":
-                        self._exit_in(call, number)
-                    close()
-                    await clock.sleep(_STOP_SECONDS[-1])
-                    outcome = Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
+                    outcome = await self._inject_harm(call, close)
         if is_slow:  # a real member polls for the end of a slow job
             await clock.sleep(_STOP_SECONDS[0])
+
+    async def _inject_harm(self, call: UserCall, close: Callable[[], None]) -> Interrupted:
+        """Carry out what a call has passed to ``simulate_harm``, and return the call's new outcome."""
+        assert self.harm is not None
+        harm, number = self.harm
+        self.harm = None
+        if harm == "exit":
+            self._exit_in(call, number)
+        close()
+        await self._process.world.clock.sleep(_STOP_SECONDS[-1])
+        return Interrupted(f"has failed: {harm}", has_run=harm == "timeout")
 
     def _report(self, source: str, error: BaseException) -> None:
         # A killed member still unwinds, but nothing that it does takes effect. ``RunawayCall`` ends the run.
@@ -143,16 +149,17 @@ class SimUserCode:
 @contextmanager
 def abort_runaway_calls(engine: Engine) -> Iterator[None]:
     """Raise ``RunawayCall`` from the body if a call on ``engine`` uses more than ``CPU_SECONDS``."""
-    stuck: list[str] = []
+    reports: list[str] = []
 
     def running() -> tuple[int, UserCall] | None:
         call = _running
         return None if call is None else (id(call), call)  # two calls can be equal
 
-    def report(found: tuple[int, UserCall], stack: str) -> None:
+    def report(progress: tuple[int, UserCall], stack: str) -> None:
         global _running
-        stuck.append(
-            f"{found[1].name} has not returned after {CPU_SECONDS:g} s of CPU time. A real member would "
+        _, call = progress
+        reports.append(
+            f"{call.name} has not returned after {CPU_SECONDS:g} s of CPU time. A real member would "
             f"interrupt and reject it:\n{stack}"
         )
         _running = None
@@ -161,5 +168,5 @@ def abort_runaway_calls(engine: Engine) -> Iterator[None]:
         with interrupt_stalls(running, CPU_SECONDS, RunawayCall, report, lambda: engine.loop_thread):
             yield
     finally:
-        if stuck:
-            raise RunawayCall(stuck[0]) from None
+        if reports:
+            raise RunawayCall(reports[0]) from None

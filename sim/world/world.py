@@ -43,6 +43,10 @@ StepRecorder: TypeAlias = Callable[[object, object, object], None]
 
 _RESTART_NS = 30_000_000
 _NOTE_LIFECYCLE = 0x30
+# The low byte of such a note in the digest. That of a start is 0.
+_KILLED = 1
+_POWER_CUT = 2
+_CHILD_ENDED = 3
 
 
 class SimWorld:
@@ -67,6 +71,7 @@ class SimWorld:
         file_system: Model | None = None,
         epoch_ns: int = EPOCH_NS,
     ) -> None:
+        """Create the engine, the network and the initial hosts. No program runs yet."""
         self.seed = seed
         #: What a power cut can lose on any host.
         self.file_system: Model = file_system or stream(seed, "crash model").choice(MODELS)
@@ -106,14 +111,15 @@ class SimWorld:
 
     def host(self, name: str) -> SimMachine:
         """Return the named host, creating it if necessary."""
-        found = self.hosts.get(name)
-        if found is None:
-            found = SimMachine(self.engine, name, len(self.hosts), self.file_system, self.epoch_ns)
-            found.on_crash_point = self._crash_point
-            found.on_io = self._on_io
-            found.on_mark = self._on_mark
-            self.hosts[name] = self.network.hosts[name] = found
-        return found
+        host = self.hosts.get(name)
+        if host is None:
+            host = SimMachine(self.engine, name, len(self.hosts), self.file_system, self.epoch_ns)
+            host.on_crash_point = self._crash_point
+            host.on_io = self._on_io
+            host.on_mark = self._on_mark
+            self.hosts[name] = host
+            self.network.hosts[name] = host
+        return host
 
     def observe(self, on_io: Callable[[str, str, str], None], on_mark: Callable[[str, str], None]) -> None:
         """Set ``Host.on_io`` and ``Host.on_mark`` of all current and later hosts."""
@@ -143,6 +149,7 @@ class SimWorld:
         return host.process
 
     def _new_process(self, host: SimMachine, step: StepRecorder | None) -> Process:
+        """Create the next incarnation on a host, with its ``World``. ``step`` records its Raft steps."""
         host.incarnations += 1
         process = Process(host, host.incarnations)
         clock = SimClock(process, host.clock)
@@ -186,6 +193,7 @@ class SimWorld:
         return result
 
     async def _main(self, main: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> T:
+        """Run ``main`` with a nursery for the programs, and end all processes when it returns or raises."""
         outcome: list[T] = []
         error: BaseException | None = None
         async with self.operating_system, trio.open_nursery() as nursery:
@@ -232,7 +240,8 @@ class SimWorld:
         if host.has_rebooted and stream(self.seed, "pids", f"{name}/{process.number}").random() < 0.5:
             host.last_pid = host.pid_at_boot
         host.has_rebooted = False
-        process.pid = host.last_pid = host.last_pid + 1
+        host.last_pid += 1
+        process.pid = host.last_pid
         host.children.append(process)
         context = copy_context()
         context.run(CURRENT_PROCESS.set, process)
@@ -248,12 +257,13 @@ class SimWorld:
             process.alive = False
             process.fatal_signal = fatal_signal
             process.host.children.remove(process)
-            self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | 3)
+            self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | _CHILD_ENDED)
             self._cut_sockets(process, silent=False)
             process.die()
             process.scope.cancel()
 
     async def _supervise(self, process: Process, program: Program) -> None:
+        """Run a host's program. Record its failure unless it was killed, and honor ``Process.restarts``."""
         host = process.host
         CURRENT_PROCESS.set(process)
         CURRENT_WORLD.set(process.world)
@@ -283,15 +293,18 @@ class SimWorld:
         return process is not None and process.alive
 
     def kill(self, name: str) -> bool:
-        """Kill all processes (``kill -9``). Their writes are preserved and their sockets are closed."""
-        return self._end(self.host(name), power=False)
+        """Kill all processes (``kill -9``). Their writes are preserved and their sockets are closed.
+
+        Return False if the host's program was not running.
+        """
+        return self._end(self.host(name), cuts_power=False)
 
     def crash(self, name: str, mode: str | None = None) -> bool:
         """Cut the host's power. Unsynced writes are lost, kept or torn (``mode``, see ``SimDisk.power_cut``).
 
         Return False if the host was already off.
         """
-        return self._end(self.host(name), power=True, mode=mode)
+        return self._end(self.host(name), cuts_power=True, mode=mode)
 
     def restart(self, name: str) -> Process | None:
         """Power on and restart the program. Return None if it is running or the host is out of service."""
@@ -308,67 +321,76 @@ class SimWorld:
         self.host(name).resume()
 
     def _end(
-        self, host: SimMachine, power: bool, mode: str | None = None, died_at: int | None = None
+        self, host: SimMachine, *, cuts_power: bool, mode: str | None = None, died_at: int | None = None
     ) -> bool:
-        process = host.process
-        alive = process is not None and process.alive
-        if not alive and (not power or not host.up):
+        """Kill a host's processes, and perhaps cut its power. Return False if there was nothing to end.
+
+        Args:
+            mode: For ``SimDisk.power_cut``.
+            died_at: The time of death of a program that runs ahead of virtual time; None means now. Its later
+                operations are rolled back.
+        """
+        main = host.process
+        is_running = main is not None and main.alive
+        loses_power = cuts_power and host.up
+        if not is_running and not loses_power:
             return False
         if self.on_lifecycle is not None:
-            self.on_lifecycle(host.name, Lifecycle.POWER_CUT if power else Lifecycle.KILL)
+            self.on_lifecycle(host.name, Lifecycle.POWER_CUT if cuts_power else Lifecycle.KILL)
         processes = host.processes
         host.children = []
-        for one in processes:
-            if one.alive:
-                one.ended = self.engine.now if died_at is None else died_at
+        for process in processes:
+            if process.alive:
+                process.ended = self.engine.now if died_at is None else died_at
                 host.stalled_until = 0  # no longer ahead of virtual time
-            one.alive = False
-        for one in processes:
-            self._cut_sockets(one, silent=power)
-        if process is not None and process.ended is not None:
-            host.disk.die_at(process.ended)
-        if power:
+            process.alive = False
+        for process in processes:
+            self._cut_sockets(process, silent=cuts_power)
+        if main is not None and main.ended is not None:
+            host.disk.die_at(main.ended)
+        if cuts_power:
             host.up = False
             host.has_rebooted = True
             host.disk.power_cut(mode)
         else:
             host.disk.interrupt_writes()
-        self.engine.note(_NOTE_LIFECYCLE, host.index, 1 + power)
+        self.engine.note(_NOTE_LIFECYCLE, host.index, _POWER_CUT if cuts_power else _KILLED)
         host.disarm()
         host.clear_deferred()
-        for one in processes:
-            one.die()
-            one.scope.cancel()
+        for process in processes:
+            process.die()
+            process.scope.cancel()
         return True
 
     def _end_and_restart(self, process: Process) -> None:
         """End the process that is running now. A supervisor starts its program again."""
         host = self.hosts[process.host.name]
         died_at = max(self.engine.now, host.stalled_until)
-        self._end(host, power=False, died_at=died_at)
+        self._end(host, cuts_power=False, died_at=died_at)
         self.engine.at(died_at + _RESTART_NS, lambda name: bool(self.restart(name)), host.name)
 
-    def _cut_sockets(self, process: Process, silent: bool) -> None:
+    def _cut_sockets(self, process: Process, *, silent: bool) -> None:
+        """Close a process's sockets and release its locks. With ``silent``, its peers get no FIN."""
         for socket in list(process.sockets.values()):
             socket.cut(reset=False, silent=silent)
         process.sockets.clear()
         process.locks.clear()
 
     def _crash_point(self, host: Host, operation: str) -> None:
+        """Carry out an armed fault: a pause for "step", nothing for a disk failure, or else a power cut."""
         if operation == "step":
             host.pause()
         elif operation not in DISK_FAILURES:
             died_at = max(self.engine.now, host.stalled_until)  # a blocked program runs ahead of virtual time
-            if not self._end(self.hosts[host.name], power=True, died_at=died_at):
+            has_crashed = self._end(self.hosts[host.name], cuts_power=True, died_at=died_at)
+            if not has_crashed:
                 return
         if self.on_crash_point is not None:
             self.on_crash_point(host.name, operation)
 
 
 def _is_exit_request(error: BaseException) -> bool:
-    """Return whether the error is or contains ``KeyboardInterrupt`` or ``SystemExit``, which must
-    propagate.
-    """
+    """Return whether the error is or contains a ``KeyboardInterrupt`` or a ``SystemExit``."""
     if isinstance(error, BaseExceptionGroup):
         return any(_is_exit_request(inner) for inner in error.exceptions)
     return isinstance(error, KeyboardInterrupt | SystemExit)
@@ -391,10 +413,10 @@ class SimRng:
         self._streams: dict[str, random.Random] = {}
 
     def stream(self, purpose: str) -> random.Random:
-        found = self._streams.get(purpose)
-        if found is None:
+        generator = self._streams.get(purpose)
+        if generator is None:
             process = self._process
             host = process.host
-            found = stream(host.engine.seed, f"program/{purpose}", f"{host.name}/{process.number}")
-            self._streams[purpose] = found
-        return found
+            generator = stream(host.engine.seed, f"program/{purpose}", f"{host.name}/{process.number}")
+            self._streams[purpose] = generator
+        return generator

@@ -7,9 +7,9 @@ The tree also shows the *real* files of the machine on which the test runs. A fi
 or changed is the host's *own*.
 
 A change is *durable* once it would survive a power cut. Until then, a change of names or attributes waits in
-the journal, and a write waits in the file's ``contents``. The journal gives both kinds a *stamp*, which is a
-sequence number. ``Node.journal_stamp`` is the stamp of the last change of a node's names, size or attributes.
-If the journal ``is_ordered``, its changes become durable in the order of their stamps, as on ext4.
+the journal, and a write waits in the file's ``contents``. The journal gives both kinds a sequence number.
+``Node.last_change`` is the number of the last change of a node's names, size or attributes.
+If the journal ``is_ordered``, its changes become durable in the order of their numbers, as on ext4.
 ``contents.written`` counts a file's writes and size changes, and ``contents.commit(n)`` makes the first n of
 them durable.
 """
@@ -240,7 +240,7 @@ class FileSystem:
                 changed_nodes.append(new_node)
                 self._add_entry(directory, name, new_node)
 
-        stamp = self.journal.record(
+        sequence = self.journal.record(
             partial(_persist_edits, edits),
             owners=[edit.directory for edit in edits],  # an fsync of any of these persists the change
             keys=ordering_keys,
@@ -248,7 +248,7 @@ class FileSystem:
         )
         for node in changed_nodes:
             node.changed = now
-            node.journal_stamp = stamp  # tells an fsync of the node how much of the journal it must persist
+            node.last_change = sequence  # tells an fsync of the node how much of the journal it must persist
 
     def _remove_entry(self, directory: Directory, name: str) -> Node | None:
         """Remove a name from a directory, and return the node that had it, or None."""
@@ -287,7 +287,7 @@ class FileSystem:
         persist = partial(setattr, node, "durable_attributes", attributes)
         # The journal calls ``persist`` when the change becomes durable. With ``owners``, an fsync of the node
         # causes that. With ``keys``, the change cannot become durable before the node's earlier ones.
-        node.journal_stamp = self.journal.record(persist, owners=[node], keys=[node])
+        node.last_change = self.journal.record(persist, owners=[node], keys=[node])
 
     def make_own_copy(self, node: Node) -> None:
         """If the node shows a real file, give the host its own copy, which it can change."""
@@ -299,22 +299,22 @@ class FileSystem:
     def write(self, node: Node, offset: int, data: bytes) -> None:
         """Write to the page cache. The data is not durable yet."""
         old_size = node.contents.size
-        node.contents.write(offset, data, self.journal.next_stamp())
+        node.contents.write(offset, data, self.journal.next_sequence())
         self._note_modification(node, old_size)
 
     def resize(self, node: Node, new_size: int) -> None:
         """Truncate or extend a file. Like a write, the change is not durable yet."""
         contents = node.contents
         old_size = contents.size
-        # The stamp is the position of this change in the order of all changes on the disk. A journal that
+        # ``sequence`` is the position of this change in the order of all changes on the disk. A journal that
         # persists changes in order, as in ext4, also records a truncation, because that frees blocks. Any
-        # other resize only gets a stamp, and is not durable until the file is synced.
+        # other resize only gets a sequence number, and is not durable until the file is synced.
         if new_size < old_size and self.journal.is_ordered:
-            stamp = self._journal_next_truncation(node)
+            sequence = self._journal_next_truncation(node)
         else:
-            stamp = self.journal.next_stamp()
+            sequence = self.journal.next_sequence()
         if new_size != old_size:
-            contents.resize(new_size, stamp)
+            contents.resize(new_size, sequence)
             # If an fsync fails later, it may discard writes, but only those after this resize.
             node.write_count_at_resize = contents.written
         self._note_modification(node, old_size)
@@ -322,7 +322,7 @@ class FileSystem:
     def _journal_next_truncation(self, node: Node) -> int:
         """Record in the journal that a file is about to be truncated.
 
-        Return the record's *stamp*, which is its position in the order of all changes of the file system.
+        Return the record's sequence number.
 
         Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation becomes
         durable with any later change in the journal, even if the file itself is never synced.
@@ -337,7 +337,7 @@ class FileSystem:
         if node.contents.size != old_size:
             # The size is metadata. Record the journal's current position, up to which an fsync of this file
             # must persist the journal.
-            node.journal_stamp = self.journal.stamp
+            node.last_change = self.journal.sequence
             if node.links:  # ``used`` counts deleted files separately
                 self._used_bytes += node.contents.size - old_size
 
@@ -353,10 +353,10 @@ class FileSystem:
         # Note the changes of names and attributes that the sync covers.
         if node is None:
             synced_nodes = [child for _, _, _, child in self.root.walk()]
-            journal_changes = self.journal.up_to(self.journal.stamp)
+            journal_changes = self.journal.up_to(self.journal.sequence)
         else:
             synced_nodes = [node]
-            journal_changes = self.journal.needed_by(node, node.journal_stamp)
+            journal_changes = self.journal.needed_by(node, node.last_change)
         # Note how many writes each file has received so far.
         write_counts = [(synced.contents, synced.contents.written) for synced in synced_nodes]
 
@@ -371,7 +371,7 @@ class FileSystem:
         """Make the path to ``node`` survive a power cut, as if each directory above it had been synced."""
         while node.parent is not None:
             node = node.parent
-            self.journal.commit(self.journal.needed_by(node, node.journal_stamp))
+            self.journal.commit(self.journal.needed_by(node, node.last_change))
 
     def fail_sync(self, node: Node) -> None:
         """Apply the damage of a failed fsync of ``node``: some or all of its unsynced writes are lost.
@@ -384,7 +384,7 @@ class FileSystem:
         # attributes still become durable, and programs can still read the lost data from the page cache.
         is_like_ext4 = self.journal.is_ordered
         if is_like_ext4:
-            self.journal.commit(self.journal.up_to(node.journal_stamp))
+            self.journal.commit(self.journal.up_to(node.last_change))
         contents.fail_sync(
             contents.written,  # the sync covered all writes so far
             self.rng,
@@ -404,7 +404,7 @@ class FileSystem:
         """
         before = self._snapshot()
         # First decide which changes of names and attributes survive.
-        first_lost_stamp = self.journal.power_cut(mode, self.rng)
+        first_lost = self.journal.power_cut(mode, self.rng)
         # /dev/shm is in memory, so even its synced files are lost.
         self._shared_memory.durable_entries.clear()
         nodes = self._restore_durable_entries()
@@ -414,7 +414,7 @@ class FileSystem:
             node.attributes = node.durable_attributes
             if node.real_path is None:  # a file of the real machine has no writes, and takes no space here
                 if node.kind == stat.S_IFREG:
-                    self._lose_unsynced_writes(node, mode, first_lost_stamp)
+                    self._lose_unsynced_writes(node, mode, first_lost)
                 self._used_bytes += node.contents.size
         return list(_describe_losses(before, self._snapshot()))
 
@@ -442,20 +442,20 @@ class FileSystem:
             visited[node] = None
         return list(visited)
 
-    def _lose_unsynced_writes(self, node: Node, mode: str, first_lost_stamp: int | None) -> None:
+    def _lose_unsynced_writes(self, node: Node, mode: str, first_lost: int | None) -> None:
         """Apply a power cut to a file's contents, which loses some or all of its unsynced writes.
 
         Args:
             mode: How much survives, as for ``power_cut``.
-            first_lost_stamp: The stamp (sequence number) of the first change of names or attributes that the
-                power cut has lost, or None if it has lost none. Writes have stamps from the same sequence.
+            first_lost: The sequence number of the first change of names or attributes that the power cut has
+                lost, or None if it has lost none. Writes have numbers from the same sequence.
         """
-        # An ordered journal, like that of ext4, has lost every change from ``first_lost_stamp`` on. If that
+        # An ordered journal, like that of ext4, has lost every change from ``first_lost`` on. If that
         # includes this file's last change of size, name or attributes, roll its data back to the same point.
-        if self.journal.is_ordered and first_lost_stamp is not None:
-            has_lost_metadata = node.journal_stamp >= first_lost_stamp
+        if self.journal.is_ordered and first_lost is not None:
+            has_lost_metadata = node.last_change >= first_lost
             if has_lost_metadata:
-                node.contents.roll_back_after(first_lost_stamp - 1)
+                node.contents.roll_back_after(first_lost - 1)
         # Linux flushes each file at a different time, so it may not have begun with this one. A mode that
         # keeps a random part of the writes therefore sometimes becomes "lose" for this file.
         file_mode = node.contents.own_cut_mode(mode, self.rng)

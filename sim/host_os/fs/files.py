@@ -420,7 +420,7 @@ def _sync(file_system: FileSystem, node: Node | None, injected_error: OSError | 
         if not disk.lying:  # a fault can make the disk acknowledge a sync without performing it
             make_durable()
         # Add the sync to the run's digest, the hash by which two runs are checked to be identical.
-        disk.engine.note(_DIGEST_SYNC, file_system.machine.index, file_system.journal.stamp)
+        disk.engine.note(_DIGEST_SYNC, file_system.machine.index, file_system.journal.sequence)
     end_call(None)  # a fault can kill the caller here, before the program learns the result
     if injected_error is not None:
         raise disk_error(injected_error.errno or errno.EIO)
