@@ -47,13 +47,13 @@ MEMBER_KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 })  # fmt: skip
 
 
-#: Called after every step of every member with (host, event, effects, new state).
+#: Called after every step of every member with (host, event, effects, new state). A start has the event None.
 StepListener = Callable[[str, object, object, RaftState], None]
 
 #: Probability of strict_reconfig_check, which rejects membership changes in a cluster's first 5 s or while it
 #: is unhealthy.
-_STRICT = 0.2
-_LEASES = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults
+_STRICT_RATE = 0.2
+_LEASE_READ_RATE = 0.5  # probability of lease-based reads, which tolerate all simulated clock faults
 _CLIENT_PORT = 2379
 _JOIN_SECONDS = 0.5  # delay between join attempts
 _KEY_FILE = "/keys/tokens"
@@ -64,6 +64,13 @@ SIGNED_TOKENS = f"jwt,sign-method=HS256,priv-key={_KEY_FILE},ttl=2s"
 def member_names(size: int) -> tuple[str, ...]:
     """Return the host names of a cluster of ``size`` members."""
     return tuple(f"n{number}" for number in range(1, size + 1))
+
+
+def _choose_knobs(rng: random.Random) -> dict[str, int]:
+    """Return a value for each of ``MEMBER_KNOBS``. A knob with a single value draws no random number."""
+    return {
+        knob: rng.choice(values) if len(values) > 1 else values[0] for knob, values in MEMBER_KNOBS.items()
+    }
 
 
 class Cluster:
@@ -87,10 +94,12 @@ class Cluster:
         options: Mapping[str, Any] | None = None,
         upgrade: Mapping[str, Any] | None = None,
     ) -> None:
+        """Create the hosts, and choose the members' knobs from the seed. ``start`` starts the members."""
         if not 0 <= size <= 9:
             raise ValueError(f"need 0 <= size <= 9, got {size}")
         self.sim = sim
-        self.names = self._founders = member_names(size)
+        self.names = member_names(size)
+        self._founders = self.names  # the others join an existing cluster
         self.states: dict[str, RaftState] = {}
         self.nodes: dict[str, Node] = {}  # latest incarnation, by host
         self.parts: dict[str, MemberParts] = {}  # likewise
@@ -105,9 +114,9 @@ class Cluster:
         self._recorder = recorder
         self._rng = stream(sim.seed, "cluster")
         self._options = {
-            **{n: self._rng.choice(few) if few[1:] else few[0] for n, few in MEMBER_KNOBS.items()},
-            "strict_reconfig_check": self._rng.random() < _STRICT,
-            "read_only_lease": self._rng.random() < _LEASES,
+            **_choose_knobs(self._rng),
+            "strict_reconfig_check": self._rng.random() < _STRICT_RATE,
+            "read_only_lease": self._rng.random() < _LEASE_READ_RATE,
             **(options or {}),
         }
         self.upgrading = False
@@ -141,7 +150,11 @@ class Cluster:
 
     def peer_url(self, name: str, *, moved: bool = False) -> str:
         """Return a member's peer URL or, with ``moved``, the URL after its next move."""
-        return f"http://{name}:{PEER_PORTS[(name in self._moved) ^ moved]}"
+        first_port, second_port = PEER_PORTS
+        has_second_port = name in self._moved
+        if moved:
+            has_second_port = not has_second_port
+        return f"http://{name}:{second_port if has_second_port else first_port}"
 
     def move(self, name: str) -> None:
         """Switch a member to its other peer URL from its next start, to match a membership update."""
@@ -154,10 +167,11 @@ class Cluster:
 
     def member_ids(self) -> dict[int, str]:
         """Return the members' names by ID. One that has not started yet has the ID of its configuration."""
-        configs = {name: self.config(name) for name in self.names if name not in self.nodes}
-        initial = {
-            member_id(c.initial_advertise_peer_urls, c.initial_cluster_token): n for n, c in configs.items()
-        }
+        initial = {}
+        for name in self.names:
+            if name not in self.nodes:
+                config = self.config(name)
+                initial[member_id(config.initial_advertise_peer_urls, config.initial_cluster_token)] = name
         return initial | {node.member_id: name for name, node in self.nodes.items()}
 
     def config(self, name: str) -> MemberConfig:
@@ -181,10 +195,10 @@ class Cluster:
 
     def _peer_url_fields(self, name: str) -> dict[str, Any]:
         """Return the configuration fields that contain peer URLs."""
-        own = self.peer_url(name)
+        url = self.peer_url(name)
         return {
-            "listen_peer_urls": (own.replace(name, "0.0.0.0"),),
-            "initial_advertise_peer_urls": (own,),
+            "listen_peer_urls": (url.replace(name, "0.0.0.0"),),
+            "initial_advertise_peer_urls": (url,),
             "initial_cluster": {other: (self.peer_url(other),) for other in self._initial_clusters[name]},
         }
 
@@ -260,13 +274,16 @@ class Cluster:
                 await run(world, self._varied(world, common))
 
         async def run(world: World, config: MemberConfig) -> None:
+            """Run the member until it is removed, and install the signing key first if it needs one."""
             if config.auth_token == SIGNED_TOKENS:
                 world.disk.make_dirs(_KEY_FILE.rpartition("/")[0])
                 world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
             while True:
                 try:
-                    placed = replace(config, **self._peer_url_fields(name))  # peer URLs may have changed
-                    return await run_member(world, placed, task_status=_Started(self, name))
+                    current_config = replace(
+                        config, **self._peer_url_fields(name)
+                    )  # peer URLs may have changed
+                    return await run_member(world, current_config, task_status=_Started(self, name))
                 except MemberRemoved:
                     return  # a real process exits with status 0
                 except BootstrapError:
@@ -283,11 +300,14 @@ class Cluster:
         name = config.name
         self._starts[name] += 1
         drawn = self.vary(config, stream(self.sim.seed, "settings", f"{name}/{self._starts[name]}"))
-        own = {field: value for field, value in drawn.items() if field not in self.options_of.get(name, {})}
-        world.probe.log("info", "starting with its own settings", **own)
-        return replace(config, **own)
+        settings = {
+            field: value for field, value in drawn.items() if field not in self.options_of.get(name, {})
+        }
+        world.probe.log("info", "starting with its own settings", **settings)
+        return replace(config, **settings)
 
     def _recorder_for(self, name: str) -> StepRecorder | None:
+        """Return the step hook for a new process on a host, or None if that host is not a member."""
         if name not in self.names:
             return None
         self.states.pop(name, None)

@@ -29,9 +29,9 @@ def parse_seeds(text: str) -> range:
     """Parse an inclusive range ``N..M`` or a single number. Raise ``ValueError`` if it is invalid."""
     first, dots, last = text.partition("..")
     try:
-        found = range(int(first), int(last if dots else first) + 1)
+        seeds = range(int(first), int(last if dots else first) + 1)
     except ValueError:
         raise ValueError(f"expected N..M or a single number, got {text!r}") from None
-    if not found:
+    if not seeds:
         raise ValueError(f"need N <= M, got {text}")
-    return found
+    return seeds

@@ -22,6 +22,7 @@ class ProgressBar:
     """
 
     def __init__(self, text: str, total: int | None) -> None:
+        """Prepare a bar with ``text`` after it. Nothing is drawn before the ``with`` block."""
         self._progress = Progress(
             BarColumn(20),
             TimeElapsedColumn(),

@@ -10,10 +10,11 @@ its history checker as an ``Experiment``. This module adds the checks after heal
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -140,9 +141,9 @@ class _SimClientContext:
 
     def next_incarnation(self) -> _SimClientContext:
         """Return the context for the client's next incarnation."""
-        found = _SimClientContext(self._simulation, self.number + self.count, self.count)
-        found.stop = self.stop
-        return found
+        successor = _SimClientContext(self._simulation, self.number + self.count, self.count)
+        successor.stop = self.stop
+        return successor
 
     def is_paused(self, number: int) -> bool:
         return self._sim.host(client_names(self.count)[number % self.count]).paused
@@ -170,7 +171,8 @@ class _SimClientContext:
     ) -> RpcClient:
         urls = self._cluster.endpoints
         first = (self.number if endpoint is None else endpoint) % len(urls)
-        chosen = (urls[first:] + urls[:first]) if endpoint is None else (urls[first],)
+        rotated = urls[first:] + urls[:first]
+        chosen = rotated if endpoint is None else rotated[:1]
         return open_client(self.world, chosen, request_timeout=request_timeout, login=login)
 
 
@@ -285,32 +287,26 @@ def run_simulation(
         scheduler_hook=_host_scheduler() if threads else None,
     )
     if entry_bytes is not None:
-        simulation.cluster.listeners += (
-            BufferChecker(simulation.cluster, entry_bytes, simulation.report),
-            DefragmentationChecker(simulation.cluster, simulation.report),
-        )
+        _add_checkers_of_lasting_faults(simulation, entry_bytes)
     if mixed_settings:
         simulation.cluster.vary = partial(generate_settings, fixed=options or {})
     if schedule is None:
         schedule = generate_schedule(seed, simulation.cluster.names, seconds, kinds)
-    run = _Run(simulation, experiment, schedule, seconds, clients, changes, checks_health, runbook)
+    drills = _Drills(checks_health=checks_health, checks_alarm=drill, runbook=runbook)
+    run = _Run(simulation, experiment, changes, schedule, seconds=seconds, clients=clients, drills=drills)
 
     started = time.process_time()
-    # The watchdog reports a step that does not end, and then aborts the run by raising ``_Stalled`` in it.
-    watchdog = interrupt_stalls(run.progress, STEP_CPU_SECONDS, _Stalled, run.report_stall)
     observing = nullcontext() if observer is None else observer(simulation.cluster)
-    with observing, override_knobs(knobs), suppress(_Stalled), watchdog:
-        # These errors end the run early too, but they are findings, so they become violations in its result.
-        try:
-            with _operating_system(simulation.sim) if threads else nullcontext():
-                simulation.run(run.main, drill, until, has_failed)
-        except Escape as error:
-            simulation.report(Violation(Checker.ISOLATION, "no escape", str(error)))
-        except (Livelock, SimulationStuck) as error:
-            simulation.report(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
-        except RunawayCall as error:
-            simulation.report(Violation(Checker.LIVENESS, "bounded step", str(error), "", simulation.sim.now))
+    with observing, override_knobs(knobs):
+        run.execute(until, has_failed, threads=threads)
     return run.result(seed, nodes, time.process_time() - started)
+
+
+def _add_checkers_of_lasting_faults(simulation: Simulation, entry_bytes: int) -> None:
+    simulation.cluster.listeners += (
+        BufferChecker(simulation.cluster, entry_bytes, simulation.report),
+        DefragmentationChecker(simulation.cluster, simulation.report),
+    )
 
 
 def _host_scheduler() -> SchedulerHook:
@@ -341,11 +337,19 @@ def _logs(cluster: Cluster) -> dict[str, list[LogLine]]:
 
 
 def _points(sim: SimWorld) -> dict[str, int]:
-    found: dict[str, int] = {}
+    """Return the hits of each failpoint and coverage mark, summed over all hosts."""
+    hits: Counter[str] = Counter()
     for host in sim.hosts.values():
-        for name, count in host.points.items():
-            found[name] = found.get(name, 0) + count
-    return found
+        hits.update(host.points)
+    return hits
+
+
+class _Drills(NamedTuple):
+    """The optional procedures of a run. ``run_simulation`` describes them."""
+
+    checks_health: bool
+    checks_alarm: bool
+    runbook: str
 
 
 class _Run:
@@ -355,13 +359,14 @@ class _Run:
         self,
         simulation: Simulation,
         experiment: Experiment,
-        plan: Schedule,
+        changes: ChangeLog,
+        schedule: Schedule,
+        *,
         seconds: float,
         clients: int,
-        changes: ChangeLog,
-        checks_health: bool,
-        runbook: str,
+        drills: _Drills,
     ) -> None:
+        """Prepare a run whose fault phase lasts ``seconds`` of virtual time. ``execute`` starts it."""
         self.simulation = simulation
         self.sim = simulation.sim
         self.cluster = simulation.cluster
@@ -369,19 +374,38 @@ class _Run:
         self.operator = simulation.operator
         self.nemesis = simulation.nemesis
         self.experiment = experiment
-        self.plan = plan
+        self.schedule = schedule
         self.seconds = seconds
         self._changes = changes
-        self._checks_health = checks_health
-        self._runbook = runbook
-        self._contexts = [_SimClientContext(simulation, n, clients) for n in range(clients)]
-        # when the last fsync started before healing completes; a slow disk lasts until then
-        self._disks_done = 0.0
+        self._drills = drills
+        self._contexts = [_SimClientContext(simulation, number, clients) for number in range(clients)]
+        # When the fsyncs that began before healing have ended, in seconds. A slow disk lasts until then.
+        self._disks_idle_at = 0.0
         self._recovered: int | None = None
         self._has_stalled = False  # the watchdog repeats its report until the run ends
         self._logs_before_drill: dict[str, list[LogLine]] = {}
 
+    def execute(self, until: float | None, has_failed: Callable[[], bool] | None, *, threads: bool) -> None:
+        """Run all phases. A deadlock, an endless loop or an escape ends the run, and becomes a violation.
+
+        The arguments are those of ``run_simulation``.
+        """
+        report = self.simulation.report
+        # The watchdog reports a step that does not end, and then raises ``_Stalled`` in it.
+        watchdog = interrupt_stalls(self.progress, STEP_CPU_SECONDS, _Stalled, self.report_stall)
+        with suppress(_Stalled), watchdog:
+            try:
+                with _operating_system(self.sim) if threads else nullcontext():
+                    self.simulation.run(self.main, until, has_failed)
+            except Escape as error:
+                report(Violation(Checker.ISOLATION, "no escape", str(error)))
+            except (Livelock, SimulationStuck) as error:
+                report(Violation(Checker.LIVENESS, "progress", f"{type(error).__name__}: {error}"))
+            except RunawayCall as error:
+                report(Violation(Checker.LIVENESS, "bounded step", str(error), "", self.sim.now))
+
     def progress(self) -> object:
+        """Return a value that changes as long as the run, or the replay after it, makes progress."""
         return self.sim.engine.progress, self.checkers.replayed_index
 
     def report_stall(self, _: object, stack: str) -> None:
@@ -393,6 +417,7 @@ class _Run:
         self.sim.engine.at(0, self.sim.engine.fail, _Stalled())
 
     def result(self, seed: int, nodes: int, cpu_seconds: float) -> Result:
+        """Collect the outcome. Call this after ``execute``."""
         return Result(
             seed=seed,
             nodes=nodes,
@@ -406,7 +431,7 @@ class _Run:
             violations=self.simulation.violations(),
             began=self.simulation.began,
             recovered=self._recovered,
-            schedule=self.plan,
+            schedule=self.schedule,
             timeline=self.simulation.timeline.events,
             compactions=self.operator.compactions,
             rounds=self.checkers.rounds,
@@ -415,7 +440,9 @@ class _Run:
             failed_probe=self.checkers.rules.failed_probe,
         )
 
-    async def main(self, drill: bool, until: float | None, has_failed: Callable[[], bool] | None) -> None:
+    async def main(self, until: float | None, has_failed: Callable[[], bool] | None) -> None:
+        """Run the phases, and cancel them at ``until`` or, with ``has_failed``, soon after a failure."""
+
         def stop_if_failed(client_has_failed: Callable[[], bool]) -> bool:
             self.simulation.report_crashes()
             if self.simulation.has_failed or client_has_failed():
@@ -429,36 +456,61 @@ class _Run:
                 stop_if_failed(has_failed)
             if until is not None:
                 self.sim.engine.at(seconds_to_ns(until), lambda _: scope.cancel())
-            await self._run_phases(drill)
+            await self._run_phases()
         self.simulation.report_crashes()
 
-    async def _run_phases(self, drill: bool) -> None:
-        sim = self.sim
+    async def _run_phases(self) -> None:
+        await self._run_safety_phase()
+        await self._run_liveness_phase()
+        self.simulation.report_crashes()
+        if not self.simulation.has_failed and not self.operator.atlas.violations:
+            await self._run_final_drill()
+
+    async def _run_safety_phase(self) -> None:
+        """Start the cluster and the clients, and play the fault schedule."""
         await self.simulation.boot()
         for context in self._contexts:
-            sim.start(context.host, self._client_program(context))
-        self.nemesis.play(self.plan)
-        await sim.sleep(self.seconds)
+            self.sim.start(context.host, self._client_program(context))
+        self.nemesis.play(self.schedule)
+        await self.sim.sleep(self.seconds)
         self.simulation.report_crashes()
-        if self._checks_health and not self.simulation.has_failed:
+        if self._drills.checks_health and not self.simulation.has_failed:
             await self._check_health()
+
+    async def _run_liveness_phase(self) -> None:
+        """Heal all faults, and check availability, quiescence and convergence until one of them fails."""
         self.nemesis.heal()
-        self._disks_done = max(sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
-        failed = self.simulation.has_failed
-        if not failed and await self._settle() and await self._converge():
-            self._recovered = sim.engine.now
-            await self._finish_clients()
-            if await self._quiesce():
-                await self._compare()
-        else:  # the run has already failed; further operations would add no information
+        self._disks_idle_at = max(self.sim.host(name).disk.busy_until for name in self.cluster.names) / 1e9
+        has_recovered = (
+            not self.simulation.has_failed
+            and await self._wait_for_operator()
+            and await self._check_availability()
+        )
+        if not has_recovered:  # the run has already failed; further operations would add no information
             for context in self._contexts:
                 self.sim.kill(context.host)
-        self.simulation.report_crashes()
-        has_passed = not self.simulation.has_failed and not self.operator.atlas.violations
-        if self._runbook and has_passed and self.checkers.freeze():
+            return
+        self._recovered = self.sim.engine.now
+        await self._finish_clients()
+        is_quiescent = await self._check_quiescence()
+        if is_quiescent:
+            await self._check_convergence()
+
+    async def _run_final_drill(self) -> None:
+        """Follow the runbook or run the alarm drill, if the run has one and the replay finds no violation.
+
+        Both contradict the members' past on purpose, so the checkers must finish first.
+        """
+        has_alarm_drill = self._drills.checks_alarm and _voters(self.cluster) >= 3
+        if not self._drills.runbook and not has_alarm_drill:
+            return
+        has_passed = self.checkers.freeze()
+        if not has_passed:
+            return
+        if self._drills.runbook:
             await self._follow_runbook()
-        elif drill and has_passed and _voters(self.cluster) >= 3 and self.checkers.freeze():
-            await self._drill()
+        else:
+            await self._run_alarm_drill()
 
     async def _check_health(self) -> None:
         """Run the health drill. The clients are paused, because their bounds do not allow for its faults."""
@@ -473,16 +525,17 @@ class _Run:
     async def _follow_runbook(self) -> None:
         self.checkers.detach()
         self._changes.close()  # the history of the clients has ended
-        if violation := await follow_runbook(self._runbook, self.cluster, self.nemesis):
+        if violation := await follow_runbook(self._drills.runbook, self.cluster, self.nemesis):
             self.simulation.report(violation)
 
-    async def _drill(self) -> None:
+    async def _run_alarm_drill(self) -> None:
         self._logs_before_drill = _logs(self.cluster)  # the errors that it provokes would mislead the reader
         if violation := await alarm_drill(self.cluster):
             self.simulation.report(violation)
             self._logs_before_drill = {}
 
     def _client_program(self, first: _SimClientContext) -> Program:
+        """Return the program of a client's host. Each restart runs the client with its next context."""
         incarnations = [first]
 
         async def program(_: World) -> None:
@@ -493,10 +546,11 @@ class _Run:
         return program
 
     async def _finish_clients(self) -> None:
+        """Tell the clients to stop. Kill and report each one that has not finished by the timeout."""
         for context in self._contexts:
             context.stop.set()
         deadline = self.sim.now + _FINISH_SECONDS
-        while any(self.sim.running(s.host) for s in self._contexts) and self.sim.now < deadline:
+        while any(self.sim.running(context.host) for context in self._contexts) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)
         for context in self._contexts:
             if self.sim.kill(context.host):
@@ -513,11 +567,13 @@ class _Run:
     def _timed_out(self, what: str, detail: str, host: str, *objects: ObjectId) -> None:
         self.simulation.report(Violation(Checker.LIVENESS, what, detail, host, objects=objects))
 
-    async def _converge(self) -> bool:
-        """Check that every member serves a linearizable read and a write after healing."""
+    async def _check_availability(self) -> bool:
+        """Check that every member serves a linearizable read and a write, and return whether all do."""
         probe = _AvailabilityProbe(self.cluster)
         self.sim.start("probe", probe.program)
-        if not (found := await self._wait(lambda: probe.has_succeeded) or not probe.errors):
+        has_succeeded = await self._wait(lambda: probe.has_succeeded)
+        is_available = has_succeeded or not probe.errors
+        if not is_available:
             members = ", ".join(f"{name} ({error})" for name, error in sorted(probe.errors.items()))
             self._timed_out(
                 "availability",
@@ -528,7 +584,7 @@ class _Run:
                 ObjectId.component(Component.REPLICATION, min(probe.errors)),
             )
         self.sim.kill("probe")
-        return found
+        return is_available
 
     async def _wait(self, condition: Callable[[], bool]) -> bool:
         """Wait until ``condition()`` holds or the healing timeout expires, and return whether it holds.
@@ -536,9 +592,9 @@ class _Run:
         Clients are paused during a long wait, because their failing requests cost more CPU than a whole run.
         """
         begun = self.sim.now
-        deadline = max(begun, self._disks_done) + _HEAL_SECONDS
+        deadline = max(begun, self._disks_idle_at) + _HEAL_SECONDS
         paused: list[str] = []
-        while not (found := condition()) and self.sim.now < deadline:
+        while not (holds := condition()) and self.sim.now < deadline:
             if not paused and self.sim.now >= begun + _PAUSE_CLIENTS_SECONDS:
                 paused = [context.host for context in self._contexts]
                 for name in paused:
@@ -546,10 +602,10 @@ class _Run:
             await self.sim.sleep(_POLL_SECONDS)
         for name in paused:
             self.sim.resume(name)
-        return found
+        return holds
 
-    async def _settle(self) -> bool:
-        """Wait for the operator to finish or revert its changes."""
+    async def _wait_for_operator(self) -> bool:
+        """Wait for the operator to finish or revert its changes, and return whether it has in time."""
         settled = await self._wait(lambda: not self.operator.busy)
         if busy := self.operator.busy:
             self._timed_out(
@@ -562,7 +618,7 @@ class _Run:
             self.operator.stop()
         return settled
 
-    async def _quiesce(self) -> bool:
+    async def _check_quiescence(self) -> bool:
         """Check that the members finish all their work without further requests, and return if they do."""
         quiescence = QuiescenceChecker(self.cluster)
         began = self.sim.now
@@ -576,15 +632,15 @@ class _Run:
             self.simulation.report(msgspec.structs.replace(violation, detail=detail))
         return violation is None
 
-    async def _compare(self) -> None:
+    async def _check_convergence(self) -> None:
         """Check that all members converge on the same state, in memory and on disk."""
         convergence = ConvergenceChecker(self.cluster)
         deadline = self.sim.now + _HEAL_SECONDS
-        while (found := convergence.violation()) and self.sim.now < deadline:
+        while (violation := convergence.violation()) and self.sim.now < deadline:
             await self.sim.sleep(_POLL_SECONDS)
-        if found:
-            detail = f"{_HEAL_SECONDS:g} s after healing, {found.detail}"
-            self.simulation.report(msgspec.structs.replace(found, detail=detail))
+        if violation:
+            detail = f"{_HEAL_SECONDS:g} s after healing, {violation.detail}"
+            self.simulation.report(msgspec.structs.replace(violation, detail=detail))
 
 
 class _AvailabilityProbe:
@@ -610,6 +666,7 @@ class _AvailabilityProbe:
             self.has_succeeded = not self._failures
 
     async def _poll(self, name: str, url: str, world: World) -> None:
+        """Repeat the read and the write on one member until both succeed, and count the failures."""
         async with self._cluster.client("probe", (url,), 2.0) as client:
             while name in self.errors:
                 try:

@@ -126,6 +126,7 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
 
 
 def _trigger_problem(fault: Fault) -> str:
+    """Return why a fault's trigger is invalid, or "". A fault without one must not set its fields."""
     if not fault.event:
         timed = Fault(fault.at, fault.kind, fault.duration, fault.targets, fault.amount)
         if fault != timed or SELF in fault.targets or OTHER in fault.targets:
@@ -159,6 +160,7 @@ def _target_problem(fault: Fault) -> str:
 
 
 def _host_problem(fault: Fault, hosts: Collection[str] | None) -> str:
+    """Return why a target or a host of the trigger does not exist in a run with ``hosts``, or ""."""
     if hosts is None:
         return ""
     if fault.event and not fault.host and LEADER not in hosts:

@@ -119,6 +119,11 @@ class Shrinker(Generic[P, R]):
         size: Callable[[P, R], Size] = lambda plan, reproduction: (),
         reproduction: R | None = None,
     ) -> None:
+        """Start from a failing plan, with a budget of ``runs`` calls of ``fails`` and real ``seconds``.
+
+        Raises:
+            ValueError: The schedule of the plan is None.
+        """
         if plan.schedule is None:
             raise ValueError("need a plan with a resolved schedule")
         self.plan = plan
@@ -191,8 +196,17 @@ class Shrinker(Generic[P, R]):
     def apply(self, *passes: Moves[P]) -> None:
         """Repeat each pass until none of its candidates fails."""
         for candidates in passes:
-            while any(map(self.attempt, candidates(self.plan))):
-                pass
+            has_shrunk = True
+            while has_shrunk:
+                has_shrunk = self._adopt_first_failing(candidates(self.plan))
+
+    def _adopt_first_failing(self, candidates: Iterator[P]) -> bool:
+        """Attempt the candidates until one is adopted, and return whether one was."""
+        for candidate in candidates:
+            is_adopted = self.attempt(candidate)
+            if is_adopted:
+                return True
+        return False
 
     def remove_faults(self) -> None:
         """Remove all faults, or else groups of them, starting with halves."""
@@ -321,6 +335,7 @@ def simpler_faults(plan: P) -> Iterator[P]:
 
 
 def _weaker(fault: Fault) -> Iterator[Fault]:
+    """Yield variants of a fault with a shorter duration, an amount closer to 0, or a rounder start time."""
     if fault.kind not in KINDS:  # a preemption
         if fault.amount or fault.duration:
             yield replaced(fault, kind="preempt", amount=0, duration=0)
@@ -328,13 +343,13 @@ def _weaker(fault: Fault) -> Iterator[Fault]:
             yield replaced(fault, amount=fault.amount // 2000 * 1000)
         return
     kind = KINDS[fault.kind]
-    if kind.durations[0] < fault.duration:
-        for duration in (kind.durations[0], fault.duration // 2):
-            if kind.durations[0] <= duration < fault.duration:
-                yield replaced(fault, duration=duration)
+    shortest = kind.durations[0]
+    for duration in (shortest, fault.duration // 2):
+        if shortest <= duration < fault.duration:
+            yield replaced(fault, duration=duration)
     low, high = kind.amounts
-    middle = max(low, min(high, 0))
-    for amount in (middle, (fault.amount + middle) // 2):
+    weakest = max(low, min(high, 0))  # the valid amount that is closest to 0
+    for amount in (weakest, (fault.amount + weakest) // 2):
         if abs(amount) < abs(fault.amount):
             yield replaced(fault, amount=amount)
     for unit in (1000, 100):

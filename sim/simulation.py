@@ -96,6 +96,7 @@ class Simulation:
         probes: bool = True,
         hypothetical: bool = True,
     ) -> None:
+        """Assemble the parts, and write the header of the trace. No member starts before ``boot``."""
         #: The hosts, the network and the virtual clock.
         self.sim = SimWorld(
             seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system, epoch_ns=epoch_ns
@@ -263,6 +264,7 @@ class _MemberEvents:
         self._led: dict[str, int] = {}
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
+        """Add an event if the step is a restart, installs a snapshot, or is a leader's first in its term."""
         timeline = self._timeline
         if event is None:
             has_run = name in self._led

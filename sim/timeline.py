@@ -768,16 +768,22 @@ def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
             last_calls = {key: call for key, call in last_calls.items() if call.host != event.host}
         elif isinstance(event, ProgramCallEvent):
             last = last_calls.get((event.host, event.thread))
-            is_poll = last is not None and (last.has_failed or (last.is_read and last is folded[-1]))
-            if last is not None and is_poll and not last.is_start:
-                is_equal = (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line)
-                if is_equal and not event.is_start:
-                    last.count += 1
-                    last.last_at = event.at
-                    continue
-            event = last_calls[event.host, event.thread] = msgspec.structs.replace(event)
+            if last is not None and _is_repetition(event, last, is_adjacent=last is folded[-1]):
+                last.count += 1
+                last.last_at = event.at
+                continue
+            event = msgspec.structs.replace(event)  # a copy, because a repetition changes its count
+            last_calls[event.host, event.thread] = event
         folded.append(event)
     return folded
+
+
+def _is_repetition(call: ProgramCallEvent, last: ProgramCallEvent, *, is_adjacent: bool) -> bool:
+    """Return whether a call repeats its thread's ``last`` one, which is a failure or an adjacent read."""
+    if call.is_start or last.is_start:
+        return False
+    is_poll = last.has_failed or (last.is_read and is_adjacent)
+    return is_poll and (last.call, last.outcome, last.line) == (call.call, call.outcome, call.line)
 
 
 def printable(text: str) -> str:

@@ -42,6 +42,7 @@ class Recording:
         self._sink(self._encoder.begin(header))
 
     def __call__(self, name: str) -> StepRecorder:
+        """Return the step hook of the member on a host. It writes changed conditions before each step."""
         engine = self._engine
         encoder = self._encoder
         sink = self._sink
@@ -62,7 +63,10 @@ class Recording:
     def note(self, kind: str, text: str) -> None:
         """Record an event that is not a member's step. The text of a "heal" names the fault that ends."""
         text = printable(text)
-        text, arguments = ("healed: {0}", (text,)) if kind == "heal" else (text, ())
+        arguments: tuple[str, ...] = ()
+        if kind == "heal":
+            arguments = (text,)
+            text = "healed: {0}"
         self._sink(self._encoder.encode(Note(0, self._engine.now, kind, text, arguments, self._conditions())))
 
     def freeze_conditions(self) -> None:
@@ -73,17 +77,17 @@ class Recording:
         self._final = self._conditions()
 
     def _conditions(self) -> Conditions:
+        """Return the members that are down or paused, and the blocked links between members, by their IDs."""
         if self._final is not None:
             return self._final
         ids = self._ids
         processes = sorted(self._processes.items())
         blocked = self._sim.network.blocked_links()
+        cut = [(ids[source], ids[target]) for source, target in blocked if source in ids and target in ids]
         down = {node for node, process in processes if not process.alive}
         down.update(self._encoder.conditions.down)  # after a step has raised, the process takes time to exit
         return Conditions(
             down=tuple(sorted(down)),
             paused=tuple(node for node, process in processes if process.alive and process.host.paused),
-            cut=tuple(
-                sorted((ids[one], ids[other]) for one, other in blocked if one in ids and other in ids)
-            ),
+            cut=tuple(sorted(cut)),
         )

@@ -173,6 +173,7 @@ class Traffic:
         *,
         keeps_unknown: bool = False,
     ) -> None:
+        """Start without connections. ``watch`` adds one."""
         self.keeps_unknown = keeps_unknown
         self.moment = moment
         self.author = author

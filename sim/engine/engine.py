@@ -52,6 +52,7 @@ _COLLECT_EVERY = 200_000  # events between garbage collections; a count, because
 _PAUSE_EVERY_NS = 1_000_000  # the shortest virtual time between two calls of ``before_advance``
 _FLUSH_WORDS = 16_384
 _IDLE_LIMIT = 25  # consecutive idle iterations that count as a deadlock
+_IDLE_WAIT_SECONDS = 0.011  # real time, in each of them
 
 _POLL = object()  # the argument of the events of ``poll_after``
 
@@ -71,7 +72,8 @@ def seconds_to_ns(seconds: float) -> int:
     """
     if seconds >= 9e9:
         return 9_000_000_000 * SECOND
-    return round(seconds * 1e9) or (1 if seconds > 0 else 0)
+    nanoseconds = round(seconds * 1e9)
+    return 1 if nanoseconds == 0 and seconds > 0 else nanoseconds
 
 
 class Engine(trio.abc.Clock):
@@ -90,6 +92,7 @@ class Engine(trio.abc.Clock):
         full_log: bool = False,
         scheduler_hook: SchedulerHook | None = None,
     ) -> None:
+        """Start at virtual time 0, without events."""
         self.seed = seed
         self.now = 0  # ns; written only by this class
         self.events = 0  # number of events processed
@@ -98,8 +101,8 @@ class Engine(trio.abc.Clock):
         self._heap: list[tuple[int, int, EventFunction, Any]] = []
         #: The events of ``poll_after`` that wait for a task to run, with their times.
         self._suspended_polls: list[tuple[int, EventFunction]] = []
-        self._sequence = 0
-        self._words = array.array("Q")
+        self._sequence = 0  # of the last scheduled event; it orders events of the same time
+        self._words = array.array("Q")  # the records that are not in ``_hash`` yet
         self._hash = hashlib.blake2b(digest_size=16)
         #: Returns one line per task with its location, for deadlock and livelock reports.
         self.describe: Callable[[], list[str]] | None = None
@@ -114,8 +117,8 @@ class Engine(trio.abc.Clock):
         self.loop_thread = 0
         self._run_loop: object = None  # Trio's runner, while the run lasts
         self._exit_stacks: list[ExitStack] = []  # from ``exit_stack``, outermost first
-        self._iterations = 0
-        self._idle_polls = 0
+        self._iterations = 0  # the tokens taken from the bucket of ``_ITERATION_LIMIT``
+        self._idle_polls = 0  # in a row
         self._finished = False
         self._root: trio.CancelScope | None = None
         self._failure: BaseException | None = None
@@ -126,13 +129,13 @@ class Engine(trio.abc.Clock):
 
     def at(self, when: int, function: EventFunction, argument: Any = None) -> None:
         """Call ``function(argument)`` at virtual time ``when`` (ns), or now if that is in the past."""
-        self._sequence = sequence = self._sequence + 1
-        heappush(self._heap, (when if when > self.now else self.now, sequence, function, argument))
+        self._sequence += 1
+        heappush(self._heap, (when if when > self.now else self.now, self._sequence, function, argument))
 
     def after(self, delay: int, function: EventFunction, argument: Any = None) -> None:
         """Call ``function(argument)`` after ``delay`` >= 0 ns."""
-        self._sequence = sequence = self._sequence + 1
-        heappush(self._heap, (self.now + delay, sequence, function, argument))
+        self._sequence += 1
+        heappush(self._heap, (self.now + delay, self._sequence, function, argument))
 
     def poll_after(self, delay: int, function: EventFunction) -> None:
         """Like ``after``, for a periodic check whose result can change only if something else happens.
@@ -150,13 +153,14 @@ class Engine(trio.abc.Clock):
         if seconds <= 0:
             await trio.lowlevel.checkpoint()
             return
-        cell: list[trio.lowlevel.Task | None] = [trio.lowlevel.current_task()]
+        # An event cannot be removed from the heap, so a cancellation empties this list's only slot instead.
+        sleeper: list[trio.lowlevel.Task | None] = [trio.lowlevel.current_task()]
 
         def abort(_: object) -> trio.lowlevel.Abort:
-            cell[0] = None
+            sleeper[0] = None
             return trio.lowlevel.Abort.SUCCEEDED
 
-        self.after(seconds_to_ns(seconds), _wake_cell, cell)
+        self.after(seconds_to_ns(seconds), _wake_sleeper, sleeper)
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     # -- digest -----------------------------------------------------------------------------------
@@ -185,6 +189,7 @@ class Engine(trio.abc.Clock):
         disable_signal_wakeups()
 
     def current_time(self) -> float:
+        """Return the virtual seconds. Trio calls this in each iteration, so it also detects a livelock."""
         self._iterations += 1
         if self._iterations > _ITERATION_LIMIT:
             self._iterations = 0
@@ -196,54 +201,69 @@ class Engine(trio.abc.Clock):
         return self.now / 1e9
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Run events until Trio has work or ``deadline`` has come. Trio calls this when no task can run.
+
+        Args:
+            deadline: Trio's next deadline in virtual seconds, or infinity.
+
+        Returns:
+            The real seconds for which Trio waits: 0, unless no event and no deadline is left.
+        """
         if self._scheduler_hook is not None and self._scheduler_hook.ready:
             return 0.0
         while self._suspended_polls:
             when, poll = self._suspended_polls.pop()
             self.at(when, poll, _POLL)
-        limit = seconds_to_ns(deadline) if deadline > 0 else 0
+        deadline_ns = seconds_to_ns(deadline) if deadline > 0 else 0
         heap = self._heap
         words = self._words
         log = self.log
         scheduler = self._fast_scheduler
         try:
-            while heap and heap[0][0] <= limit:
+            while heap and heap[0][0] <= deadline_ns:
                 when, sequence, function, argument = heappop(heap)
                 if when > self.now:
                     self._advance(when)
-                self.events = events = self.events + 1
+                self.events += 1
                 words.append(when)
                 words.append(sequence)
                 if log is not None:
                     log.append((when, sequence, getattr(function, "__qualname__", "?")))
-                if not events % _COLLECT_EVERY:
+                if self.events % _COLLECT_EVERY == 0:
                     self.collect()
                 if len(words) > _FLUSH_WORDS:
                     self._flush()
                 self._iterations += 1
-                if function(argument) is not False or self._iterations > _ITERATION_LIMIT:
+                has_woken_task = function(argument) is not False
+                is_livelock = self._iterations > _ITERATION_LIMIT  # ``current_time`` will report it
+                if has_woken_task or is_livelock:
                     self._idle_polls = 0
-                    if scheduler is None or self._iterations > _ITERATION_LIMIT or not scheduler.run():
+                    if scheduler is None or is_livelock:
+                        return 0.0
+                    are_all_blocked = scheduler.run()
+                    if not are_all_blocked:
                         return 0.0
         except BaseException as error:
             self.fail(error)
             return 0.0
         if deadline == inf:
             return self._idle()
-        self._jump_to(deadline, limit)
+        self._jump_to(deadline, deadline_ns)
         return 0.0
 
     def _advance(self, when: int) -> None:
+        """Move virtual time forward to ``when``, which refills the bucket of ``_ITERATION_LIMIT``."""
         if when >= self._next_pause:
             self._next_pause = when + _PAUSE_EVERY_NS
             self.before_advance(when)
-        left = self._iterations - (when // _ITERATION_NS - self.now // _ITERATION_NS)
+        refill = when // _ITERATION_NS - self.now // _ITERATION_NS
         self.now = when
-        self._iterations = left if left > 0 else 0
+        self._iterations = self._iterations - refill if self._iterations > refill else 0
 
-    def _jump_to(self, deadline: float, limit: int) -> None:
-        if limit > self.now:
-            self._advance(limit)
+    def _jump_to(self, deadline: float, deadline_ns: int) -> None:
+        """Advance to a deadline of Trio that precedes all events, given in seconds and in ns."""
+        if deadline_ns > self.now:
+            self._advance(deadline_ns)
         while self.now / 1e9 < deadline:  # rounding: Trio compares floats
             self.now += 1
 
@@ -255,7 +275,7 @@ class Engine(trio.abc.Clock):
             )
             return 0.0
         self._idle_polls += 1
-        return 0.011
+        return _IDLE_WAIT_SECONDS
 
     def _fail_with_stacks(self, kind: type[RuntimeError], text: str) -> None:
         stacks = [] if self.describe is None else self.describe()
@@ -293,6 +313,7 @@ class Engine(trio.abc.Clock):
             return self._run(async_fn, args)
 
     def _run(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> T:
+        """Run Trio with the process in a deterministic state. An error from ``fail`` replaces all others."""
         with defer_interrupt(self._interrupt), _gc_disabled(), _seeded_global_random(self.seed):
             try:
                 result = self.launch(partial(self._run_trio, async_fn, args))
@@ -328,6 +349,7 @@ class Engine(trio.abc.Clock):
         heappush(self._heap, (0, 0, _end_by_interrupt, None))
 
     async def _main(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
+        """Run ``async_fn`` under the escape guard. The list has its result, or None after a failure."""
         result: list[T | None] = [None]
         if self._scheduler_hook is None:
             self._fast_scheduler = try_fast_scheduler()
@@ -344,8 +366,8 @@ class Engine(trio.abc.Clock):
         return result
 
 
-def _wake_cell(cell: list[trio.lowlevel.Task | None]) -> bool:
-    task = cell[0]
+def _wake_sleeper(sleeper: list[trio.lowlevel.Task | None]) -> bool:
+    task = sleeper[0]
     if task is None:
         return False
     trio.lowlevel.reschedule(task)

@@ -177,6 +177,7 @@ def is_importing() -> bool:
 
 
 def _patches() -> list[tuple[Any, str, Any]]:
+    """Return the owner, the name and the replacement of each forbidden function without an audit event."""
     rows: list[tuple[Any, str, str]] = [(time, name, f"time.{name}") for name in _CLOCKS]
     rows += [
         (os, "urandom", "os.urandom"),
@@ -203,21 +204,24 @@ def _replacement(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _hook(event: str, args: tuple[Any, ...]) -> None:
+    """Refuse a forbidden audit event of the guarded thread, unless its caller may use the real system."""
     if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not is_guarded_thread():
         return
     if event == "open" and (_reads_time_zone(*args[:2]) or _reads_line_of_error(*args)):
         return
-    walk: FrameType | None = sys._getframe(1)
-    if event.startswith("sqlite3.connect") and sys._getframe(1).f_globals.get("__name__") == _SQLITE_STAND_IN:
+    caller = sys._getframe(1)
+    if event.startswith("sqlite3.connect") and caller.f_globals.get("__name__") == _SQLITE_STAND_IN:
         return
-    while walk is not None:
-        module = walk.f_globals.get("__name__")
+    frame: FrameType | None = caller
+    while frame is not None:
+        module = frame.f_globals.get("__name__")
         if module in REAL_FILE_READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):
             return
-        if walk.f_code.co_name == "<module>" and not _only_reads(event, args):
+        if frame.f_code.co_name == "<module>" and not _only_reads(event, args):
             break  # the import system is further out, but the module's own code has made the call
-        walk = walk.f_back
-    refuse(f"{event}({args[0]!r})" if args and isinstance(args[0], str | int) else event)
+        frame = frame.f_back
+    has_printable_argument = bool(args) and isinstance(args[0], str | int)
+    refuse(f"{event}({args[0]!r})" if has_printable_argument else event)
 
 
 def _reads_time_zone(path: object, mode: object) -> bool:
@@ -239,19 +243,19 @@ def _only_reads(event: str, args: tuple[Any, ...]) -> bool:
 
 def describe_callers(innermost: FrameType) -> str:
     """Return the line of the program that made a call, as "module:line", and that of a package in between."""
-    package = None
+    package_line = None
     frame: FrameType | None = innermost
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if not passes_calls_on(module):
-            if package is not None and is_tercet(module):
+            if package_line is not None and is_tercet(module):
                 break
             line = f"{module}:{frame.f_lineno}"
             if not is_installed(frame.f_code.co_filename):
-                return line if package is None else f"{line} through {package}"
-            package = package or line
+                return line if package_line is None else f"{line} through {package_line}"
+            package_line = package_line or line
         frame = frame.f_back
-    return package or "?"
+    return package_line or "?"
 
 
 def refuse(what: str, hint: str | None = None) -> NoReturn:

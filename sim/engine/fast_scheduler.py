@@ -46,6 +46,7 @@ class FastScheduler:
         self._waits = _trio_traps.WaitTaskRescheduled
         self._yields = _trio_traps.CancelShieldedCheckpoint
         task = trio.lowlevel.current_task()
+        # Read the other internals once, so that a missing one raises now and not in the middle of a run.
         needed = (
             task._next_send_fn, task._next_send, task._schedule_points, task._cancel_points, task._counter,
             task._abort_func, task._attempt_delivery_of_any_pending_cancel,
@@ -81,9 +82,11 @@ class FastScheduler:
         return False
 
     def _step(self, task: Any) -> None:
+        """Resume one task until it waits, yields or ends, exactly as Trio's ``unrolled_run`` would."""
         send = task._next_send_fn
         value = task._next_send
-        task._next_send_fn = task._next_send = None
+        task._next_send_fn = None
+        task._next_send = None
         self._context.task = task
         end: outcome.Outcome[object] | None = None
         try:
@@ -121,8 +124,7 @@ def try_fast_scheduler() -> FastScheduler | None:
 
 
 def disable_signal_wakeups() -> None:
-    """Stop signals (e.g. from a timer) from waking Trio's entry-queue task, which would change the task
-    order.
+    """Stop signals from waking Trio's entry-queue task, which would change the order of the tasks.
 
     Signal handlers still run, and an interrupt still ends the run. Trio restores the original wakeup fd. Call
     this before any task runs; it discards the wakeups that are already pending.

@@ -144,30 +144,33 @@ class _HookedOrder(random.Random):
 
 @contextmanager
 def _seeded(generator: random.Random) -> Iterator[None]:
+    """Make Trio sort each batch of tasks and shuffle it with ``generator``, during the body."""
     module: Any = _trio_run
-    saved = getattr(module, _FLAG), getattr(module, _RANDOM)
+    saved_flag = getattr(module, _FLAG)
+    saved_generator = getattr(module, _RANDOM)
     setattr(module, _FLAG, True)
     setattr(module, _RANDOM, generator)
     try:
         yield
     finally:
-        setattr(module, _FLAG, saved[0])
-        setattr(module, _RANDOM, saved[1])
+        setattr(module, _FLAG, saved_flag)
+        setattr(module, _RANDOM, saved_generator)
 
 
 def _self_test() -> None:
+    """Raise ``SchedulerChanged`` unless equal seeds give Trio one task order, and another seed another."""
     module: Any = _trio_run
     generator = getattr(module, _RANDOM, None)
     if not isinstance(getattr(module, _FLAG, None), bool) or not hasattr(generator, "shuffle"):
-        raise SchedulerChanged(f"{_trio()} has no {_FLAG} and {_RANDOM} in trio._core._run")
+        raise SchedulerChanged(f"{_trio_version()} has no {_FLAG} and {_RANDOM} in trio._core._run")
     first, again, other = (_sample_order(text) for text in ("self-test", "self-test", "another"))
     if first != again:
-        raise SchedulerChanged(f"{_trio()}: one seed gave two orders, {first} and {again}")
+        raise SchedulerChanged(f"{_trio_version()}: one seed gave two orders, {first} and {again}")
     if first == other:
-        raise SchedulerChanged(f"{_trio()}: the seed does not change the order {first}")
+        raise SchedulerChanged(f"{_trio_version()}: the seed does not change the order {first}")
 
 
-def _trio() -> str:
+def _trio_version() -> str:
     return f"trio {version('trio')}"
 
 
@@ -178,7 +181,7 @@ class _WithoutSignalWakeups(trio.abc.Instrument):
         disable_signal_wakeups()
 
 
-def _sample_order(text: str) -> list[int]:
+def _sample_order(seed: str) -> list[int]:
     """Return the order in which 40 tasks run when one event wakes them (Trio stores them in a set)."""
     order: list[int] = []
 
@@ -194,6 +197,6 @@ def _sample_order(text: str) -> list[int]:
             await trio.lowlevel.checkpoint()
             event.set()
 
-    with _seeded(_Order(text)):
+    with _seeded(_Order(seed)):
         trio.run(main, instruments=[_WithoutSignalWakeups()])
     return order

@@ -8,7 +8,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import takewhile
 from typing import TypeVar
 
 from tercet.net.real.user_code import raise_in_thread
@@ -38,19 +37,21 @@ def interrupt_stalls(
         thread: Returns the ID of the thread that does the body's work. None means the caller's thread.
     """
     caller = threading.get_ident()
-    done = threading.Event()
+    body_ended = threading.Event()
 
     def watch() -> None:
-        watched: object = None
+        """Poll ``progress`` until the body has ended, and interrupt the body whenever it has stalled."""
+        last_progress: object = None
         since = 0.0
         limit = seconds
-        while not done.wait(limit / 10):
+        while not body_ended.wait(limit / 10):
             current = progress()
-            if current is None or current != watched:
-                watched = current
+            if current is None or current != last_progress:
+                last_progress = current
                 since = time.process_time()
             elif time.process_time() - since >= limit:
-                watched, limit = None, seconds / 10  # each other task may run into the same loop
+                last_progress = None
+                limit = seconds / 10  # each other task may run into the same loop
                 stalled = caller if thread is None else thread()
                 on_stall(current, _stack_of(stalled))
                 raise_in_thread(stalled, error)
@@ -60,13 +61,15 @@ def interrupt_stalls(
     try:
         yield
     finally:
-        done.set()
+        body_ended.set()
         watcher.join()
 
 
 def _stack_of(thread: int) -> str:
     """Format the innermost frames of a thread, up to the simulator's call of the program."""
-    frames = traceback.walk_stack(sys._current_frames()[thread])
-    own = takewhile(lambda one: one[0].f_globals.get("__name__") not in PROGRAM_CALLERS, frames)
-    lines = ((frame, line or frame.f_code.co_firstlineno) for frame, line in own)
-    return "".join(reversed(traceback.StackSummary.extract(lines, limit=20).format()))
+    lines = []
+    for frame, line in traceback.walk_stack(sys._current_frames()[thread]):
+        if frame.f_globals.get("__name__") in PROGRAM_CALLERS:
+            break
+        lines.append((frame, line or frame.f_code.co_firstlineno))
+    return "".join(reversed(traceback.StackSummary.extract(iter(lines), limit=20).format()))
