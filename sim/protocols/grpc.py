@@ -193,6 +193,7 @@ def parse(path: str, message: _Message, *, is_request: bool) -> Any:
 
 
 def _describe_request(path: str, message: _Message) -> Exchange:
+    """Return an exchange without a response. A transaction that only reads does not count as a write."""
     _, _, name = path.rpartition("/")
     request = parse(path, message, is_request=True)
     subjects = [] if request is None else list(dict.fromkeys(_subjects(request)))

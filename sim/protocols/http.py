@@ -102,6 +102,7 @@ def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
 
 
 def _add_response(exchange: Exchange, response: Message) -> None:
+    """Complete an exchange with the status and the body of its response. A status from 400 is a failure."""
     assert not isinstance(response.head, h11.Request)
     status = f"{response.status} {describe_bytes(response.head.reason, _BODY_CHARS)}"
     exchange.outcome = f"{status.strip()} {_describe_body(response.body)}".strip()

@@ -124,6 +124,7 @@ class _Session:
     """The state of one connection, as the server has it."""
 
     def __init__(self, responses: Iterator[_Message]) -> None:
+        """Start outside a transaction. Each message of the client consumes its part of ``responses``."""
         self._responses = responses  # those that have not been consumed
         self._exchanges: list[Exchange] = []  # those that the caller has not taken
         self._statements: dict[bytes, _Statement] = {}  # by name
@@ -209,6 +210,7 @@ class _Session:
             self._set_status(responses[-1], exchange)
 
     def _extended_query(self, message: _Message) -> None:
+        """Handle one message of an extended query. Only an Execute or a failure becomes an exchange."""
         portal = self._portal_of(message)
         responses = self._read_until(_LAST_RESPONSES[message.type] + b"E")
         self._skips_to_sync = bool(responses) and responses[-1].type == b"E"
@@ -263,6 +265,7 @@ class _Session:
         return self._statements.get(name) or _Statement(f"EXECUTE {name.decode(errors='replace')}")
 
     def _sync(self) -> None:
+        """Handle a Sync, which ends an extended query. Its last statement fails if the commit does."""
         responses = self._read_until(b"Z")
         last = self._last
         self._last = None
@@ -356,7 +359,7 @@ def _describe_result(tag: list[str], portal: _Portal, rows: list[_Message]) -> s
     if len(rows) > _ROWS_MAX:
         shown.append(f"... {len(rows):,} rows in all")
     if tag[0] in _CHANGES:
-        shown.insert(0, f"{tag[-1]} row{'s' * (tag[-1] != '1')} changed")
+        shown.insert(0, f"{tag[-1]} {'row' if tag[-1] == '1' else 'rows'} changed")
     if shown or tag[0] in _PLAIN_TAGS:
         return ", ".join(shown)
     return "no row" if tag[0] in ("SELECT", "FETCH") else " ".join(tag)

@@ -307,6 +307,7 @@ def _describe_command(command: list[bytes]) -> str:
 
 
 def _describe(value: Any) -> str:
+    """Return a short text for a decoded value. A Celery message is summarized, and UUIDs are shortened."""
     if value is None:
         return "nil"
     if isinstance(value, _Error):

@@ -180,6 +180,7 @@ def describe_value(value: bytes | None, type_oid: int, is_binary: bool) -> str:
 
 
 def _describe_binary(value: bytes, type_oid: int) -> str:
+    """Return the SQL literal for a value in the binary format. One of an unknown type is quoted as text."""
     if type_oid in _NUMBER_FORMATS:
         return str(struct.unpack(_NUMBER_FORMATS[type_oid], value)[0])
     if type_oid == _NUMERIC:
@@ -212,8 +213,9 @@ def _describe_numeric(value: bytes) -> str:
 
 
 def _describe_array(value: bytes) -> str:
+    """Return ``ARRAY[...]`` for an array in the binary format. Several dimensions are flattened."""
     dimensions, _has_null, element_type = struct.unpack_from("!III", value)
-    position = 12 + 8 * dimensions
+    position = 12 + 8 * dimensions  # after the header, and the size and lower bound of each dimension
     items = []
     while position < len(value):
         length = int.from_bytes(value[position : position + 4], signed=True)

@@ -88,6 +88,7 @@ class Commands:
         *args: Any,
         **kwargs: Any,
     ) -> Failure | None:
+        """Stand in for ``Evaluator._add_to_entry``, and record the call with the old values of its rows."""
         changes = []
         writes = outcome.writes if isinstance(outcome, Outcome) else []
         for group, key, value in writes[:_ROWS_MAX]:
@@ -126,6 +127,7 @@ class Commands:
 
 
 def _event_of(command: _Command, *, is_applied: bool) -> CommandEvent:
+    """Describe a command with its outcome, and with the rows and timers that it has changed."""
     machine, _, _ = command.name.partition(".")
     objects = [ObjectId.machine(machine)]
     if command.timer is not None:

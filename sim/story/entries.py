@@ -86,6 +86,7 @@ def read_entry(entry: Entry, reader: MessageReader) -> EntryContent:
 
 
 def _read_entry(entry: Entry, reader: MessageReader) -> EntryContent:
+    """Decode the command, the proposer and the objects of an entry. Raise if its data is malformed."""
     is_change = entry.kind == EntryKind.CONF_CHANGE
     data = command_of(entry) if is_change else entry.data
     if len(data) < HEADER.size:
@@ -106,18 +107,22 @@ def _read_entry(entry: Entry, reader: MessageReader) -> EntryContent:
 
 
 def _read_payload(kind: int, payload: bytes, reader: MessageReader) -> tuple[str, tuple[ObjectId, ...]]:
+    """Return the arguments of a command as text, and the objects that they name. Both may be empty."""
     if kind in _PAYLOADS:
         request = _PAYLOADS[kind].FromString(payload)
-        return textwrap.shorten(
+        text = textwrap.shorten(
             reader.describe(request), _REQUEST_CHARS, placeholder=" ...", break_on_hyphens=False
-        ), reader.objects(request)
+        )
+        return text, reader.objects(request)
     if kind == Command.MACHINE_WRITES:
         return _read_machine_writes(payload)
     if kind == Command.V2_WRITE:
         write = msgspec.msgpack.decode(payload, type=Write)
         options = [f"value {describe_value(write.value)}"] if write.value else []
-        options += [] if write.ttl is None else [f"TTL {write.ttl}"]
-        options += ["refresh"] if write.refresh else []
+        if write.ttl is not None:
+            options.append(f"TTL {write.ttl}")
+        if write.refresh:
+            options.append("refresh")
         return ", ".join([f"{write.method} {write.path}", *options]), (ObjectId.key(write.path),)
     if kind == Command.V2_EXPIRE:
         paths = [path for path, _ in msgspec.msgpack.decode(payload, type=Expiry).nodes]

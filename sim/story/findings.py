@@ -159,6 +159,7 @@ def _end_of(use: TimelineEvent, test_end: float) -> float:
 
 
 def _waits_for(uses: Sequence[TimelineEvent], test_end: float) -> Iterator[_Wait]:
+    """Return the wait of each actor that has tried to take a lock and has not got it since."""
     waits: dict[str, _Wait] = {}  # by actor
     for use in uses:
         actor = _actor(use)

@@ -103,6 +103,7 @@ class MessageReader:
         return " ".join(name for name in names if name not in _INCIDENTAL_FIELDS)
 
     def _fields(self, message: Any) -> Iterator[str]:
+        """Yield a phrase for each field that is set and not hidden. Some need no name, such as a key."""
         for field, value in message.ListFields():
             if field.name in _HIDDEN_FIELDS:
                 continue
@@ -120,6 +121,7 @@ class MessageReader:
                 yield f"{field.name} {text}"
 
     def _item(self, message: Any, field: Any, value: Any) -> str:
+        """Return the text for one value of a field. A member's ID becomes its name."""
         if field.message_type is not None:
             return self.describe(value) if isinstance(value, Message) else str(value)
         if field.enum_type is not None and value in field.enum_type.values_by_number:

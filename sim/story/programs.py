@@ -199,6 +199,7 @@ def _weight(event: TimelineEvent) -> float:
 
 
 def _weight_of_request(event: RequestEvent) -> float:
+    """Return how much a request adds to a story: 1 for an effective write, and 0 for nothing."""
     if event.has_failed:
         return 1.1
     if event.ends_transaction:  # it accompanies the statements of its transaction
@@ -215,6 +216,7 @@ def _weight_of_request(event: RequestEvent) -> float:
 
 
 def _may_change_state(event: TimelineEvent) -> bool:
+    """Return whether an event may have changed data or a host. A read or a refused lock has not."""
     if event.lock_use is not None and event.lock_use.state == LockState.REFUSED:
         return False
     match event:
@@ -366,6 +368,10 @@ def _distances(events: Sequence[TimelineEvent], *, is_backward: bool) -> list[in
 
 
 def _scores(folds: Sequence[Fold], subjects: Sequence[ObjectId]) -> list[float]:
+    """Return a score for each line: its weight, adjusted for anchors nearby, subjects and repetition.
+
+    The last line always has the highest score.
+    """
     events = [fold[0] for fold in folds]
     bonuses = {item: _VALUE_BONUS if item.kind in _SPECIFIC_KINDS else _SUBJECT_BONUS for item in subjects}
     scores = []
@@ -382,21 +388,26 @@ def _scores(folds: Sequence[Fold], subjects: Sequence[ObjectId]) -> list[float]:
         is_reaction &= isinstance(event, ProgramCallEvent | RpcEvent)
         groups[_pattern(event), _is_marked(event), is_reaction].append(position)
     for positions in groups.values():
-        scores[positions[0]] *= _FIRST_BONUS
-        scores[positions[-1]] *= _FIRST_BONUS if len(positions) > 1 else 1
-        first = events[positions[0]]
-        is_deliberate = type(first) is NoteEvent or isinstance(first, CommandEvent | CallEvent | FaultEvent)
-        factor = _NOTE_FACTOR if is_deliberate else _REPETITION_FACTOR
-        for rank, position in enumerate(
-            sorted(positions, key=lambda position: (-scores[position], -position))
-        ):
-            if position == positions[-1] and not _may_change_state(first):  # it shows the final state
-                rank = min(rank, _LAST_READ_RANK)
-            # A check has named all its calls for a reason.
-            scores[position] *= 1 if events[position].is_suspect else factor**rank
+        _discount_repetitions(events, scores, positions)
     _discount_other_hosts(events, scores)
     scores[-1] = max(scores) + 1
     return scores
+
+
+def _discount_repetitions(events: Sequence[TimelineEvent], scores: list[float], positions: list[int]) -> None:
+    """Favor the first and the last of the similar lines at ``positions``, and lower each by its rank."""
+    scores[positions[0]] *= _FIRST_BONUS
+    if len(positions) > 1:
+        scores[positions[-1]] *= _FIRST_BONUS
+    first = events[positions[0]]
+    is_deliberate = type(first) is NoteEvent or isinstance(first, CommandEvent | CallEvent | FaultEvent)
+    factor = _NOTE_FACTOR if is_deliberate else _REPETITION_FACTOR
+    best_first = sorted(positions, key=lambda position: (-scores[position], -position))
+    for rank, position in enumerate(best_first):
+        if position == positions[-1] and not _may_change_state(first):  # it shows the final state
+            rank = min(rank, _LAST_READ_RANK)
+        if not events[position].is_suspect:  # a check has named all its calls for a reason
+            scores[position] *= factor**rank
 
 
 def _discount_other_hosts(events: Sequence[TimelineEvent], scores: list[float]) -> None:

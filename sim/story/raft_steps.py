@@ -103,6 +103,7 @@ class _Changes:
         self.objects += map(ObjectId.entry, (*indexes[:_SPAN_ENDS], *indexes[-_SPAN_ENDS:]))
 
     def add_start(self) -> None:
+        """Add the term, the vote and the log with which a member starts, and its promise not to vote."""
         state = self._step.after
         is_restart = self._step.before is not state
         importance = Importance.MILESTONE if is_restart else Importance.ROUTINE
@@ -118,6 +119,7 @@ class _Changes:
             self.add("will not vote for {} ms", Component.READS, importance, milliseconds)
 
     def add_election(self) -> None:
+        """Add a new role, term or leader, and each rule by which the step has rejected something."""
         _, _, _, effects, before, after = self._step
         if (before.role, before.current_term) != (after.role, after.current_term):
             # A leader that yields to a higher term is followed by the line of its successor.
@@ -139,6 +141,7 @@ class _Changes:
             self.add(f"applies the rule {rejection.rule}", component, importance)
 
     def add_log(self) -> None:
+        """Add the entries that the step deletes, appends, has on disk or commits, and dropped proposals."""
         _, _, _, effects, before, after = self._step
         first_new = effects.entries[0].index if effects.entries else after.log.last_index + 1
         if first_new <= before.log.last_index:
@@ -171,6 +174,7 @@ class _Changes:
             self.add("drops a read", Component.READS, Importance.NOTABLE)
 
     def add_snapshots_and_membership(self) -> None:
+        """Add a snapshot's installation, a compaction of the log, and a new or appended configuration."""
         _, _, event, effects, before, after = self._step
         if effects.install is not None:
             template = "begins to install the snapshot of entry {}"
@@ -204,6 +208,7 @@ class _Changes:
                 self._add_message(message, when)
 
     def _add_message(self, message: raft.Message, when: str) -> None:
+        """Add a sent message, if it is of a kind that the story needs. ``when`` relates it to the fsync."""
         receiver = self._member(message.to)
         notable = Importance.NOTABLE
         match message:
@@ -269,10 +274,12 @@ def _describe_input(event: raft.Message | raft.Event, member: Callable[[int], st
 
 
 def _describe_message(message: raft.Message) -> tuple[str, list[str]]:
+    """Return the name of a message, as in the Raft paper where it has one, and phrases for its fields."""
     match message:
         case raft.VoteRequest():
             log = f"log ends at {message.last_log_index} of term {message.last_log_term}"
-            return "PreVote" if message.pre_vote else "RequestVote", [log] + ["forced"] * message.forced
+            name = "PreVote" if message.pre_vote else "RequestVote"
+            return name, [log, "forced"] if message.forced else [log]
         case raft.VoteReply():
             name = "pre-vote" if message.pre_vote else "vote"
             return f"a {name}" if message.vote_granted else f"a rejected {name}", []

@@ -81,6 +81,7 @@ class ClusterRecorder:
         *,
         has_decisions: bool = True,
     ) -> None:
+        """Create the recorders of decisions, commands and traffic. None records before ``observing``."""
         self._clock = clock
         self._has_decisions = has_decisions
         self._now: Callable[[], float] = lambda: 0.0
@@ -204,6 +205,7 @@ class ClusterRecorder:
         contents: dict[Entry, EntryContent] = {}
 
         def event_of(at: float, host: str, stage: EntryStage, entry: Entry) -> EntryEvent:
+            """Return the event for one stage of an entry. Each entry is decoded only once."""
             if entry not in contents:
                 contents[entry] = read_entry(entry, reader)
             content = contents[entry]
@@ -238,6 +240,7 @@ class ClusterRecorder:
             yield event
 
     def _log_event(self, line: _LogLine) -> LogEvent:
+        """Turn a log line into an event of the component that has logged it. Member IDs become names."""
         objects = [ObjectId.component(component_of_module(line.module), line.host)]
         if "compact_revision" in line.fields:
             objects.append(ObjectId.component(Component.COMPACTION, line.host))

@@ -150,6 +150,7 @@ class Relevance:
     def __init__(
         self, subjects: Sequence[ObjectId], events: Sequence[TimelineEvent], violation: ViolationEvent | None
     ) -> None:
+        """Weigh the subjects, the objects related to them, and the events close to ``violation`` in time."""
         has_others = any(subject.kind != ObjectKind.CLIENT for subject in subjects)
         #: Whether the story is about more than whole components and clients.
         self._is_specific = any(subject.kind not in _GENERAL_KINDS for subject in subjects)
@@ -206,6 +207,7 @@ class Relevance:
     def _related_objects(
         self, subjects: Sequence[ObjectId], direct: Sequence[TimelineEvent]
     ) -> Iterator[tuple[ObjectId, float]]:
+        """Yield the objects that the subjects and their ``direct`` events lead to, each with its weight."""
         for subject in subjects:
             for component in _COMPONENTS_OF_KINDS.get(subject.kind, ()):
                 yield ObjectId.component(component), _RELATED

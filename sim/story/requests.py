@@ -97,6 +97,7 @@ def request_events(connection: RecordedConnection, reader: MessageReader) -> lis
 
 
 def _grpc_calls(requests: bytes, responses: bytes) -> Iterator[_Call]:
+    """Decode the calls of known methods from the two byte streams of an HTTP/2 connection."""
     for sent, received in grpc.stream_pairs(requests, responses):
         method = METHODS.get(sent.path)
         if method is None:
@@ -180,6 +181,11 @@ class _EventBuilder:
             yield self._end_event(call, tuple(objects))
 
     def _watch_events(self, call: _Call) -> Iterator[RpcEvent]:
+        """Yield the requests of a watch stream, its pushed responses and its end, each with its watches.
+
+        A member confirms new watches in order, and only that confirmation reveals a watch's ID. So the events
+        of the requests are completed after they have been yielded.
+        """
         unconfirmed: deque[tuple[RpcEvent, ObjectId, _Sent]] = deque()
         others: list[tuple[RpcEvent, Any]] = []
         for request in call.requests:
@@ -202,15 +208,17 @@ class _EventBuilder:
                 self._add_response(event, response)
             elif content is not None:
                 # A progress notification for the whole stream has no watch of its own.
-                own = (watches[content.watch_id],) if content.watch_id in watches else (*watches.values(),)
-                yield self._pushed_event(call, response, own)
+                affected = (
+                    (watches[content.watch_id],) if content.watch_id in watches else (*watches.values(),)
+                )
+                yield self._pushed_event(call, response, affected)
         for event, _, request in unconfirmed:
             self._add_failure(event, call, request)
         for event, content in others:
             event.end = event.at
             is_cancel = content is not None and content.HasField("cancel_request")
-            own_ids = [content.cancel_request.watch_id] if is_cancel else list(watches)
-            event.objects += tuple(watches[watch_id] for watch_id in own_ids if watch_id in watches)
+            affected_ids = [content.cancel_request.watch_id] if is_cancel else list(watches)
+            event.objects += tuple(watches[watch_id] for watch_id in affected_ids if watch_id in watches)
         if watches and (call.error or call.cancelled_at or self._ending()):
             yield self._end_event(call, tuple(watches.values()))
 
@@ -229,7 +237,9 @@ class _EventBuilder:
         if path.startswith(_V2_KEYS):
             key = path.removeprefix(_V2_KEYS).rstrip("/")
             is_recursive = "recursive=true" in target
-            event.objects += (ObjectId.key(key or "/"), *[ObjectId.prefix(f"{key}/")] * is_recursive)
+            event.objects += (ObjectId.key(key or "/"),)
+            if is_recursive:
+                event.objects += (ObjectId.prefix(f"{key}/"),)
         if response is None:
             event.outcome = self._missing_response(request.end, None)
             event.has_failed = True
@@ -258,6 +268,7 @@ class _EventBuilder:
         return ObjectId.client(self._client.host, self._client.author_of(0).thread)
 
     def _request_event(self, call: _Call, request: _Sent) -> RpcEvent:
+        """Return the event of a request without its outcome, with the objects that it concerns."""
         _, _, name = call.method.path.rpartition("/")
         content = request.content
         arguments = "(malformed)" if content is None else self._reader.describe(content)
@@ -287,7 +298,8 @@ class _EventBuilder:
         if content is None:
             return ()
         is_compacted = getattr(content, "compact_revision", 0) > 0
-        return (*self._reader.objects(content), *[ObjectId.component(Component.COMPACTION)] * is_compacted)
+        objects = self._reader.objects(content)
+        return (*objects, ObjectId.component(Component.COMPACTION)) if is_compacted else objects
 
     def _add_response(self, event: RpcEvent, response: _Sent) -> None:
         event.outcome = self._describe_response(response.content)
@@ -315,13 +327,15 @@ class _EventBuilder:
         event.end = None if received is None else received.at
 
     def _missing_response(self, request_end: int, cancelled_at: int | None) -> str:
+        """Explain a missing response. Both arguments are positions in the client's byte stream."""
         facts = ["no response"]
         if self._server.read_at(request_end) is None:
             facts.append(f"{self._server.host} did not read the request")
         if cancelled_at is not None:
             facts.append(f"cancelled at {self._client.sent_at(cancelled_at).at:.3f}")
         elif (ending := self._ending()) is not None:
-            facts.append(f"{ending[1]} at {ending[0]:.3f}")
+            ended_at, cause = ending
+            facts.append(f"{cause} at {ended_at:.3f}")
         else:
             facts[0] = "no response before the run ended"
         return ", ".join(facts)

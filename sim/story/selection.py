@@ -162,6 +162,7 @@ def _without_duplicates(events: Sequence[TimelineEvent]) -> Iterator[TimelineEve
 def _lines_of(
     folds: Sequence[Fold], chosen: set[int], scorer: _Scorer, ending: tuple[StoryLine, ...]
 ) -> tuple[StoryLine, ...]:
+    """Return the ``chosen`` folds and then ``ending``, each with the count of lines omitted before it."""
     lines = []
     omitted = 0
     for position, fold in enumerate(folds):
@@ -180,6 +181,7 @@ class _Scorer:
     def __init__(
         self, subjects: Sequence[ObjectId], events: Sequence[TimelineEvent], violation: ViolationEvent | None
     ) -> None:
+        """Collect the facts about the whole run on which the score of a single event depends."""
         self._relevance = Relevance(subjects, events, violation)
         self._slow_entries = slow_entries(events)
         self._disputed_entries = _disputed_entries(events)
@@ -273,6 +275,7 @@ class _Scorer:
         return score * _RARE_FACTOR if is_notable and self._is_rare(event) else score
 
     def _weight(self, event: TimelineEvent) -> float:
+        """Return the factor by which the kind of an event scales its relevance."""
         match event:
             case StepEvent() | DecisionEvent() | LogEvent():
                 return _WEIGHTS[type(event)][event.importance]
@@ -287,10 +290,12 @@ class _Scorer:
             case EntryEvent():
                 return _WEIGHT_OF_STAGES[event.stage]
             case RpcEvent():
-                return (0.85 if event.is_write or event.is_pushed else 0.7) + 0.15 * event.has_failed
+                weight = 0.85 if event.is_write or event.is_pushed else 0.7
+                return weight + 0.15 if event.has_failed else weight
         return 0.9
 
     def _lowest_score(self, event: TimelineEvent) -> float:
+        """Return the score that an event has even if it is unrelated to the subjects, as a fault does."""
         match event:
             case FaultEvent() if event.fault == PROXY_FAULT:  # it hits only the calls of its own client
                 return 0.55 if self._direct_hosts.intersection(event.targets) else 0.01

@@ -70,6 +70,7 @@ class Labels:
     """The labels of one run's objects. They are numbered in the order in which texts mention them."""
 
     def __init__(self, events: Iterable[TimelineEvent], clock: Clock = SECONDS) -> None:
+        """Find the objects whose IDs are long enough for a label. Each gets it at its first mention."""
         self.clock = clock
         #: The label of each ID that a text has mentioned so far.
         self.assigned: dict[str, str] = {}
@@ -167,6 +168,7 @@ def _program_text(event: ProgramCallEvent) -> str:
 
 
 def _text_of(event: TimelineEvent, clock: Clock) -> str:
+    """Return the text of an event with what only a story adds, such as the end of a fault or a token."""
     if isinstance(event, CallEvent) and not event.outcome and event.end is not None and event.end != event.at:
         return f"{event.label}, until {clock.format(event.end)}"
     if isinstance(event, FaultEvent) and event.end != event.at:

@@ -55,6 +55,7 @@ def _issue(
 
 @_AUTH.describes(SimpleProvider, "look_up", "sweep")
 def _token_table(log: DecisionLog, provider: SimpleProvider, used_token: str | None = None) -> Description:
+    """Describe each token that a member stores or forgets, and each expired one that a sweep keeps."""
     tokens = provider._tokens
     before = dict(tokens._tokens)
     yield
@@ -81,6 +82,7 @@ def _token_table(log: DecisionLog, provider: SimpleProvider, used_token: str | N
 @_AUTH.describes(SimpleProvider, "look_up")
 @_AUTH.describes(JwtTokens, "look_up")
 def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> Description:
+    """Describe whether a member accepts a token, unless it has just had the same result for it."""
     left = _seconds_left(log, provider, token)
     outcome = yield
     user: Identity | None = outcome.value
@@ -104,7 +106,9 @@ def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> 
     elif left is not None:
         pattern += "; it was to expire {}"
     idle = "its first use here" if last_use is None else f"{now - last_use:.3f} s after its last use here"
-    importance = notable_if(left is not None and is_expired == (user is not None))
+    is_accepted = user is not None
+    # It is notable if the member accepts an expired token, or rejects one that has time left.
+    importance = notable_if(left is not None and is_expired == is_accepted)
     log.add(
         pattern, objects[0], identity, idle, relative_time(left or 0), about=objects, importance=importance
     )
@@ -114,6 +118,7 @@ def _use(log: DecisionLog, provider: SimpleProvider | JwtTokens, token: str) -> 
 def _permission(
     log: DecisionLog, auth: AuthStore, name: str, key: bytes, range_end: bytes, kind: int
 ) -> Description:
+    """Describe a new result of a permission check on a range of keys, unless it admits a root user."""
     is_of_checker = (key, range_end) == (b"\0", b"")  # ``checkers.state_dump`` fills the cache that way
     if is_of_checker or not log.is_live("auth", auth):
         return
@@ -135,6 +140,7 @@ def _permission(
 
 @_AUTH.describes(Authenticator, "require")
 def _check(log: DecisionLog, authenticator: Authenticator, user: Identity, check: Check) -> Description:
+    """Describe a new result of the check that a request requires of its user, while auth is enabled."""
     outcome = yield
     auth = authenticator.auth
     name = getattr(getattr(check, "func", check), "__name__", "check")

@@ -43,6 +43,7 @@ def _read_request(log: DecisionLog, retry: RetryState) -> tuple[str, tuple[Objec
 
 @_CLIENT.describes(RetryState, "decide")
 def _retry(log: DecisionLog, retry: RetryState, error: Exception, *_: bool, **options: bool) -> Description:
+    """Describe the retry of a request, and remember whether an attempt has had an unknown outcome."""
     outcome = yield
     decision = outcome.value
     if isinstance(error, OutcomeUnknown):
@@ -111,6 +112,7 @@ def _conditions(
 
 @_CLIENT.describes(Transaction, "commit")
 def _transaction(log: DecisionLog, transaction: Transaction) -> Description:
+    """Describe what a client's transaction has read and writes, and whether it commits."""
     read = [ObjectId.key(*span) for span in transaction._reads]
     written = [
         *map(ObjectId.key, transaction._writes),
@@ -134,6 +136,7 @@ def _watch_of(log: DecisionLog, watch: Watch) -> ObjectId:
 
 @_CLIENT.describes(Watch, "_create")
 def _watch_resumption(log: DecisionLog, watch: Watch) -> None:
+    """Describe the revision from which a watch resumes. Its first creation gets no line."""
     if watch.reconnects or hasattr(watch, "_connection"):
         log.add(
             "resumes {} from revision {}; it had seen revision {}, and delivers from revision {}",
@@ -155,6 +158,7 @@ def _watch_interruption(log: DecisionLog, watch: Watch) -> None:
 
 @_CLIENT.describes(Watch, "_read")
 def _watch_response(log: DecisionLog, watch: Watch, response: Any) -> Description:
+    """Describe a watch response of which the client delivers other events, or that moves it without any."""
     before = watch.next_revision
     received = [event.kv.mod_revision for event in (*watch._fragments, *response.events)]
     outcome = yield
@@ -260,6 +264,7 @@ def _batch_objects(batch: _Batch) -> list[ObjectId]:
 
 @_CLIENT.describes(_Batch, "share_deadline")
 def _batch_handover(log: DecisionLog, batch: _Batch) -> Description:
+    """Describe whether the remaining calls of a batch enforce its deadline after the first caller leaves."""
     yield
     if not batch.has_ended and batch.calls:
         log.add(
@@ -292,8 +297,11 @@ def _command_retry(
     unknown_outcome: Exception | None,
     options: object,
 ) -> Description:
+    """Describe a command that the client sends again after an attempt with an unknown outcome."""
     machine, method = command
-    objects = [ObjectId.machine(machine), *[ObjectId.session(number)] * bool(number)]
+    objects = [ObjectId.machine(machine)]
+    if number:
+        objects.append(ObjectId.session(number))
     call = (
         f"{machine}.{method} {arguments[:_ARGUMENT_CHARS]} as call {sequence} of session {number or '(none)'}"
     )
@@ -308,6 +316,7 @@ def _command_retry(
 def _session_loss(
     log: DecisionLog, sender: CommandSender, failure: Any, number: int, unknown_outcome: Exception | None
 ) -> Description:
+    """Describe whether the client repeats a command or gives up, after a failure that is not final."""
     outcome = yield
     if not outcome.value:
         log.add(
@@ -322,6 +331,7 @@ def _session_loss(
 
 @_CLIENT.describes(Subscription, "_fetch")
 def _subscription(log: DecisionLog, subscription: Subscription[Any]) -> Description:
+    """Describe a subscription that continues at another position, cannot fetch, or skips events."""
     machine = ObjectId.machine(subscription._machine)
     after = subscription._after
     last = log.memory.get(("position", subscription))

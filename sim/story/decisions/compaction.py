@@ -54,6 +54,7 @@ def _auto_compaction(log: DecisionLog, compactor: Compactor, revision: int) -> N
 
 @_COMPACTION.describes(Store, "purge")
 def _purge(log: DecisionLog, store: Store, limit: int) -> Description:
+    """Describe the records that a purge drops. One that no later record replaces gets its own line."""
     if not log.is_live("store", store):
         return
     earlier = len(store.dropped)
@@ -90,6 +91,7 @@ def _purge(log: DecisionLog, store: Store, limit: int) -> Description:
 
 @_COMPACTION.describes(WatchRetention, "_on_applied", "_move_pin")
 def _retention(log: DecisionLog, retention: WatchRetention, *_: object) -> Description:
+    """Describe for each watcher behind a compaction whether the member retains the history for it."""
     yield
     store = retention._hub.store()
     kept_from = store.compacted if retention._pin is None else retention._pin[1]

@@ -46,6 +46,7 @@ def _lease_terms(log: DecisionLog, lease_id: int) -> str:
 
 @_LEASES.describes(Deadlines, "set", "drop")
 def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: float) -> Description:
+    """Describe a deadline that is set, moved or dropped. ``name`` is a lease ID or the path of a v2 key."""
     before = deadlines._ends.get(name)
     yield
     after = deadlines._ends.get(name)
@@ -67,6 +68,7 @@ def _deadline(log: DecisionLog, deadlines: Deadlines[Any], name: int | str, *_: 
 
 @_LEASES.describes(LeaseExpirer, "_sync_role")
 def _role(log: DecisionLog, expirer: LeaseExpirer) -> Description:
+    """Describe when the expirer starts or stops tracking, and when it continues for a past leadership."""
     term = expirer._term
     before = dict(expirer._deadlines._ends) if term != expirer._member.term else None
     yield
@@ -99,6 +101,7 @@ def _late_sweep(log: DecisionLog, expirer: LeaseExpirer) -> None:
 
 @_LEASES.describes(LeaseExpirer, "_expire")
 def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
+    """Describe the leases that a sweep leaves overdue, and those for which it has no deadline."""
     expiring = set(expirer._expiring)
     now = log.clock.monotonic()
     yield
@@ -124,10 +127,13 @@ def _sweep(log: DecisionLog, expirer: LeaseExpirer) -> Description:
 
 @_LEASES.describes(LeaseExpirer, "_propose_expiry")
 def _expiry(log: DecisionLog, expirer: LeaseExpirer, lease_id: int) -> None:
+    """Describe the proposal of an expiry. It is notable unless a leader makes it for a lease that is due."""
     end = expirer._deadlines.get(lease_id)
-    renewals = sum(lease_id in lease_ids for lease_ids, _ in expirer._renewing.values())
+    pattern = "as {}, proposes to expire lease {} ({}), {}"
+    if any(lease_id in lease_ids for lease_ids, _ in expirer._renewing.values()):
+        pattern += ", while a renewal waits"
     log.add(
-        "as {}, proposes to expire lease {} ({}), {}" + ", while a renewal waits" * bool(renewals),
+        pattern,
         log.role(),
         lease_id,
         _lease_terms(log, lease_id),
@@ -141,6 +147,7 @@ def _expiry(log: DecisionLog, expirer: LeaseExpirer, lease_id: int) -> None:
 def _renewal(
     log: DecisionLog, expirer: LeaseExpirer, lease_id: int, arrived: float, now: float
 ) -> Description:
+    """Describe a renewal that is rejected, deferred or late, or that leaves the deadline unchanged."""
     before = expirer._deadlines.get(lease_id)
     outcome = yield
     after = expirer._deadlines.get(lease_id)
@@ -188,6 +195,7 @@ def _v2_update(log: DecisionLog, expiry: V2Expiry, events: Sequence[Any], old: b
 
 @_V2.describes(V2Expiry, "_expire")
 def _v2_sweep(log: DecisionLog, expiry: V2Expiry) -> Description:
+    """Describe the v2 keys whose expiry a sweep proposes, and the overdue ones that it leaves."""
     proposed = set(expiry._proposed)
     ends = dict(expiry._deadlines._ends)
     now = log.clock.monotonic()

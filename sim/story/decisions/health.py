@@ -21,6 +21,7 @@ AREAS: Final = (_ALARMS, _PEERS)
 
 @_ALARMS.describes(CorruptionCheck, "_report", "_stop_if_corrupt")
 def _comparisons(log: DecisionLog, check: CorruptionCheck, comparisons: Iterable[_Comparison]) -> None:
+    """Describe each hash on which members differ, and in one line all on which they agree."""
     if not isinstance(comparisons, Sequence):  # the method needs the items of an iterator itself
         return
     agreed: list[str] = []
@@ -53,6 +54,7 @@ def _alarm(log: DecisionLog, check: CorruptionCheck, member_id: int) -> None:
 
 @_PEERS.describes(HealthMonitor, "own_report")
 def _own_report(log: DecisionLog, monitor: HealthMonitor) -> Description:
+    """Describe a member's report of its own health, whenever that has changed."""
     outcome = yield
     report = outcome.value
     if report is None:
@@ -69,6 +71,7 @@ def _own_report(log: DecisionLog, monitor: HealthMonitor) -> Description:
 
 @_PEERS.describes(HealthMonitor, "health")
 def _assessment(log: DecisionLog, monitor: HealthMonitor) -> Description:
+    """Describe a member's assessment of the cluster, whenever its summary has changed."""
     outcome = yield
     health = outcome.value
     if health is not None and log.has_changed(("health",), health.summary):

@@ -63,13 +63,16 @@ def _state_of(machine: Machine) -> _State | None:
     state["the v2 index", Component.V2] = machine.v2.index
     state["the number of v2 events", Component.V2] = len(machine.v2.events)
     state["the cluster version", Component.MEMBERSHIP] = machine.cluster_version
-    members = (f"{member.name}{' (learner)' * member.is_learner}" for member in machine.members.all())
+    members = (
+        f"{member.name}{' (learner)' if member.is_learner else ''}" for member in machine.members.all()
+    )
     state["the members", Component.MEMBERSHIP] = ", ".join(sorted(members))
     state["the number of removed members", Component.MEMBERSHIP] = len(machine.members.removed)
     return state
 
 
 def _object_of(kind: str, name: Any) -> ObjectId:
+    """Return the object for a part of the state. With any other ``kind``, ``name`` is a component."""
     match kind:
         case "key" | "v2 key":
             return ObjectId.key(name)
@@ -97,13 +100,13 @@ def _describe(kind: str, value: Any, other: Any) -> str:
                 else f"the deletion at revision {revision}"
                 for revision, created, version, lease in own
             )
-            return f"{len(value)} records" + f", with {listed(texts)}" * bool(own)
+            return f"{len(value)} records" + (f", with {listed(texts)}" if own else "")
         case "lease":
             ttl, checkpoint, keys = value
             return f"TTL {ttl}, checkpoint {checkpoint}, keys {listed(map(describe_key, sorted(keys)))}"
         case "user":
             has_other_password = other is not None and other.password != value.password
-            return f"roles {listed(value.roles)}" + ", another password" * has_other_password
+            return f"roles {listed(value.roles)}" + (", another password" if has_other_password else "")
         case "row":
             return describe_value(value)
     return str(value)
@@ -134,6 +137,7 @@ def _compare(log: DecisionLog, verb: str, index: int, state: _State) -> None:
 
 
 def _describe_load(log: DecisionLog, source: str, machine: Machine) -> None:
+    """Summarize a state that a member has loaded from ``source``, and compare it with the saved one."""
     log.add(
         f"loads {source}: applied index {{}}, revision {{}} (compacted {{}}), {{}} keys, {{}} leases, "
         "auth {}, alarms: {}",
@@ -175,6 +179,7 @@ def _start(log: DecisionLog, committer: Committer, *_: object, **options: object
 
 @_SNAPSHOTS.describes(Committer, "install")
 def _installation(log: DecisionLog, committer: Committer, received: object, state: HardState) -> Description:
+    """Describe the start of a snapshot installation, and then its error or the state that it has loaded."""
     pattern = "begins to install the snapshot at index {} over the backend at applied index {}"
     log.add(pattern, state.commit_index, committer.meta.index)
     outcome = yield

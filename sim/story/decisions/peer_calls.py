@@ -33,7 +33,7 @@ def describe_calls(groups: Iterable[Calls]) -> str:
     """Return text such as "Bank.pay (call 3 of session 17)"."""
     return listed(
         f"{calls.machine}.{calls.method}"
-        + f" (call {listed(calls.sequences)} of session {calls.session})" * bool(calls.session)
+        + (f" (call {listed(calls.sequences)} of session {calls.session})" if calls.session else "")
         for calls in groups
     )
 
@@ -62,6 +62,7 @@ def _read_request(log: DecisionLog, method: str, payload: bytes) -> tuple[str, t
 
 
 def _describe_outcome(log: DecisionLog, method: str, outcome: Outcome) -> str:
+    """Return the error of a forwarded call or its decoded response; "ok" for an unknown ``method``."""
     if outcome.error:
         return f"error: {outcome.error}"
     if method in _MESSAGES:
@@ -79,6 +80,7 @@ def _describe_outcome(log: DecisionLog, method: str, outcome: Outcome) -> str:
 def _sender(
     log: DecisionLog, calls: PeerCalls, leader_id: int, method: str, payload: bytes, timeout: float
 ) -> Description:
+    """Record a call to the leader as a request. It counts as failed until a response arrives."""
     text, objects = _read_request(log, method, payload)
     event = RpcEvent(
         at=log.run.now(),
@@ -113,6 +115,7 @@ def _receiver(log: DecisionLog, calls: PeerCalls, method: str, payload: bytes) -
 
 @_PEERS.describes(Peers, "send")
 def _sending(log: DecisionLog, peers: Peers, messages: list[Message]) -> Description:
+    """Describe when a member becomes unable to send to a peer, and when it can again."""
     receivers = dict.fromkeys(message.to for message in messages)
     outcome = yield
     for receiver in () if outcome.error else receivers:

@@ -59,6 +59,7 @@ class DecisionRecorder:
     def _call(
         self, run: RunRecord, describer: Describer, method: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
+        """Call ``method`` inside its describer. A coroutine or generator has its outcome only at its end."""
         description = self._begin(run, describer, args, kwargs)
         if description is None:
             return method(*args, **kwargs)

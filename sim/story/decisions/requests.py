@@ -56,6 +56,7 @@ def _read_round(log: DecisionLog, reads: ReadIndexQueue, now: float) -> Descript
 
 @_READS.describes(ReadIndexQueue, "confirm")
 def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence[ReadState]) -> Description:
+    """Describe a read index that no waiting read gets, or that was requested before its read arrived."""
     before = _read_indexes(reads)
     yield
     starts = [log.memory.get(("round", state.context)) for state in states]
@@ -78,6 +79,7 @@ def _read_confirmation(log: DecisionLog, reads: ReadIndexQueue, states: Sequence
 
 @_READS.describes(ReadIndexQueue, "release")
 def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -> Description:
+    """Describe the reads that a member releases. It is notable if their read index is not applied yet."""
     before = _read_indexes(reads)
     if not before or log.node is None:
         return
@@ -90,8 +92,9 @@ def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -
     released = {reader: index for reader, index in before.items() if reader not in waiting}
     for index in dict.fromkeys(released.values()):
         is_early = index is None or applied < index
+        when = "already at" if is_early else "at"
         log.add(
-            f"as {{}}, releases the reads for read index {{}} {'already ' * is_early}at applied index {{}}",
+            f"as {{}}, releases the reads for read index {{}} {when} applied index {{}}",
             log.role(),
             "(none)" if index is None else index,
             applied,
@@ -102,6 +105,7 @@ def _read_release(log: DecisionLog, reads: ReadIndexQueue, applied_index: int) -
 
 @_READS.describes(ReadIndexQueue, "sweep", "drop", "leader_changed")
 def _read_retry(log: DecisionLog, reads: ReadIndexQueue, *_: object) -> Description:
+    """Describe the ReadIndex rounds that a member abandons, and the reads that it fails."""
     rounds = list(reads._rounds)
     before = _read_indexes(reads)
     yield
@@ -124,6 +128,7 @@ def _read_retry(log: DecisionLog, reads: ReadIndexQueue, *_: object) -> Descript
 
 @_READS.describes(Machine, "range", "range_in_pages", "range_in_slices", "multi_get", "read_txn")
 def _read(log: DecisionLog, machine: Machine, request: Any) -> None:
+    """Describe the revision and the index at which a member reads. The checkers' copies get no line."""
     node = log.node
     if node is not None and node.machine is machine:
         parts = request if isinstance(request, Sequence) else [request]
@@ -155,6 +160,7 @@ def _in_flight(pending: PendingProposals) -> str:
 def _proposal(
     log: DecisionLog, node: Node, kind: int, payload: bytes, *_: object, **options: object
 ) -> Description:
+    """Remember the data of an accepted proposal for later lines, or describe its rejection."""
     sequence = node._pending._last_sequence + 1
     yield
     data = HEADER.pack(kind, node.member_id, sequence) + payload
@@ -220,6 +226,7 @@ def _backlog(log: DecisionLog, backlog: Backlog, *_: object, **options: object) 
 
 @_SERVER.describes(LockQueue, "_predecessor")
 def _lock_turn(log: DecisionLog, queue: LockQueue, waiter: Waiter) -> Description:
+    """Describe whether the key of a waiter is first in its queue, or for which key it waits."""
     outcome = yield
     if outcome.error or log.node is None:
         return
@@ -245,6 +252,7 @@ def _result(
 
 @_MACHINES.describes(Sessions, "calls_to_skip")
 def _deduplication(log: DecisionLog, sessions: Sessions, user_name: str, calls: Calls) -> Description:
+    """Describe what a leader does with a call that has a stored outcome, or that a leader has seen."""
     outcome = yield
     for position, sequence in enumerate(() if outcome.error else calls.sequences):
         seen_by = log.run.memory.get(("sequence", calls.session, sequence))
@@ -284,6 +292,7 @@ def _session_end(log: DecisionLog, sessions: Sessions, user: Any) -> Description
 
 @_MACHINES.describes(Leader, "_finish")
 def _call_failure(log: DecisionLog, leader: Leader, pending: _Pending, outcome: object) -> None:
+    """Describe a request of state machine calls that the leader fails as a whole."""
     if isinstance(outcome, RpcError) and pending.done is not None:
         log.add(
             "as {}, fails {} after {} s and {} proposed entries: {}",

@@ -55,6 +55,7 @@ def _wal_write(
 
 @_STORAGE.describes(Storage, "_recover")
 def _wal_recovery(log: DecisionLog, storage: Storage) -> Description:
+    """Describe what a starting member reads from its WAL, or that the WAL is unreadable or has vanished."""
     outcome = yield
     if outcome.error:
         log.add("cannot read the WAL: {}", outcome.error, importance=Importance.MILESTONE)
@@ -91,6 +92,7 @@ def _wal_restart(log: DecisionLog, storage: Storage, index: int, term: int, stat
 
 @_STORAGE.describes(Committer, "_write")
 def _commit(log: DecisionLog, committer: Committer, records: Any, changes: object, meta: Meta) -> Description:
+    """Describe a commit of the backend. It is notable if it fails, or is ahead of the durable WAL."""
     node = committer._node
     durable_index = meta.index if node is None else node.state.persisted_index
     began = log.run.now()
@@ -103,9 +105,11 @@ def _commit(log: DecisionLog, committer: Committer, records: Any, changes: objec
     if log.run.now() - began >= _SLOW_SECONDS:
         log.add("the commit of the backend has taken {} s", log.run.now() - began)
     is_ahead = durable_index < meta.index
+    pattern = "commits the backend at applied index {}, revision {} (compacted {}), with {} new records"
+    if is_ahead:
+        pattern += "; the WAL was durable only up to index {}"
     log.add(
-        "commits the backend at applied index {}, revision {} (compacted {}), with {} new records"
-        + "; the WAL was durable only up to index {}" * is_ahead,
+        pattern,
         meta.index,
         meta.revision,
         meta.compacted,
@@ -140,6 +144,7 @@ def _survey(log: DecisionLog, turns: DefragTurns) -> Description:
 
 @_ALARMS.describes(Quota, "reject_if_full")
 def _admission(log: DecisionLog, quota: Quota, cost: int, on_rejected: object) -> Description:
+    """Describe the quota's decision on a write, when that or the fullness of the backend has changed."""
     outcome = yield
     if not cost:
         return

@@ -41,6 +41,7 @@ def _watchers_of(hub: WatchHub) -> list[Watcher]:
 
 @_WATCHES.describes(_Stream, "_create")
 def _creation(log: DecisionLog, stream: _Stream, request: Any, reason: str) -> Description:
+    """Describe where a new watcher starts, and remember its client's watch for later lines."""
     earlier = set(stream._watchers.values())
     yield
     watch = ObjectId.watch(log.host_at(stream._remote), request.key, request.range_end)
@@ -50,7 +51,7 @@ def _creation(log: DecisionLog, stream: _Stream, request: Any, reason: str) -> D
             log.memory["watch", id(watcher)] = watch
             log.add(
                 "registers {} from revision {}, at revision {} (compacted {})"
-                + "; it must catch up" * watcher.lagging,
+                + ("; it must catch up" if watcher.lagging else ""),
                 watch,
                 watcher.next_revision,
                 store.revision,
@@ -61,6 +62,7 @@ def _creation(log: DecisionLog, stream: _Stream, request: Any, reason: str) -> D
 
 @_WATCHES.describes(WatchHub, "_publish")
 def _publication(log: DecisionLog, hub: WatchHub, events: Sequence[Event], revision: int) -> Description:
+    """Describe the events that a watcher which has caught up should have got, but has not."""
     yield
     for watcher in _watchers_of(hub):
         if watcher.lagging:
@@ -98,6 +100,7 @@ def _falling_behind(log: DecisionLog, watcher: Watcher, revision: int) -> Descri
 
 @_WATCHES.describes(WatchHub, "catch_up")
 def _after_snapshot(log: DecisionLog, hub: WatchHub, last_revision: int) -> Description:
+    """Describe the revision from which each watcher continues after a snapshot."""
     before = {watcher: watcher.oldest_unsent or watcher.next_revision for watcher in _watchers_of(hub)}
     yield
     for watcher, revision in before.items():
@@ -118,6 +121,7 @@ def _after_snapshot(log: DecisionLog, hub: WatchHub, last_revision: int) -> Desc
 
 @_WATCHES.describes(Watcher, "read")
 def _history(log: DecisionLog, watcher: Watcher, store: Store, *_: int) -> Description:
+    """Describe what a lagging watcher reads from the history. It is notable if that has been purged."""
     first = watcher.next_revision
     outcome = yield
     if outcome.error:
@@ -140,6 +144,7 @@ def _history(log: DecisionLog, watcher: Watcher, store: Store, *_: int) -> Descr
 
 @_WATCHES.describes(Watcher, "take")
 def _taking(log: DecisionLog, watcher: Watcher, store: Store, limit: int) -> Description:
+    """Describe a watcher whose sent and remaining events are not exactly those that it had queued."""
     before = list(watcher._pending)
     outcome = yield
     if outcome.error or watcher.lagging:
@@ -160,6 +165,7 @@ def _taking(log: DecisionLog, watcher: Watcher, store: Store, limit: int) -> Des
 
 @_WATCHES.describes(_Stream, "_queue_control")
 def _control_response(log: DecisionLog, stream: _Stream, revision: int, response: Any) -> None:
+    """Describe a progress notification that is ahead of a watcher's unsent events, or before its start."""
     if response.created or response.canceled:
         return
     for watcher in stream._watchers.values():
@@ -178,6 +184,7 @@ def _control_response(log: DecisionLog, stream: _Stream, revision: int, response
 
 @_WATCHES.describes(_Stream, "_drop")
 def _removal(log: DecisionLog, stream: _Stream, watch_id: int) -> Description:
+    """Describe a cancelled watch with its oldest unsent revision."""
     watcher = stream._watchers.get(watch_id)
     yield
     if watcher is None:
@@ -186,7 +193,7 @@ def _removal(log: DecisionLog, stream: _Stream, watch_id: int) -> Description:
     store = stream._hub.store()
     log.add(
         "cancels {} at revision {} (compacted {}, intact from {}); its oldest unsent revision: {}"
-        + "; the watcher stays registered" * (watcher in stream._hub._watchers),
+        + ("; the watcher stays registered" if watcher in stream._hub._watchers else ""),
         watch,
         store.revision,
         store.compacted,
@@ -213,6 +220,7 @@ def _stream_end(log: DecisionLog, stream: _Stream) -> Description:
 def _v2_registration(
     log: DecisionLog, watchers: v2_watch.Watchers, path: str, *_: object, **options: object
 ) -> Description:
+    """Describe where a watcher of the v2 API starts, and how many past events it gets."""
     outcome = yield
     if not outcome.error:
         log.add(
