@@ -18,6 +18,7 @@ class Opening:
     """Takes the first connection that completes its handshake: the member's own, or a reverse one."""
 
     def __init__(self, purpose: Purpose) -> None:
+        """Start waiting for a connection with this purpose."""
         self.purpose = purpose
         #: That connection and its decoder; None until then.
         self.result: tuple[Connection, FrameDecoder] | None = None
@@ -73,5 +74,6 @@ class Opening:
     def close(self) -> None:
         """Close the connection, if there is one, and take no other."""
         if self.result is not None:
-            self.result[0].close()
+            connection, _ = self.result
+            connection.close()
         self.closed.set()

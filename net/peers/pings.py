@@ -11,7 +11,7 @@ Offsets count bytes from the end of the handshake. Times are monotonic seconds.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from tercet.core.wire.peer import Ping, Pong, encode
 
@@ -28,28 +28,37 @@ UNSOLICITED_SECONDS: Final = 1.5 * PING_SECONDS
 UNSOLICITED_BYTES: Final = 8 << 10
 
 
+class _SentPing(NamedTuple):
+    end_offset: int
+    sent_at: float
+
+
 class Pings:
     """The dialing side. ``alive_at`` is when the peer last proved to be alive."""
 
     def __init__(self, clock: Clock, channel: Channel) -> None:
         self._clock = clock
         self._channel = channel
-        self._in_flight: deque[tuple[int, float]] = deque()  # (end offset, send time), oldest first
+        self._in_flight: deque[_SentPing] = deque()  # oldest first
         self.alive_at = clock.monotonic()
 
     def send(self) -> None:
         """Send a ping, unless too many are unacknowledged or the channel is full."""
-        if len(self._in_flight) < PINGS_MAX and self._channel.send(encode(Ping())):
-            self._in_flight.append((self._channel.accepted_bytes, self._clock.monotonic()))
+        if len(self._in_flight) >= PINGS_MAX:
+            return
+        is_accepted = self._channel.send(encode(Ping()))
+        if is_accepted:
+            self._in_flight.append(_SentPing(self._channel.accepted_bytes, self._clock.monotonic()))
 
     def on_pong(self, pong: Pong) -> float | None:
         """Process a pong. Return the round-trip time in seconds, or None if it matches no ping."""
-        if self._in_flight and pong.read_bytes >= self._in_flight[0][0]:
-            return None
+        if self._in_flight and pong.read_bytes >= self._in_flight[0].end_offset:
+            return None  # the receiver has read past a ping without seeing it, so this proves nothing
         self.alive_at = self._clock.monotonic()
-        if pong.read_bytes or not self._in_flight:
+        is_unsolicited = pong.read_bytes != 0
+        if is_unsolicited or not self._in_flight:
             return None
-        return self.alive_at - self._in_flight.popleft()[1]
+        return self.alive_at - self._in_flight.popleft().sent_at
 
 
 class Pongs:
@@ -59,7 +68,8 @@ class Pongs:
         self._clock = clock
         self._channel = channel
         self._read_bytes = 0
-        self._last_bytes, self._last_at = 0, clock.monotonic()  # at the last pong
+        self._bytes_at_last_pong = 0
+        self._last_pong_at = clock.monotonic()
 
     def on_ping(self) -> None:
         """Respond to a ping."""
@@ -68,14 +78,15 @@ class Pongs:
     def record_read(self, size: int) -> bool:
         """Record ``size`` processed bytes and return whether an unsolicited pong was sent."""
         self._read_bytes += size
-        due = (
-            self._read_bytes - self._last_bytes >= UNSOLICITED_BYTES
-            and self._clock.monotonic() - self._last_at >= UNSOLICITED_SECONDS
+        is_due = (
+            self._read_bytes - self._bytes_at_last_pong >= UNSOLICITED_BYTES
+            and self._clock.monotonic() - self._last_pong_at >= UNSOLICITED_SECONDS
         )
-        if due:
+        if is_due:
             self._send(Pong(self._read_bytes))
-        return due
+        return is_due
 
     def _send(self, pong: Pong) -> None:
         self._channel.send(encode(pong))
-        self._last_bytes, self._last_at = self._read_bytes, self._clock.monotonic()
+        self._bytes_at_last_pong = self._read_bytes
+        self._last_pong_at = self._clock.monotonic()

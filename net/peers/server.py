@@ -104,6 +104,7 @@ class PeerServer:
         hello_seconds: float = HELLO_TIMEOUTS,
         peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
     ) -> None:
+        """Store the handlers. A connection whose optional handler is None is closed."""
         self._outgoing = outgoing
         self._hello_seconds = hello_seconds
         self._idle_seconds = IDLE_TIMEOUTS * peer_timeout
@@ -135,38 +136,31 @@ class PeerServer:
 
     def drop_unadmitted(self) -> bool:
         """Close the oldest connection that is not yet admitted. Return False if there is none."""
-        for connection in self._unadmitted:
-            del self._unadmitted[connection]
-            connection.close()
-            return True
-        return False
+        oldest = next(iter(self._unadmitted), None)
+        if oldest is None:
+            return False
+        del self._unadmitted[oldest]
+        oldest.close()
+        return True
 
     def _log(self, what: str, connection: Connection, reason: str) -> None:
         self._world.probe.log("warn", what, remote=connection.remote, error=reason)
 
     async def _serve(self, connection: Connection) -> None:
-        clock = self._world.clock
-        first = b""
+        """Read the hello, and pass the connection to the handler for its protocol and purpose."""
+        prefix = b""
         decoder = FrameDecoder()
         frames: list[Frame] = []
-        with clock.timeout(self._hello_seconds) as scope:
-            while len(first) < len(MAGIC) and MAGIC.startswith(first):
-                data = await connection.receive(HELLO_BYTES_MAX)
-                if not data:
-                    return
-                first += data
-            if first.startswith(MAGIC):
-                frames = decoder.feed(first[len(MAGIC) :])
+        with self._world.clock.timeout(self._hello_seconds) as scope:
+            prefix = await _read_prefix(connection)
+            if prefix.startswith(MAGIC):
+                frames = decoder.feed(prefix.removeprefix(MAGIC))
                 if not frames:
                     frames = await read_frames(connection, decoder)
-        if scope.cancelled_caught:
+        if scope.cancelled_caught or not prefix:
             return
-        if not first.startswith(MAGIC):
-            if first.startswith(_ETCD_REQUESTS) and clock.monotonic() >= self._warn_about_etcd_at:
-                self._warn_about_etcd_at = clock.monotonic() + ETCD_WARNING_SECONDS
-                self._log("rejected a peer connection", connection, _ETCD_PEER)
-            if self._http_handler is not None and first[:1].isalpha():
-                await self._http_handler(connection, first)
+        if not prefix.startswith(MAGIC):
+            await self._serve_http(connection, prefix)
             return
         if not frames:
             return
@@ -182,6 +176,15 @@ class PeerServer:
             decoder.bytes_max = FRAME_BYTES_MAX
             await self._snapshot_handler(hello.sender, connection, decoder)
 
+    async def _serve_http(self, connection: Connection, prefix: bytes) -> None:
+        """Serve a connection that did not begin with the peer protocol, if it may be HTTP."""
+        clock = self._world.clock
+        if prefix.startswith(_ETCD_REQUESTS) and clock.monotonic() >= self._warn_about_etcd_at:
+            self._warn_about_etcd_at = clock.monotonic() + ETCD_WARNING_SECONDS
+            self._log("rejected a peer connection", connection, _ETCD_PEER)
+        if self._http_handler is not None and prefix[:1].isalpha():  # the first letter of a method
+            await self._http_handler(connection, prefix)
+
     def is_connected(self, member_id: int) -> bool:
         """Return whether a connection on which the member has sent a frame is still open."""
         return member_id in self._accepted
@@ -196,33 +199,36 @@ class PeerServer:
         hello = frames[0]
         if not isinstance(hello, Hello) or len(frames) != 1:
             raise PeerProtocolError("the first frame must be a single Hello")
-        mine = self._identity
-        reason = ""
-        rejection = None
-        if hello.format_version != FORMAT_VERSION:
-            reason = (
-                f"peer protocol version mismatch: got {hello.format_version}, this is {FORMAT_VERSION}; "
-                "these builds of Tercet cannot be members of one cluster"
-            )
-        elif hello.cluster_id != mine.cluster_id:
-            reason = f"cluster ID mismatch: got {hello.cluster_id:x}, this is {mine.cluster_id:x}"
-        elif hello.to != mine.member_id:
-            mismatch = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
-            rejection = HelloReject(mismatch, wrong_member=True)
-        else:
-            rejection = self._admission(hello.sender, hello.peer_urls)
-        if reason:
-            rejection = HelloReject(reason)
+        rejection = self._check_hello(hello)
         if rejection is not None:
             self._log("rejected a peer connection", connection, rejection.reason)
             await connection.send_all(encode(rejection))
             return None
         self._unadmitted.pop(connection, None)
-        if not hello.reverse:
-            await connection.send_all(encode(HelloAck(mine.member_id)))
+        if not hello.reverse:  # on a reverse connection, this member sends a hello of its own instead
+            await connection.send_all(encode(HelloAck(self._identity.member_id)))
         return hello
 
+    def _check_hello(self, hello: Hello) -> HelloReject | None:
+        """Return the rejection for a hello, or None if its sender is admitted."""
+        local = self._identity
+        if hello.format_version != FORMAT_VERSION:
+            return HelloReject(
+                f"peer protocol version mismatch: got {hello.format_version}, this is {FORMAT_VERSION}; "
+                "these builds of Tercet cannot be members of one cluster"
+            )
+        if hello.cluster_id != local.cluster_id:
+            return HelloReject(f"cluster ID mismatch: got {hello.cluster_id:x}, this is {local.cluster_id:x}")
+        if hello.to != local.member_id:
+            reason = f"member ID mismatch: dialed {hello.to:x}, this is {local.member_id:x}"
+            return HelloReject(reason, wrong_member=True)
+        return self._admission(hello.sender, hello.peer_urls)
+
     async def _serve_peer(self, hello: Hello, connection: Connection, decoder: FrameDecoder) -> None:
+        """Serve an admitted member's messages, pings and calls until the connection ends or is idle.
+
+        Raises ``PeerProtocolError`` or an error of the connection, never in an exception group.
+        """
         sender = hello.sender
         decoder.bytes_max = FRAME_BYTES_MAX
         channel = Channel(connection, PENDING_BYTES_MAX)
@@ -234,20 +240,22 @@ class PeerServer:
                 nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
                 nursery.start_soon(self._close_when_idle, activity, nursery.cancel_scope)
                 calls = _Calls(self._call_handler, channel, nursery)
-                counted = decoder.fed_bytes
+                counted_bytes = decoder.fed_bytes
 
                 def on_data(data: bytes) -> bool:
-                    nonlocal counted
+                    """Dispatch the frames that ``data`` completes. Return False at EOF."""
+                    nonlocal counted_bytes
                     frames = decoder.feed(data)
                     if frames:
-                        activity.something = True
-                        self._count_received(sender, frames, decoder.fed_bytes - counted)
-                        counted = decoder.fed_bytes
+                        activity.has_received = True
+                        self._count_received(sender, frames, decoder.fed_bytes - counted_bytes)
+                        counted_bytes = decoder.fed_bytes
                         for frame in frames:
                             self._dispatch(frame, hello, channel, pongs, calls)
                         self._mark_active(sender, connection)
-                    if pongs.record_read(len(data)):
-                        activity.something = True
+                    has_sent_pong = pongs.record_read(len(data))
+                    if has_sent_pong:  # a large frame is still arriving
+                        activity.has_received = True
                     return bool(data)
 
                 try:
@@ -269,12 +277,13 @@ class PeerServer:
     def _mark_active(self, sender: int, connection: Connection) -> None:
         """Mark the connection as active. A handshake alone does not count, because it can be replayed."""
         active = self._accepted.setdefault(sender, [])
-        if active[-1:] != [connection]:
+        if not active or active[-1] is not connection:
             if connection in active:
                 active.remove(connection)
             active.append(connection)
             if len(active) > MEMBER_CONNECTIONS_MAX:
-                active.pop(0).close()
+                least_recent = active.pop(0)
+                least_recent.close()
 
     def _forget(self, sender: int, connection: Connection) -> None:
         active = self._accepted.get(sender, [])
@@ -284,11 +293,12 @@ class PeerServer:
                 del self._accepted[sender]
 
     def _dispatch(self, frame: Frame, hello: Hello, channel: Channel, pongs: Pongs, calls: _Calls) -> None:
+        """Handle one frame of an admitted member. Raises ``PeerProtocolError`` if it is invalid."""
         sender = hello.sender
         if isinstance(frame, Batch):
-            me = self._identity.member_id
+            receiver = self._identity.member_id
             for message in frame.messages:
-                if message.sender != sender or message.to != me:
+                if message.sender != sender or message.to != receiver:
                     raise PeerProtocolError("message sender or receiver does not match the connection")
                 if not _is_valid(message):
                     raise PeerProtocolError(f"invalid {type(message).__name__}")
@@ -305,10 +315,11 @@ class PeerServer:
             raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialing member")
 
     async def _close_when_idle(self, activity: _Activity, scope: trio.CancelScope) -> None:
+        """Cancel ``scope`` after a whole idle interval in which nothing was received."""
         while True:
-            activity.something = False
+            activity.has_received = False
             await self._world.clock.sleep(self._idle_seconds)
-            if not activity.something:
+            if not activity.has_received:
                 scope.cancel()
                 return
 
@@ -316,10 +327,10 @@ class PeerServer:
 class _Activity:
     """Whether anything was received since the last idle check."""
 
-    __slots__ = ("something",)
+    __slots__ = ("has_received",)
 
     def __init__(self) -> None:
-        self.something = True
+        self.has_received = True
 
 
 class _Calls:
@@ -343,6 +354,7 @@ class _Calls:
         self._nursery.start_soon(self._run, call)
 
     async def _run(self, call: Call) -> None:
+        """Run a call's handler, free the call's slot, and send the result or the error."""
         RESPONSE_CHANNEL.set(self._channel)
         try:
             payload = await self._handler(call.method, call.payload)
@@ -358,11 +370,23 @@ class _Calls:
         self._respond(response)
 
     def _respond(self, response: CallResponse) -> None:
-        if self._channel.send(encode(response)):
-            return
-        # The send buffer is full. A short response may still fit, and reports an unknown outcome.
-        if not self._channel.send(encode(_error_response(response.number, rpc_errors.TIMEOUT))):
+        """Send a response. If the buffer is full, send an error instead, or else close the connection."""
+        is_sent = self._channel.send(encode(response))
+        if not is_sent:  # a short response may still fit, and reports an unknown outcome
+            is_sent = self._channel.send(encode(_error_response(response.number, rpc_errors.TIMEOUT)))
+        if not is_sent:
             self._nursery.cancel_scope.cancel()
+
+
+async def _read_prefix(connection: Connection) -> bytes:
+    """Return the first bytes, once they show whether they begin with ``MAGIC``; b"" if EOF comes first."""
+    prefix = b""
+    while len(prefix) < len(MAGIC) and MAGIC.startswith(prefix):
+        data = await connection.receive(HELLO_BYTES_MAX)
+        if not data:
+            return b""
+        prefix += data
+    return prefix
 
 
 def _has_append(frame: Frame) -> bool:
@@ -379,18 +403,20 @@ def _is_valid(message: Message) -> bool:
         return True
     if isinstance(message, AppendRequest):
         entries = message.entries
-        first = message.prev_log_index + 1
+        if not entries:
+            return True
+        first_index = message.prev_log_index + 1
+        if [entry.index for entry in entries] != list(range(first_index, first_index + len(entries))):
+            return False
         terms = [message.prev_log_term, *(entry.term for entry in entries), message.term]
-        return not entries or (
-            [entry.index for entry in entries] == [*range(first, first + len(entries))]
-            and terms == sorted(terms)  # terms never decrease and never exceed the leader's
-        )
+        return terms == sorted(terms)  # terms never decrease and never exceed the leader's
     if isinstance(message, ProposeRequest):
         return all(map(is_known_command, message.entries)) and all(map(_is_change, message.conf_changes))
     return not isinstance(message, SnapshotRequest)  # snapshots use a separate connection
 
 
 def _is_change(data: bytes) -> bool:
+    """Return whether ``data`` is a well-formed membership change, with a known command if it has one."""
     try:
         change = decode_conf_change(data)
     except msgspec.MsgspecError:

@@ -42,12 +42,15 @@ SENDER_IDLE_TIMEOUTS: Final = 10
 ACK_SECONDS: Final = 1.0  # Fixed: the receiver sends them without waiting for a response
 #: Chunks written per commit.
 COMMIT_CHUNKS: Final = 8
+#: A result without a reason reports success.
+_ACCEPTED: Final = SnapshotResult("")
 
 
 class _Partial:
     """A snapshot that is being received."""
 
     def __init__(self, offer: SnapshotOffer, sender: int, backend: Backend, began: float) -> None:
+        """Start a transfer without chunks, into the empty staging ``backend``."""
         self.offer = offer
         self.began = began  # monotonic seconds
         self.sender = sender
@@ -75,6 +78,7 @@ class _Partial:
         await self.send(connection, SnapshotAck(self.offer.snapshot_id, self.chunks))
 
     async def write(self, require_space: Callable[[int], Awaitable[None]]) -> None:
+        """Commit the pending rows. After an ``OSError``, they are lost."""
         rows = [row for chunk_rows in self.pending for row in chunk_rows]
         self.pending = []
         if rows:
@@ -104,6 +108,7 @@ class SnapshotReceiver:
         require_space: Callable[[int], Awaitable[None]],
         peer_timeout: float,
     ) -> None:
+        """Start without a transfer. No staging backend exists until a snapshot is offered."""
         self._world = world
         self._idle_seconds = SENDER_IDLE_TIMEOUTS * peer_timeout
         self._member_id = member_id
@@ -139,6 +144,7 @@ class SnapshotReceiver:
         self._drop_if_obsolete()
 
     def _drop_if_obsolete(self) -> None:
+        """Delete an incomplete snapshot that has no sender, if the member has applied its index."""
         # The leader crashes during a transfer, and its successor still has the entries that this member
         # lacks. No further snapshot would replace the incomplete one, whose file can be as large as the data.
         partial = self._partial
@@ -156,9 +162,13 @@ class SnapshotReceiver:
                 await current.send_ack(connection)
 
     async def _receive(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
+        """Process the frames of one connection: an offer, chunks and the end. Acknowledge each batch.
+
+        Raises ``PeerProtocolError`` if they are out of order, or if another snapshot has replaced this one.
+        """
         partial: _Partial | None = None
         try:
-            while frames := await self._frames(connection, decoder):
+            while frames := await self._read_frames(connection, decoder):
                 for frame in frames:
                     if isinstance(frame, SnapshotOffer) and partial is None:
                         partial = await self._begin(sender, connection, frame)
@@ -200,7 +210,7 @@ class SnapshotReceiver:
             if not taken:
                 self._discard(partial.backend)
 
-    async def _frames(self, connection: Connection, decoder: FrameDecoder) -> list[Frame]:
+    async def _read_frames(self, connection: Connection, decoder: FrameDecoder) -> list[Frame]:
         """Return the next frames, however slowly they arrive, or [] on EOF or idle timeout."""
         while True:
             data = b""
@@ -235,7 +245,7 @@ class SnapshotReceiver:
         """Return the immediate result for an offer, or None if the transfer should proceed."""
         current = self._partial
         if offer == self._last_completed:  # the sender disconnected before it got the result
-            return SnapshotResult("")
+            return _ACCEPTED
         if current is not None and current.complete:
             return SnapshotResult("another snapshot is being installed")
         if current is not None and offer.request.term < current.offer.request.term:
@@ -250,7 +260,8 @@ class SnapshotReceiver:
         if current is not None:
             self._drop(current)
         sender = offer.request.sender
-        self._partial = _Partial(offer, sender, await self._create(), self._world.clock.monotonic())
+        backend = await self._create()
+        self._partial = _Partial(offer, sender, backend, began=self._world.clock.monotonic())
         self._world.probe.point("snapshot.receive.begun")
         self._world.probe.log(
             "info", "receiving database snapshot", sender=f"{sender:x}", index=offer.request.meta.index
@@ -262,6 +273,7 @@ class SnapshotReceiver:
         self._discard(partial.backend)
 
     async def _add_chunk(self, partial: _Partial, chunk: SnapshotChunk) -> None:
+        """Buffer the next chunk, and commit once ``COMMIT_CHUNKS`` are pending. A gap is an error."""
         if chunk.number < partial.chunks:
             return  # duplicate after a reconnect
         if chunk.number > partial.chunks or partial.complete:
@@ -289,6 +301,7 @@ class SnapshotReceiver:
                     )
 
     async def _finish(self, partial: _Partial, connection: Connection, end: SnapshotEnd) -> None:
+        """Commit the last rows and verify the snapshot. Deliver it to Raft or discard it, and respond."""
         probe = self._world.probe
         sender = f"{partial.sender:x}"
         offer = partial.offer
@@ -298,14 +311,14 @@ class SnapshotReceiver:
         partial.complete = True
         if (end.chunks, end.checksum) != (partial.chunks, partial.checksum):
             probe.log("warn", "received snapshot failed verification", sender=sender)
-            self.forget()
+            self.forget()  # deletes it, because it is marked complete
             await partial.send(connection, SnapshotResult("snapshot checksum mismatch"))
             return
         probe.count("etcd_network_snapshot_receive_success", From=sender)
-        taken = self._world.clock.monotonic() - partial.began
-        probe.observe("etcd_snap_db_save_total_duration_seconds", taken)
+        seconds = self._world.clock.monotonic() - partial.began
+        probe.observe("etcd_snap_db_save_total_duration_seconds", seconds)
         probe.log("info", "received and saved database snapshot", sender=sender, bytes=partial.bytes)
         probe.point("snapshot.receive.whole")
         self._last_completed = offer
         self._deliver(offer.request)
-        await partial.send(connection, SnapshotResult(""))
+        await partial.send(connection, _ACCEPTED)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager
+from enum import Enum, auto
 from typing import Final, Protocol
 
 import trio
@@ -34,7 +35,7 @@ from ..channel import read_frames
 from ..common.tasks import Tasks
 from ..world import BackendView, Connection, World
 
-__all__ = ["OpenView", "SnapshotSender"]
+__all__ = ["AttemptResult", "OpenView", "SnapshotSender"]
 
 #: Approximate chunk size.
 CHUNK_BYTES: Final = 256 << 10
@@ -60,6 +61,14 @@ PROGRESS_SECONDS: Final = 120.0
 
 #: Errors that end a connection but not the transfer.
 _INTERRUPTED: Final = (OSError, trio.ClosedResourceError, PeerProtocolError)
+
+
+class AttemptResult(Enum):
+    """The state of a transfer after one of its connections has ended."""
+
+    ACCEPTED = auto()
+    FAILED = auto()  # the receiver has rejected the snapshot, or too many attempts have made no progress
+    INTERRUPTED = auto()  # a new connection may resume it
 
 
 class _Unreadable(Exception):
@@ -119,27 +128,31 @@ class SnapshotSender:
             nursery.start_soon(self._send, request)
 
     async def _send(self, request: SnapshotRequest) -> None:
+        """Run one transfer, over as many connections as it takes, and report its result to Raft."""
         probe = self._world.probe
         clock = self._world.clock
         to = f"{request.to:x}"
         started = clock.monotonic()
         transfer: _Transfer | None = None
-        ok: bool | None = None
+        result = AttemptResult.INTERRUPTED
+        accepted_index = 0
         try:
-            while ok is None:
+            while result is AttemptResult.INTERRUPTED:
                 async with self._limit:  # released between attempts, so that other transfers can run
                     if transfer is None:
                         started = clock.monotonic()
                         transfer = self._begin(request)
-                    ok = await transfer.attempt()
-                if ok is None:
+                    result = await transfer.attempt()
+                if result is AttemptResult.INTERRUPTED:
                     await clock.sleep(RETRY_SECONDS * transfer.attempts)
-            if ok and transfer is not None:
+            assert transfer is not None
+            if result is AttemptResult.ACCEPTED:
+                accepted_index = transfer.offer.request.meta.index
                 elapsed = clock.monotonic() - started
                 probe.count("etcd_network_snapshot_send_success", To=to)
                 probe.observe("etcd_network_snapshot_send_total_duration_seconds", elapsed, To=to)
                 probe.log("info", "sent database snapshot", to=to, bytes=transfer.bytes, seconds=elapsed)
-            elif transfer is not None and transfer.restarts >= RESTARTS_MAX:
+            elif transfer.restarts >= RESTARTS_MAX:
                 transfer.close()
                 transfer = None
                 probe.log("warn", "peer cannot save a snapshot; pausing, check its log and disk", to=to)
@@ -150,16 +163,17 @@ class SnapshotSender:
             if transfer is not None:
                 transfer.close()
             del self._sending[request.to]
-            if not ok:
+            is_accepted = result is AttemptResult.ACCEPTED
+            if not is_accepted:
                 probe.count("etcd_network_snapshot_send_failures", To=to)
-            index = transfer.offer.request.meta.index if ok and transfer is not None else 0
-            self._report(SnapshotSent(request.to, bool(ok), index))
+            self._report(SnapshotSent(request.to, is_accepted, accepted_index))
 
     def _begin(self, request: SnapshotRequest) -> _Transfer:
+        """Open a view of the newest durable state, and return a transfer of it with a random ID."""
         probe = self._world.probe
-        number = self._ids.getrandbits(63)
+        snapshot_id = self._ids.getrandbits(63)
         source = self._open_view(request.to)
-        transfer = _Transfer(self._world, self._peers, request, source, number, self._peer_timeout)
+        transfer = _Transfer(self._world, self._peers, request, source, snapshot_id, self._peer_timeout)
         index = transfer.offer.request.meta.index
         probe.log("info", "sending database snapshot", to=f"{request.to:x}", index=index)
         probe.point("snapshot.send.begun")
@@ -178,6 +192,7 @@ class _Transfer:
         snapshot_id: int,
         peer_timeout: float,
     ) -> None:
+        """Take ownership of the view in ``source``. Its metadata replaces that of Raft's request."""
         self._peer_timeout = peer_timeout
         meta, self._view = source
         self._clock = world.clock
@@ -190,8 +205,8 @@ class _Transfer:
         self.restarts = 0  # times that the receiver has lost its chunks
         self._max_acked = 0  # highest acknowledged chunk count
         self._ack_received = trio.Event()  # set on each acknowledgment
-        self._resumed = False  # the first acknowledgment arrived on this connection
-        self._ended = False  # all chunks were sent on this connection
+        self._has_first_ack = False  # on this connection
+        self._has_sent_all = False  # on this connection
         self._begin_reading()
 
     def _begin_reading(self) -> None:
@@ -199,26 +214,29 @@ class _Transfer:
         self._window: deque[SnapshotChunk] = deque()  # read but not acknowledged
         self._next = 0  # next chunk to read
         self._checksum = 0
-        self._at_end = False
+        self._has_read_all = False
 
     def close(self) -> None:
         """Close the view."""
         self._chunks.close()
         self._view.close()
 
-    async def attempt(self) -> bool | None:
-        """Try one connection. Return whether the snapshot was accepted, or None to retry."""
+    async def attempt(self) -> AttemptResult:
+        """Open one connection, and send as much as possible on it."""
         try:
             async with self._peers.open_for_snapshot(self._to) as (connection, decoder):
-                return await self._transfer_over(connection, decoder)
+                is_accepted = await self._transfer_over(connection, decoder)
+                return AttemptResult.ACCEPTED if is_accepted else AttemptResult.FAILED
         except _INTERRUPTED as error:
             self._probe.log(
                 "warn", "sending a snapshot was interrupted", to=f"{self._to:x}", error=str(error)
             )
         acked = self._next - len(self._window)
-        self.attempts = 1 if acked > self._max_acked else self.attempts + 1
-        self._max_acked = max(acked, self._max_acked)
-        return None if self.attempts < ATTEMPTS_MAX else False
+        if acked > self._max_acked:  # this connection has made progress
+            self._max_acked = acked
+            self.attempts = 0
+        self.attempts += 1
+        return AttemptResult.INTERRUPTED if self.attempts < ATTEMPTS_MAX else AttemptResult.FAILED
 
     async def _transfer_over(self, connection: Connection, decoder: FrameDecoder) -> bool:
         """Send the missing chunks and return whether the snapshot was accepted. Raises on failure."""
@@ -234,12 +252,12 @@ class _Transfer:
                     failure = error  # re-raised below, to avoid an ExceptionGroup
                 nursery.cancel_scope.cancel()
 
-            self._resumed = False
-            self._ended = False
+            self._has_first_ack = False
+            self._has_sent_all = False
             nursery.start_soon(listen)
             try:
                 await self._send_chunks(connection)
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # until ``listen`` has the result
             except (*_INTERRUPTED, _Unreadable) as error:
                 failure = error
             nursery.cancel_scope.cancel()
@@ -247,7 +265,7 @@ class _Transfer:
             raise failure or ConnectionAbortedError("snapshot was not sent")
         if not result.reason:
             return True
-        if not self._ended:  # a later offer may be accepted
+        if not self._has_sent_all:  # a later offer may be accepted
             raise PeerProtocolError(result.reason)
         self._probe.log("warn", "peer rejected a snapshot", to=f"{self._to:x}", error=result.reason)
         return False
@@ -255,27 +273,28 @@ class _Transfer:
     async def _send_chunks(self, connection: Connection) -> None:
         """Send the offer, chunks and end marker. The receiving task enforces the timeouts."""
         await connection.send_all(encode(self.offer))
-        await self._until(lambda: self._resumed)
-        for waiting in list(self._window):
-            await connection.send_all(encode(waiting))
+        await self._wait_until(lambda: self._has_first_ack)
+        for unacknowledged in list(self._window):
+            await connection.send_all(encode(unacknowledged))
         started = self._clock.monotonic()
-        sent = 0
-        while not self._at_end:
-            await self._until(lambda: len(self._window) < WINDOW_CHUNKS)
+        sent_bytes = 0
+        while not self._has_read_all:
+            await self._wait_until(lambda: len(self._window) < WINDOW_CHUNKS)
             chunk = self._read()
             if chunk is None:
-                self._at_end = True
+                self._has_read_all = True
                 break
             self._window.append(chunk)
             self._next = chunk.number + 1
             data = encode(chunk)
             await connection.send_all(data)
             self._probe.point("snapshot.send.chunk")
-            sent += len(data)
-            early = sent / BYTES_PER_SECOND - (self._clock.monotonic() - started)
-            if early > 0:
-                await self._clock.sleep(early)
-        self._ended = True
+            sent_bytes += len(data)
+            # Stay within the rate limit.
+            ahead_seconds = sent_bytes / BYTES_PER_SECOND - (self._clock.monotonic() - started)
+            if ahead_seconds > 0:
+                await self._clock.sleep(ahead_seconds)
+        self._has_sent_all = True
         await connection.send_all(encode(SnapshotEnd(self._next, self._checksum)))
 
     def _read(self) -> SnapshotChunk | None:
@@ -285,26 +304,27 @@ class _Transfer:
         except OSError as error:
             raise _Unreadable(str(error)) from error
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition`` is true. It is checked after each acknowledgment."""
         while not condition():
             await self._ack_received.wait()
 
     async def _receive_acks(self, connection: Connection, decoder: FrameDecoder) -> SnapshotResult:
         """Process acknowledgments and return the result. Raises if the receiver is idle or stalled."""
         acked = -1
-        since = self._clock.monotonic()
-        while self._clock.monotonic() - since < PROGRESS_SECONDS:
+        progressed_at = self._clock.monotonic()
+        while self._clock.monotonic() - progressed_at < PROGRESS_SECONDS:
             frame = await self._receive_frame(connection, decoder)
             if isinstance(frame, SnapshotResult):
                 return frame
             if frame.chunks > acked:
                 acked = frame.chunks
-                since = self._clock.monotonic()
-            if self._resumed:
+                progressed_at = self._clock.monotonic()
+            if self._has_first_ack:
                 self._acknowledge(acked)
             else:
                 self._resume(acked)
-                self._resumed = True
+                self._has_first_ack = True
             self._ack_received.set()
             self._ack_received = trio.Event()
         raise ConnectionAbortedError("the receiver is making no progress")
@@ -339,21 +359,24 @@ class _Transfer:
         return newest
 
     def _read_chunks(self) -> Generator[SnapshotChunk, None, None]:
+        """Yield all rows of the view, in chunks of about ``CHUNK_BYTES`` that are numbered from 0."""
         rows: list[Row] = []
-        number = size = 0
+        number = 0
+        size = 0
         for bucket in self._view.buckets():
             for key, value in self._view.scan(bucket):
                 rows.append((bucket, key, bytes(value)))
                 size += len(key) + len(value)
                 if size >= CHUNK_BYTES:
-                    yield self._chunk(number, rows, size)
-                    number = number + 1
+                    yield self._make_chunk(number, rows, size)
+                    number += 1
                     rows = []
                     size = 0
         if rows:
-            yield self._chunk(number, rows, size)
+            yield self._make_chunk(number, rows, size)
 
-    def _chunk(self, number: int, rows: list[Row], size: int) -> SnapshotChunk:
+    def _make_chunk(self, number: int, rows: list[Row], size: int) -> SnapshotChunk:
+        """Return a chunk, and add its rows to the transfer's checksum and size."""
         chunk = SnapshotChunk(number, tuple(rows))
         self._checksum = rows_checksum(chunk.rows, self._checksum)
         self.bytes += size

@@ -51,6 +51,7 @@ class SnapshotDriver:
         committer: _Committer,
         peer_timeout: float,
     ) -> None:
+        """Create the sender and the receiver, both of which report to the core with ``post_event``."""
         self._probe = world.probe
         self._committer = committer
         self._sender = SnapshotSender(world, connections, committer.view_for_peer, post_event, peer_timeout)

@@ -93,6 +93,7 @@ class Peer:
     """A dialed member: its connections, if any, and the calls in flight on them."""
 
     def __init__(self, member_id: int, urls: tuple[str, ...], calls_max: int) -> None:
+        """Create a disconnected peer. ``calls_max`` limits the calls in flight for each method."""
         self.member_id = member_id
         self.urls = urls
         self.channel: Channel | None = None  # of the main connection
@@ -139,6 +140,7 @@ class Peer:
         """Record that the last URL worked, so that it is tried first next time."""
         self._attempt -= 1
         urls = self._all_urls()
+        # The peer is back at one of its own URLs, so stop trying those of the other members.
         if self.other_urls and urls[self._attempt % len(urls)] in self.urls:
             self._attempt %= len(urls)
             self.other_urls = ()
@@ -213,6 +215,7 @@ class Peers:
         peer_timeout: float = 1.0,  # Fixed: the minimum; a member passes its own
         requires_certificates: bool = False,
     ) -> None:
+        """Record the initial peers. They are dialed only once ``run`` is running."""
         self._requires_certificates = requires_certificates  # of a peer that requests a reverse connection
         self._hello_seconds = hello_seconds
         self._connect_seconds = CONNECT_TIMEOUTS * peer_timeout
@@ -272,7 +275,8 @@ class Peers:
         """Dial back an unknown peer. Return False if there are too many unknown peers."""
         if sum(peer.unknown for peer in self.peers.values()) >= UNKNOWN_PEERS_MAX:
             return False
-        self._add(member_id, urls).unknown = True
+        peer = self._add(member_id, urls)
+        peer.unknown = True
         return True
 
     def connected_since(self, member_id: int) -> float | None:
@@ -281,7 +285,8 @@ class Peers:
         return None if peer is None else peer.connected_since
 
     def _add(self, member_id: int, urls: tuple[str, ...]) -> Peer:
-        peer = self.peers[member_id] = Peer(member_id, urls, self._calls_max)
+        peer = Peer(member_id, urls, self._calls_max)
+        self.peers[member_id] = peer
         if self._nursery is not None:
             self._nursery.start_soon(self._dial_until_removed, peer)
         return peer
@@ -303,19 +308,28 @@ class Peers:
         unsent: list[Message] = []
         for (to, is_bulk), batch in batches.items():
             peer = self.peers.get(to)
-            channel = None if peer is None else peer.channel_for(is_bulk=is_bulk)
-            data = b"" if channel is None else encode_batches(batch)
-            if peer is not None and channel is not None and channel.send(data):
-                peer.sent_bytes += len(data)
-                if type(batch[-1]) is AppendRequest:
-                    peer.sent_appends += 1
-                    self.sent.record(self._world.clock.monotonic(), len(data))
-            else:
-                if peer is not None and type(batch[-1]) is AppendRequest:
-                    peer.lost_appends += 1
+            is_sent = peer is not None and self._send_batch(peer, batch, is_bulk=is_bulk)
+            if not is_sent:
                 self._world.probe.count("etcd_network_peer_sent_failures_total", len(batch), To=f"{to:x}")
                 unsent += batch
         return unsent
+
+    def _send_batch(self, peer: Peer, batch: list[Message], *, is_bulk: bool) -> bool:
+        """Send and count messages in one write. Return False without a connection or buffer space."""
+        has_append = type(batch[-1]) is AppendRequest
+        channel = peer.channel_for(is_bulk=is_bulk)
+        if channel is not None:
+            data = encode_batches(batch)
+            is_sent = channel.send(data)
+            if is_sent:
+                peer.sent_bytes += len(data)
+                if has_append:
+                    peer.sent_appends += 1
+                    self.sent.record(self._world.clock.monotonic(), len(data))
+                return True
+        if has_append:
+            peer.lost_appends += 1
+        return False
 
     async def call(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
         """Call a member and return its response. ``timeout`` is in seconds, and includes the queue.
@@ -339,7 +353,8 @@ class Peers:
         if response is None:
             raise rpc_errors.TIMEOUT.with_traceback(None)
         if response.code:
-            raise (RpcRejected if response.definite else RpcUnknown)(Status(response.code), response.text)
+            error_class = RpcRejected if response.definite else RpcUnknown
+            raise error_class(Status(response.code), response.text)
         return response.payload
 
     def _send_call(self, peer: Peer, method: str, payload: bytes) -> _PendingCall:
@@ -347,10 +362,12 @@ class Peers:
         self._call_number += 1
         number = self._call_number
         channel = peer.channel_for(is_bulk=method in BULK_METHODS)
-        if channel is None or not channel.send(encode(Call(number, method, payload))):
+        is_sent = channel is not None and channel.send(encode(Call(number, method, payload)))
+        if not is_sent:
             peer.windows.release(method)
             raise rpc_errors.NO_LEADER.with_traceback(None)
-        pending = peer.calls[number] = _PendingCall(method)
+        pending = _PendingCall(method)
+        peer.calls[number] = pending
         return pending
 
     # Dialing.
@@ -371,15 +388,18 @@ class Peers:
             await self._reconnect_loop(peer)
 
     async def _reconnect_loop(self, peer: Peer) -> None:
+        """Connect to a peer, run the connections until one is lost, and connect again. Never returns."""
         backoff = Backoff(self._world.clock)
         while True:
             with _opening(peer, Purpose.MAIN) as opening:
                 with opening.dialing:
                     await self._dial_until_connected(peer, opening, backoff)
                 assert opening.result is not None
-                since = peer.connected_since = self._world.clock.monotonic()
+                connection, decoder = opening.result
+                connected_at = self._world.clock.monotonic()
+                peer.connected_since = connected_at
                 try:
-                    await self._run_connections(peer, *opening.result)
+                    await self._run_connections(peer, connection, decoder)
                 finally:
                     peer.connected_since = None
                     peer.channel = None
@@ -387,10 +407,11 @@ class Peers:
                     peer.fail_calls()
                     self._count_lost(peer)
                     self.on_lost(peer.member_id)
-            backoff.reset_if_stable(since)
-            await self._back_off(peer, backoff, refused=False, error="connection closed by peer")
+            backoff.reset_if_stable(connected_at)
+            await self._back_off(peer, backoff, was_rejected=False, error="connection closed by peer")
 
     async def _dial_until_connected(self, peer: Peer, opening: Opening, backoff: Backoff) -> None:
+        """Try the peer's URLs in rotation, with backoff, until ``opening`` has a connection."""
         while True:
             lap = peer.lap
             url = peer.next_url()
@@ -409,19 +430,20 @@ class Peers:
                 if was_listening and isinstance(error, ConnectionRefusedError):
                     self.on_refused(peer.member_id)
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-                refused = False
+                was_rejected = False
             except PeerProtocolError as error:
                 reason = str(error)
-                refused = True
-            await self._back_off(peer, backoff, refused=refused, url=url, error=reason)
+                was_rejected = True
+            await self._back_off(peer, backoff, was_rejected=was_rejected, url=url, error=reason)
 
-    async def _back_off(self, peer: Peer, backoff: Backoff, *, refused: bool, **fields: str) -> None:
+    async def _back_off(self, peer: Peer, backoff: Backoff, *, was_rejected: bool, **fields: str) -> None:
+        """Log a failure with ``fields``, and sleep until the next attempt is due."""
         level = "warn" if backoff.should_warn() else "debug"
         if not self.has_leader():
             fields["hint"] = f"this member has no leader; {LOST_QUORUM_ADVICE}"
         self._log(level, "cannot reach peer", peer, **fields)
         jitter = 0.5 + self._world.rng.stream("peers").random() / 2
-        await self._world.clock.sleep(backoff.next_delay(refused=refused) * jitter)
+        await self._world.clock.sleep(backoff.next_delay(was_rejected=was_rejected) * jitter)
 
     async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening) -> None:
         """Make one attempt, and offer the connection. Raises as ``open_for_snapshot`` does."""
@@ -435,16 +457,23 @@ class Peers:
         opening.offer(connection, decoder)
 
     def _count_lost(self, peer: Peer) -> None:
-        ends = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
-        self._world.probe.count("etcd_network_disconnected_peers_total", **ends)
+        labels = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
+        self._world.probe.count("etcd_network_disconnected_peers_total", **labels)
 
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
 
     def _hello(self, peer: Peer, purpose: Purpose, *, reverse: bool = False) -> bytes:
-        mine = self._identity
+        """Return the first bytes of a connection to ``peer``: the magic bytes and an encoded ``Hello``."""
+        local = self._identity
         hello = Hello(
-            FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, purpose, reverse
+            FORMAT_VERSION,
+            local.cluster_id,
+            local.member_id,
+            peer.member_id,
+            self._own_urls,
+            purpose,
+            reverse,
         )
         return MAGIC + encode(hello)
 
@@ -456,15 +485,15 @@ class Peers:
             frames = await read_frames(connection, decoder)
         if scope.cancelled_caught or not frames:
             raise ConnectionAbortedError(NO_HANDSHAKE)
-        first = frames[0]
-        if isinstance(first, HelloReject):
-            if first.removed:
+        response = frames[0]
+        if isinstance(response, HelloReject):
+            if response.removed:
                 self.on_removed()
-            if first.wrong_member:
+            if response.wrong_member:
                 # Two members have swapped addresses. Each reaches only itself at the other's URL.
                 peer.other_urls = self._member_urls
-            raise PeerProtocolError(f"rejected by peer: {first.reason}")
-        if not isinstance(first, HelloAck) or first.sender != peer.member_id:
+            raise PeerProtocolError(f"rejected by peer: {response.reason}")
+        if not isinstance(response, HelloAck) or response.sender != peer.member_id:
             raise PeerProtocolError("expected a HelloAck from the dialed member")
         decoder.bytes_max = FRAME_BYTES_MAX
         return decoder
@@ -503,7 +532,8 @@ class Peers:
             return []
         requests = []
         for opening in peer.openings.values():
-            if opening.on_ping():
+            needs_reverse = opening.on_ping()
+            if needs_reverse:
                 requests.append(ReverseRequest(opening.purpose))
         return requests
 
@@ -517,12 +547,14 @@ class Peers:
         if peer is None or opening is None or not opening.is_waiting:
             return
         decoder = await self._handshake(peer, connection, hello.purpose)
-        if opening.offer(connection, decoder):
+        is_taken = opening.offer(connection, decoder)
+        if is_taken:
             if hello.purpose is not Purpose.PRIORITY:  # the main connection has logged the problem
                 self._log("warn", "cannot reach peer; using a connection that it has dialed", peer)
             await opening.closed.wait()
 
     def _on_reverse_request(self, peer: Peer, purpose: Purpose) -> None:
+        """Start dialing the reverse connection that a peer has requested, if that is safe and needed."""
         # The peer repeats its request at each ping, also while this member waits for a slow lookup.
         if purpose in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
             return
@@ -564,12 +596,12 @@ class Peers:
         backoff = Backoff(self._world.clock)
         with _opening(peer, Purpose.PRIORITY) as opening:
             with opening.dialing:
-                while True:
+                while True:  # ``opening.offer`` ends this loop by cancelling ``dialing``
                     url, lap = peer.reached_at
                     # The main connection works, so a failure is no outage, and the peer can dial instead.
                     with suppress(OSError, trio.ClosedResourceError, PeerProtocolError), opening.attempt():
                         await self._dial(peer, url, lap, opening)
-                    await self._world.clock.sleep(backoff.next_delay(refused=False))
+                    await self._world.clock.sleep(backoff.next_delay(was_rejected=False))
             assert opening.result is not None
             connection, decoder = opening.result
             peer.priority_channel = Channel(connection, PENDING_BYTES_MAX)
@@ -593,6 +625,7 @@ class Peers:
     async def _read_responses(
         self, peer: Peer, channel: Channel, decoder: FrameDecoder, pings: Pings
     ) -> None:
+        """Handle what the dialed member sends back, until EOF. Raises like ``read_frames``."""
         while frames := await read_frames(channel.connection, decoder):
             for frame in frames:
                 if isinstance(frame, CallResponse):
@@ -614,6 +647,7 @@ class Peers:
         self._world.probe.observe("etcd_network_peer_round_trip_time_seconds", seconds, To=to)
 
     async def _ping(self, pings: Pings, scope: trio.CancelScope) -> None:
+        """Send pings, and cancel ``scope`` once the peer has not proved for too long that it is alive."""
         clock = self._world.clock
         while True:
             pings.send()
@@ -626,7 +660,8 @@ class Peers:
 @contextmanager
 def _opening(peer: Peer, purpose: Purpose) -> Iterator[Opening]:
     """Let the peer's reverse connections compete with the member's own. Closes the winner on exit."""
-    opening = peer.openings[purpose] = Opening(purpose)
+    opening = Opening(purpose)
+    peer.openings[purpose] = opening
     try:
         yield opening
     finally:
@@ -656,32 +691,32 @@ class Backoff:
             self._reset()
 
     def _reset(self) -> None:
-        self._backoff = BACKOFF_INITIAL
-        self._due = WARN_SECONDS
-        self._began = -1.0
+        self._delay = BACKOFF_INITIAL
+        self._next_warning_seconds = WARN_SECONDS
+        self._outage_began: float | None = None
 
     def should_warn(self) -> bool:
         """Record a failed attempt and return whether to log a warning."""
         now = self._clock.monotonic()
-        if self._began < 0:
-            self._began = now
-        if now - self._began < self._due:
+        if self._outage_began is None:
+            self._outage_began = now
+        if now - self._outage_began < self._next_warning_seconds:
             return False
-        self._due *= 2
+        self._next_warning_seconds *= 2
         return True
 
-    def next_delay(self, *, refused: bool) -> float:
+    def next_delay(self, *, was_rejected: bool) -> float:
         """Return the delay in seconds, before jitter of up to 50%. A rejection selects the maximum."""
-        wait = BACKOFF_MAX if refused else self._backoff
-        self._backoff = min(wait * 2, BACKOFF_MAX)
-        return wait
+        delay = BACKOFF_MAX if was_rejected else self._delay
+        self._delay = min(delay * 2, BACKOFF_MAX)
+        return delay
 
 
 def peer_samples(peers: Peers, server: PeerServer) -> Iterator[Sample]:
     """Yield the connection state and byte counters of each peer."""
     for member, peer in peers.peers.items():
-        ends = (("Local", f"{peers.own_id:x}"), ("Remote", f"{member:x}"))
-        yield Sample("etcd_network_active_peers", float(peer.channel is not None), ends)
+        labels = (("Local", f"{peers.own_id:x}"), ("Remote", f"{member:x}"))
+        yield Sample("etcd_network_active_peers", float(peer.channel is not None), labels)
         yield Sample("etcd_network_peer_sent_bytes_total", float(peer.sent_bytes), (("To", f"{member:x}"),))
     for member, count in sorted(server.received_bytes.items()):
         yield Sample("etcd_network_peer_received_bytes_total", float(count), (("From", f"{member:x}"),))

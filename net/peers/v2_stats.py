@@ -31,9 +31,13 @@ class Traffic:
     def rates(self, now: float) -> tuple[float, float]:
         """Return the recent rates in batches and bytes per second."""
         recent = self._recent
-        if not recent or now - recent[-1][0] > _QUIET_SECONDS or recent[-1][0] <= recent[0][0]:
+        if not recent:
             return 0.0, 0.0
-        seconds = recent[-1][0] - recent[0][0]
+        first_at, _ = recent[0]
+        last_at, _ = recent[-1]
+        seconds = last_at - first_at
+        if now - last_at > _QUIET_SECONDS or seconds <= 0:
+            return 0.0, 0.0
         return len(recent) / seconds, sum(size for _, size in recent) / seconds
 
 
@@ -44,8 +48,11 @@ class Latency:
 
     def __init__(self) -> None:
         self.count = 0
-        self.current = self.minimum = self.maximum = 0.0
-        self._total = self._squares = 0.0
+        self.current = 0.0
+        self.minimum = 0.0
+        self.maximum = 0.0
+        self._total = 0.0
+        self._squares = 0.0  # their sum
 
     def record(self, seconds: float) -> None:
         """Record a round-trip time."""
@@ -62,4 +69,7 @@ class Latency:
 
     @property
     def standard_deviation(self) -> float:
-        return sqrt(max(0.0, self._squares / self.count - self.average**2)) if self.count else 0.0
+        if not self.count:
+            return 0.0
+        variance = self._squares / self.count - self.average**2
+        return sqrt(max(0.0, variance))  # rounding can make it slightly negative

@@ -7,7 +7,7 @@ from typing import Any, Final
 from tercet.core.backend_schema import Meta
 from tercet.core.raft.types import Entry, HardState
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
-from tercet.net.peers.snapshot_send import _Transfer
+from tercet.net.peers.snapshot_send import AttemptResult, _Transfer
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.defrag_turns import DefragTurns
 from tercet.net.storage.quota import Quota
@@ -172,9 +172,20 @@ def _sending(log: DecisionLog, transfer: _Transfer) -> Description:
     receiver = log.member(transfer._to)
     log.add("begins to send the snapshot at index {} (term {}) to {}", meta.index, meta.term, receiver)
     outcome = yield
-    results = {True: "is complete", False: "has failed", None: "is interrupted"}
+    results = {
+        AttemptResult.ACCEPTED: "is complete",
+        AttemptResult.FAILED: "has failed",
+        AttemptResult.INTERRUPTED: "is interrupted",
+        None: "is interrupted",  # the attempt has raised an exception
+    }
     pattern = f"the snapshot at index {{}} for {{}} {results[outcome.value]}, after {{}} bytes"
-    log.add(pattern, meta.index, receiver, transfer.bytes, importance=notable_if(outcome.value))
+    log.add(
+        pattern,
+        meta.index,
+        receiver,
+        transfer.bytes,
+        importance=notable_if(outcome.value is AttemptResult.ACCEPTED),
+    )
 
 
 @_SNAPSHOTS.describes(SnapshotReceiver, "_check_offer")
