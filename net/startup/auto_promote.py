@@ -71,6 +71,13 @@ class _Connections(NamedTuple):
     from_voter: float
 
 
+class _CommitSample(NamedTuple):
+    """The highest commit index that one poll has found, at a monotonic time."""
+
+    polled_at: float
+    commit_index: int
+
+
 class _Unhealthy(Exception):
     """The learner must not be promoted now.
 
@@ -93,14 +100,15 @@ class AutoPromoter:
     """
 
     def __init__(self, world: World, node: Node, peer_calls: PeerCalls, election_timeout: float) -> None:
+        """Register the peer calls with which learners poll this member and request their promotion."""
         self._clock = world.clock
         self._probe = world.probe
         self._node = node
         self._peer_calls = peer_calls
         self._election_timeout = election_timeout
         self._period = HEALTHY_ELECTION_TIMEOUTS * election_timeout
-        #: The time and the highest commit index of the polls of about one election timeout, oldest first.
-        self._commits: deque[tuple[float, int]] = deque()
+        #: The polls of about one election timeout, oldest first.
+        self._commits: deque[_CommitSample] = deque()
         #: By voter, as they have been since ``_healthy_since``, with None for a voter that is down.
         #: Empty while this learner is not healthy.
         self._connections: dict[int, _Connections | None] = {}
@@ -181,10 +189,11 @@ class AutoPromoter:
         return connections
 
     def _record_commit_index(self, statuses: dict[int, _VoterStatus]) -> None:
+        """Add a sample, and drop all but the newest of those that are an election timeout old."""
         now = self._clock.monotonic()
         commit_index = max((status.commit_index for status in statuses.values()), default=0)
-        self._commits.append((now, commit_index))
-        while len(self._commits) > 1 and now - self._commits[1][0] >= self._election_timeout:
+        self._commits.append(_CommitSample(now, commit_index))
+        while len(self._commits) > 1 and now - self._commits[1].polled_at >= self._election_timeout:
             self._commits.popleft()
 
     def _check_lag(self) -> None:
@@ -200,9 +209,11 @@ class AutoPromoter:
             )
 
     def _start_period(self, connections: dict[int, _Connections | None]) -> None:
+        """Start counting the healthy time anew, for these connections, and log why."""
         previous = self._connections
         if previous:
-            changed = {voter for voter, _ in previous.items() ^ connections.items()}
+            differences = previous.items() ^ connections.items()
+            changed = {voter for voter, _ in differences}
             self._log_waiting(
                 f"these voters or their connections have changed: {self._names(sorted(changed))}"
             )
@@ -237,6 +248,7 @@ class AutoPromoter:
     # On the voters.
 
     async def _serve_status(self, payload: bytes) -> bytes:
+        """Respond to a learner's poll with an encoded ``_VoterStatus``."""
         # The request names the members, because a voter that lags may not know the learner yet.
         connected_since = {}
         for member_id in msgspec.msgpack.decode(payload, type=list[int]):

@@ -91,35 +91,35 @@ async def plan_start(world: World, config: MemberConfig) -> BootstrapResult:
         ValueError: The flags are inconsistent.
     """
     identity = identity_on_disk(world, config.wal_directory)
-    first = _initial_members(config)
+    new_cluster = _initial_members(config)
     if identity is not None:
         _check_token(world, config)
-        if first is not None and first.identity == identity:
-            return first  # it may have crashed before writing the bootstrap entries
+        if new_cluster is not None and new_cluster.identity == identity:
+            return new_cluster  # it may have crashed before writing the bootstrap entries
         return BootstrapResult(identity)
     if config.initial_cluster_problem:
         raise ValueError(config.initial_cluster_problem)
     if config.initial_cluster_state == "existing":
         return await _join(world, config)
-    if first is None:
+    if new_cluster is None:
         raise ValueError(f'couldn\'t find local name "{config.name}" in the initial cluster configuration')
     await _check_own_urls(world, config)
-    await _check_not_bootstrapped(world, config, first.identity.member_id)
-    return first
+    await _check_not_bootstrapped(world, config, new_cluster.identity.member_id)
+    return new_cluster
 
 
 def _initial_members(config: MemberConfig) -> BootstrapResult | None:
     """Return the new cluster's initial state, or None if the flags omit this member or say "existing"."""
     rows = config.members()
     own_id = member_id(config.own_peer_urls, config.initial_cluster_token)
-    ids = tuple(row[0] for row in rows)
+    ids = tuple(member for member, _, _ in rows)
     if own_id not in ids or config.initial_cluster_state == "existing":
         return None
     return BootstrapResult(
-        Identity(cluster_id(ids), own_id),
-        bootstrap_entries(rows),
-        {row[0]: row[2] for row in rows},
-        tuple((row[0], row[1]) for row in rows),
+        identity=Identity(cluster_id(ids), own_id),
+        entries=bootstrap_entries(rows),
+        peer_urls={member: urls for member, _, urls in rows},
+        names=tuple((member, name) for member, name, _ in rows),
     )
 
 
@@ -140,7 +140,9 @@ async def _check_own_urls(world: World, config: MemberConfig) -> None:
 def identity_on_disk(world: World, wal_dir: str) -> Identity | None:
     """Return the identity in the WAL header, or None if there is no WAL."""
     disk = world.disk
-    names = [name for name in disk.list(wal_dir) if name.endswith(".wal")] if disk.exists(wal_dir) else []
+    if not disk.exists(wal_dir):
+        return None
+    names = [name for name in disk.list(wal_dir) if name.endswith(".wal")]
     if not names:
         return None
     file = disk.open(posixpath.join(wal_dir, names[-1]))
@@ -182,52 +184,54 @@ def _check_timeout(config: MemberConfig) -> float:
 
 
 async def _check_not_bootstrapped(world: World, config: MemberConfig, own_id: int) -> None:
-    known: list[list[MemberRow]] = []
+    """Query all peers, and raise ``AlreadyStarted`` if one of them lists client URLs for this member."""
+    evidence: list[list[MemberRow]] = []  # the member lists in which it has started
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
 
     async def query(urls: tuple[str, ...]) -> None:
         response = await fetch_members(world, dialer, urls, _check_timeout(config))
-        if response is not None and any(row.id == own_id and row.clientURLs for row in response[1]):
-            known.append(response[1])
+        if response is not None and any(row.id == own_id and row.clientURLs for row in response.rows):
+            evidence.append(response.rows)
 
     async with trio.open_nursery() as nursery:
-        for other, _, urls in config.members():
-            if other != own_id:
+        for peer_id, _, urls in config.members():
+            if peer_id != own_id:
                 nursery.start_soon(query, urls)
-    if known:
-        raise AlreadyStarted(own_id, [row.view() for row in known[0]])
+    if evidence:
+        raise AlreadyStarted(own_id, [row.view() for row in evidence[0]])
 
 
 async def _join(world: World, config: MemberConfig) -> BootstrapResult:
-    """Fetch this member's identity from the running cluster."""
+    """Fetch this member's identity from the running cluster. Raises ``BootstrapError``."""
     others = {name: urls for name, urls in config.initial_cluster.items() if name != config.name}
     dialer = Dialer(world, peer_client_tls(config.peer_tls))
-    peers = sorted(url for urls in others.values() for url in urls)
-    response = await fetch_members(world, dialer, peers, max(FETCH_SECONDS, config.request_timeout))
+    peer_urls = sorted(url for urls in others.values() for url in urls)
+    response = await fetch_members(world, dialer, peer_urls, max(FETCH_SECONDS, config.request_timeout))
     if response is None:
         raise BootstrapError(_NO_PEER_RESPONDED)
-    if url := await http_only_peer(world, dialer, peers, _check_timeout(config)):
+    http_url = await http_only_peer(world, dialer, peer_urls, _check_timeout(config))
+    if http_url:
         raise BootstrapError(
-            f"cannot join through {url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
+            f"cannot join through {http_url}: {HTTP_PEER}. If the cluster runs etcd, undo the addition with "
             "'etcdctl member remove'"
         )
     cluster, rows = response
-    known = {row.id: tuple(row.peerURLs) for row in rows}
-    rows, local = await _normalize_urls(world, rows, config)
-    by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
-    ours = by_urls.get(local.get(config.name, ()))
+    urls_by_id = {row.id: tuple(row.peerURLs) for row in rows}
+    rows, urls_by_name = await _normalize_urls(world, rows, config)
+    rows_by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
+    local_row = rows_by_urls.get(urls_by_name.get(config.name, ()))
     # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
-    if ours is not None and ours.clientURLs:
-        raise AlreadyStarted(ours.id, [row.view() for row in rows])
-    reason = _difference(rows, list(local.values()))
-    if reason:
+    if local_row is not None and local_row.clientURLs:
+        raise AlreadyStarted(local_row.id, [row.view() for row in rows])
+    mismatch = _difference(rows, list(urls_by_name.values()))
+    if mismatch:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
-        shown = f"{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}"
-        raise BootstrapError(f"error validating peerURLs {shown}: {reason}")
+        cluster_text = f"{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}"
+        raise BootstrapError(f"error validating peerURLs {cluster_text}: {mismatch}")
     return BootstrapResult(
-        Identity(cluster, by_urls[local[config.name]].id),
-        peer_urls=known,
-        names=tuple(sorted((by_urls[urls].id, name) for name, urls in local.items())),
+        Identity(cluster, rows_by_urls[urls_by_name[config.name]].id),
+        peer_urls=urls_by_id,
+        names=tuple(sorted((rows_by_urls[urls].id, name) for name, urls in urls_by_name.items())),
     )
 
 
@@ -236,11 +240,11 @@ async def _normalize_urls(
 ) -> tuple[list[MemberRow], dict[str, tuple[str, ...]]]:
     """Return the remote and the local members, with host names resolved if their URLs differ as text."""
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
-    known = [tuple(sorted(row.peerURLs)) for row in rows]
-    if len(known) == len(local) and sorted(known) != sorted(local.values()):
+    remote = [tuple(sorted(row.peerURLs)) for row in rows]
+    if len(remote) == len(local) and sorted(remote) != sorted(local.values()):
         local_urls = [url for urls in local.values() for url in urls]
-        known_urls = [url for urls in known for url in urls]
-        local = {name: await resolve_urls(world, urls, known_urls) for name, urls in local.items()}
+        remote_urls = [url for urls in remote for url in urls]
+        local = {name: await resolve_urls(world, urls, remote_urls) for name, urls in local.items()}
         rows = [
             msgspec.structs.replace(row, peerURLs=list(await resolve_urls(world, row.peerURLs, local_urls)))
             for row in rows
@@ -252,11 +256,12 @@ def _difference(rows: list[MemberRow], local: list[tuple[str, ...]]) -> str:
     """Return etcd's error for a mismatch between the flags and the running cluster, or ""."""
     if len(rows) != len(local):
         return "member count is unequal"
-    for row in rows:
-        if tuple(sorted(row.peerURLs)) not in local:
-            other = next(urls for urls in local if urls not in [tuple(sorted(r.peerURLs)) for r in rows])
+    remote = [tuple(sorted(row.peerURLs)) for row in rows]
+    for row, row_urls in zip(rows, remote, strict=True):
+        if row_urls not in local:
+            unmatched = next(urls for urls in local if urls not in remote)
             return (
                 f"PeerURLs: no match found for existing member ({row.id:x}, [{' '.join(row.peerURLs)}]), "
-                f'last resolver error (resolved urls: "{row.peerURLs[0]}" != "{other[0]}")'
+                f'last resolver error (resolved urls: "{row.peerURLs[0]}" != "{unmatched[0]}")'
             )
     return ""

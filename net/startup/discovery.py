@@ -67,6 +67,7 @@ async def members_at_discovery(world: World, config: MemberConfig) -> dict[str, 
 
 
 async def _register_and_wait(world: World, config: MemberConfig, service: DiscoveryBackend) -> MemberConfig:
+    """Register this member unless it has, wait for the rest, and return the completed configuration."""
     own_id = f"{member_id(config.own_peer_urls, config.initial_cluster_token):x}"
     state = await service.fetch()
     if own_id not in state.members:
@@ -75,7 +76,7 @@ async def _register_and_wait(world: World, config: MemberConfig, service: Discov
         await service.register(own_id, ",".join(f"{config.name}={url}" for url in config.own_peer_urls))
         state = await service.fetch()
     state = await _wait_until_complete(world, service, state)
-    if own_id not in state.members:
+    if own_id not in state.members:  # other members have taken the last places just before this one
         raise ClusterFull
     members = _peer_urls(state)
     world.probe.log("info", "found the members at the discovery service", members=",".join(sorted(members)))
@@ -95,6 +96,7 @@ async def _wait_until_complete(
 
 
 def _peer_urls(state: DiscoveryState) -> dict[str, tuple[str, ...]]:
+    """Return the registered peer URLs by name. Raises ``DiscoveryFailed`` if names are not unique."""
     members: dict[str, tuple[str, ...]] = {}
     for pair in ",".join(state.members.values()).split(","):
         name, _, url = pair.partition("=")

@@ -28,7 +28,7 @@ class DiscoveryState(NamedTuple):
 
     size: int
     members: dict[str, str]  # id -> name=url,name=url
-    at: int
+    revision: int  # in the v2 API, the index
 
 
 class DiscoveryBackend(Protocol):
@@ -46,20 +46,20 @@ class DiscoveryBackend(Protocol):
 
 def parse_size(text: str) -> int:
     """Parse the cluster size. Raises ``DiscoveryFailed`` unless it is a positive integer."""
-    if not text.isdecimal() or not int(text):
+    if not text.isdecimal() or int(text) == 0:
         raise DiscoveryFailed("discovery: size key is bad")
     return int(text)
 
 
 async def with_retries(
-    world: World, request: Callable[[], Awaitable[ResultT]], waits: bool = False
+    world: World, request: Callable[[], Awaitable[ResultT]], *, is_watch: bool = False
 ) -> ResultT:
-    """Retry ``request`` with backoff until it succeeds. ``waits`` disables the timeout, for watches."""
-    pause, longest = BACKOFF_SECONDS
-    timeout, longest_timeout = REQUEST_SECONDS
+    """Retry ``request`` with backoff until it succeeds. A watch has no timeout."""
+    pause, pause_max = BACKOFF_SECONDS
+    timeout, timeout_max = REQUEST_SECONDS
     while True:
         problem = "request timed out"
-        with world.clock.timeout(float("inf") if waits else timeout) as scope:
+        with world.clock.timeout(float("inf") if is_watch else timeout) as scope:
             try:
                 return await request()
             except DiscoveryFailed:
@@ -67,7 +67,7 @@ async def with_retries(
             except (OSError, ValueError, TercetError, trio.ClosedResourceError) as error:
                 problem = str(error)
         if scope.cancelled_caught:
-            timeout = min(2 * timeout, longest_timeout)
+            timeout = min(2 * timeout, timeout_max)
         world.probe.log("warn", "discovery request failed; retrying", error=problem)
         await world.clock.sleep(pause)
-        pause = min(2 * pause, longest)
+        pause = min(2 * pause, pause_max)

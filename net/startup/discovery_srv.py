@@ -43,9 +43,9 @@ async def discover(world: World, config: MemberConfig) -> MemberConfig:
 
 async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[str, ...]]:
     """Return the peer URLs from DNS, keyed by our name or a number. Raises ``DiscoveryFailed``."""
-    ours = await _own_addresses(world, config)
+    local_addresses = await _own_addresses(world, config)
     suffix = f"-{config.discovery_srv_name}" if config.discovery_srv_name else ""
-    found: dict[str, list[str]] = {}
+    urls_by_name: dict[str, list[str]] = {}
     problems: list[str] = []
     for scheme, service in _SERVICES:
         name = f"_{service}{suffix}._tcp.{config.discovery_srv}"
@@ -55,15 +55,21 @@ async def members_by_dns(world: World, config: MemberConfig) -> dict[str, tuple[
             problems.append(f"error querying DNS SRV records for _{service}{suffix} {problem}")
             continue
         for host, port in records:
-            member = await _is_own_record(world, scheme, host, port, ours)
-            if member is not None:
-                label = config.name if member else str(len(found))
-                found.setdefault(label, []).append(f"{scheme}://{host}:{port}")
-    if not found:
+            try:
+                ips = await world.net.lookup_host(host)
+            except OSError as problem:  # etcd skips such a record too
+                world.probe.log(
+                    "warn", "could not resolve a host of an SRV record", host=host, error=str(problem)
+                )
+                continue
+            is_local = any((scheme, ip, port) in local_addresses for ip in ips)
+            label = config.name if is_local else str(len(urls_by_name))
+            urls_by_name.setdefault(label, []).append(f"{scheme}://{host}:{port}")
+    if not urls_by_name:
         raise DiscoveryFailed(f"error setting up DNS discovery: {'; '.join(problems)}")
-    members = {label: tuple(sorted(urls)) for label, urls in found.items()}
-    shown = ",".join(f"{name}={url}" for name, urls in members.items() for url in urls)
-    world.probe.log("info", "found the members by DNS", domain=config.discovery_srv, members=shown)
+    members = {label: tuple(sorted(urls)) for label, urls in urls_by_name.items()}
+    members_text = ",".join(f"{name}={url}" for name, urls in members.items() for url in urls)
+    world.probe.log("info", "found the members by DNS", domain=config.discovery_srv, members=members_text)
     return members
 
 
@@ -78,20 +84,9 @@ async def _own_addresses(world: World, config: MemberConfig) -> frozenset[tuple[
     for url in config.initial_advertise_peer_urls:
         address = read_url(url)
         try:
-            found = await world.net.lookup_host(address.host)
+            ips = await world.net.lookup_host(address.host)
         except OSError as problem:
             raise DiscoveryFailed(f"could not resolve our own URL {url}: {problem}") from None
-        addresses += [("https" if address.secure else "http", location, address.port) for location in found]
+        scheme = "https" if address.secure else "http"
+        addresses += [(scheme, ip, address.port) for ip in ips]
     return frozenset(addresses)
-
-
-async def _is_own_record(
-    world: World, scheme: str, host: str, port: int, ours: frozenset[tuple[str, str, int]]
-) -> bool | None:
-    """Return whether a record is this member's, or None if it does not resolve (etcd skips those too)."""
-    try:
-        addresses = await world.net.lookup_host(host)
-    except OSError as problem:
-        world.probe.log("warn", "could not resolve a host of an SRV record", host=host, error=str(problem))
-        return None
-    return any((scheme, location, port) in ours for location in addresses)

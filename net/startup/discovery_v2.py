@@ -28,6 +28,7 @@ class V2Discovery:
     """
 
     def __init__(self, world: World, url: str, proxy: str = "") -> None:
+        """Parse the URL. Raises ``DiscoveryFailed`` unless it has a host and the scheme http or https."""
         self._world = world
         parts = urlsplit(url)
         port = _PORTS.get(parts.scheme)
@@ -41,28 +42,31 @@ class V2Discovery:
         self._dialer = Dialer(world, proxy=proxy)
 
     async def fetch(self) -> DiscoveryState:
-        """See ``DiscoveryBackend``."""
-        size = parse_size(_node(await self._request("/_config/size")).get("value", ""))
+        """Read the size, and as many members as that in the order of their registration."""
+        size_node = _node_of(await self._request("/_config/size"))
+        size = parse_size(size_node.get("value", ""))
         response = await self._request("?recursive=false&sorted=true")
-        nodes = sorted(_node(response).get("nodes", ()), key=lambda node: node["createdIndex"])
+        nodes = sorted(_node_of(response).get("nodes", ()), key=lambda node: node["createdIndex"])
         members = {node["key"].rpartition("/")[2]: node.get("value", "") for node in nodes[:size]}
         return DiscoveryState(size, members, int(response.headers.get(b"x-etcd-index", b"0")))
 
     async def register(self, own_id: str, pairs: str) -> None:
-        """See ``DiscoveryBackend``."""
+        """Create this member's key, unless it exists."""
         form = f"value={quote_plus(pairs)}"
         response = await self._request(f"/{own_id}?prevExist=false", method="PUT", form=form)
         if response.status not in _REGISTERED:
-            _node(response)
+            _node_of(response)  # raises the server's error
 
     async def wait(self, state: DiscoveryState) -> None:
-        """See ``DiscoveryBackend``."""
-        await self._request(f"?recursive=true&wait=true&waitIndex={state.at + 1}", waits=True)
+        """Watch the directory for the first change after ``state``."""
+        await self._request(f"?recursive=true&wait=true&waitIndex={state.revision + 1}", is_watch=True)
 
     async def _request(
-        self, target: str, *, method: str = "GET", form: str = "", waits: bool = False
+        self, target: str, *, method: str = "GET", form: str = "", is_watch: bool = False
     ) -> Response:
-        async def once() -> Response:
+        """Request ``target`` within the directory, and retry until the status is below 500."""
+
+        async def attempt() -> Response:
             response = await http_request(
                 self._dialer, self._url, self._path + target, method=method, form=form, proxy=self._proxy
             )
@@ -70,17 +74,17 @@ class V2Discovery:
                 raise ValueError(f"status {response.status}")
             return response
 
-        return await with_retries(self._world, once, waits)
+        return await with_retries(self._world, attempt, is_watch=is_watch)
 
 
-def _node(response: Response) -> dict[str, Any]:
+def _node_of(response: Response) -> dict[str, Any]:
     """Return the response's node. Raises ``DiscoveryFailed`` with the server's error."""
     try:
-        found = msgspec.json.decode(response.body)
+        body = msgspec.json.decode(response.body)
         if response.status == 200:
-            node: dict[str, Any] = found["node"]
+            node: dict[str, Any] = body["node"]
             return node
-        text = f"{found['errorCode']}: {found['message']} ({found['cause']}) [{found['index']}]"
+        text = f"{body['errorCode']}: {body['message']} ({body['cause']}) [{body['index']}]"
     except (msgspec.MsgspecError, KeyError, TypeError):
         text = "discovery: bad discovery endpoint"
     raise DiscoveryFailed(text)

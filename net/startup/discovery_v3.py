@@ -25,38 +25,38 @@ class V3Discovery:
         self._members = self._prefix + b"members/"
 
     async def fetch(self) -> DiscoveryState:
-        """See ``DiscoveryBackend``."""
+        """Read the size, and as many members as that in the order of their registration."""
 
-        async def once() -> GetResult:
+        async def attempt() -> GetResult:
             return await self._client.get(self._prefix, range_end=prefix_end(self._prefix))
 
-        found = await with_retries(self._world, once)
-        values = {row.key: row for row in found.kvs}
-        size = values.get(self._prefix + b"_config/size")
-        if size is None:
+        result = await with_retries(self._world, attempt)
+        rows_by_key = {row.key: row for row in result.kvs}
+        size_row = rows_by_key.get(self._prefix + b"_config/size")
+        if size_row is None:
             raise DiscoveryFailed("discovery: size key not found")
-        wanted = parse_size(size.value.decode(errors="replace"))
-        rows = [row for row in found.kvs if row.key.startswith(self._members)]
-        rows = sorted(rows, key=lambda row: row.create_revision)[:wanted]
+        size = parse_size(size_row.value.decode(errors="replace"))
+        rows = [row for row in result.kvs if row.key.startswith(self._members)]
+        rows = sorted(rows, key=lambda row: row.create_revision)[:size]
         members = {row.key.removeprefix(self._members).decode(): row.value.decode().strip() for row in rows}
-        return DiscoveryState(wanted, members, found.header.revision)
+        return DiscoveryState(size, members, result.header.revision)
 
     async def register(self, own_id: str, pairs: str) -> None:
-        """See ``DiscoveryBackend``."""
+        """Put this member's key."""
 
-        async def once() -> None:
+        async def attempt() -> None:
             await self._client.put(self._members + own_id.encode(), pairs.encode())
 
-        await with_retries(self._world, once)
+        await with_retries(self._world, attempt)
 
     async def wait(self, state: DiscoveryState) -> None:
-        """See ``DiscoveryBackend``."""
+        """Watch the members' keys for the first change after ``state``."""
 
-        async def once() -> None:
+        async def attempt() -> None:
             end = prefix_end(self._members)
-            members = self._client.watch(self._members, range_end=end, start_revision=state.at + 1)
+            members = self._client.watch(self._members, range_end=end, start_revision=state.revision + 1)
             with suppress(Compacted):  # the events are gone, so let the caller fetch the state again
                 async with members as watch:
                     await watch.receive()
 
-        await with_retries(self._world, once, waits=True)
+        await with_retries(self._world, attempt, is_watch=True)

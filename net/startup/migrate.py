@@ -58,20 +58,20 @@ async def adopt_etcd_directory(
         Corruption: The database or the WAL is corrupt.
         OSError, StorageFailed: The disk failed.
     """
-    member = posixpath.join(data_dir, "member")
-    database = posixpath.join(member, "snap", "db")
+    member_dir = posixpath.join(data_dir, "member")
+    database = posixpath.join(member_dir, "snap", "db")
     disk = world.disk
     if not disk.exists(database):
         return
     segments = _segments(world, wal_dir)
-    if disk.exists(posixpath.join(member, "backend")):
+    if disk.exists(posixpath.join(member_dir, "backend")):
         # An earlier start has migrated the data, but may have crashed before it renamed etcd's database. That
         # must stay if an operator has moved etcd's WAL back for a rollback, because etcd may be using it.
         is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
         if not is_rolled_back:
             # The previous process may have stopped before it synced the backend's name. A power cut would
             # then leave neither the backend nor the database.
-            disk.sync_dir(member)
+            disk.sync_dir(member_dir)
             _retire_database(world, database)
         return
     if not segments:
@@ -108,13 +108,15 @@ def _etcd_wal_dir(wal_dir: str) -> str:
 def _segments(world: World, wal_dir: str) -> list[str]:
     """Return etcd's WAL segments in order, including those already moved."""
     disk = world.disk
-    found: dict[str, str] = {}
+    paths_by_name: dict[str, str] = {}
     for directory in (wal_dir, _etcd_wal_dir(wal_dir)):
-        for name in disk.list(directory) if disk.exists(directory) else ():
+        if not disk.exists(directory):
+            continue
+        for name in disk.list(directory):
             path = posixpath.join(directory, name)
             if name.endswith(".wal") and _is_etcd_segment(world, path):
-                found[name] = path
-    return [found[name] for name in sorted(found)]
+                paths_by_name[name] = path
+    return [paths_by_name[name] for name in sorted(paths_by_name)]
 
 
 def _is_etcd_segment(world: World, path: str) -> bool:
@@ -126,6 +128,7 @@ def _is_etcd_segment(world: World, path: str) -> bool:
 
 
 async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, source: Import) -> None:
+    """Write a backend and a WAL from etcd's database (``source``) and log. The last rename commits it."""
     state = source.state()
     index = state.applied_index
     term = log.term_at(index)
@@ -133,19 +136,23 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
         raise MigrationError(f"etcd's WAL does not contain entry {index}, the applied index of its database")
     entries = convert(log, index)
     members = members_at(log, index, state.members)
-    member = posixpath.join(data_dir, "member")
-    backend = posixpath.join(member, "backend")
+    member_dir = posixpath.join(data_dir, "member")
+    backend = posixpath.join(member_dir, "backend")
     disk = world.disk
+
+    # Stage the backend.
     for leftover in (f"{backend}.new", f"{backend}.new-lock"):
         if disk.exists(leftover):
             disk.remove(leftover)
-    v2 = v2_store_at(log, index, _store_files(world, posixpath.join(member, "snap")))
+    v2_store = v2_store_at(log, index, _store_files(world, posixpath.join(member_dir, "snap")))
     if is_new(log, index):  # after restoring a Tercet snapshot, the v2 keys are in the database
-        v2 = source.v2_store() or v2
-    if v2 is None:
+        v2_store = source.v2_store() or v2_store
+    if v2_store is None:
         world.probe.log("warn", "v2 keys were not migrated: etcd's WAL starts after the last v2 snapshot")
-    await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2))
+    await write_backend(world, f"{backend}.new", RestoreJob(source, members, index, term, v2_store))
     world.probe.point("adopt.staged")
+
+    # Replace etcd's WAL with one that continues after the backend.
     _clear_log(world, wal_dir)
     world.probe.point("adopt.moved")
     storage, _ = await Storage.open(
@@ -159,8 +166,9 @@ async def _migrate(world: World, data_dir: str, wal_dir: str, log: EtcdLog, sour
         storage.close()
     mark_directory(disk, data_dir)
     world.probe.point("adopt.logged")
+
     disk.rename(f"{backend}.new", backend)
-    disk.sync_dir(member)
+    disk.sync_dir(member_dir)
     world.probe.log(
         "info", "migrated an etcd data directory; its WAL was moved", path=_etcd_wal_dir(wal_dir),
         applied_index=index, entries=len(entries),
@@ -177,13 +185,13 @@ def _store_files(world: World, directory: str) -> Iterator[bytes]:
 def _clear_log(world: World, wal_dir: str) -> None:
     """Move etcd's files out of the WAL directory and delete segments from an earlier attempt."""
     disk = world.disk
-    old = _etcd_wal_dir(wal_dir)
-    disk.make_dirs(old)
+    etcd_dir = _etcd_wal_dir(wal_dir)
+    disk.make_dirs(etcd_dir)
     for name in disk.list(wal_dir):
         path = posixpath.join(wal_dir, name)
         if name.endswith(".wal") and not _is_etcd_segment(world, path):
             disk.remove(path)
         elif name != _LOCK:
-            disk.rename(path, posixpath.join(old, name))
-    disk.sync_dir(old)  # first, so that a crash may duplicate a file but never lose it
+            disk.rename(path, posixpath.join(etcd_dir, name))
+    disk.sync_dir(etcd_dir)  # first, so that a crash may duplicate a file but never lose it
     disk.sync_dir(wal_dir)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -16,7 +16,7 @@ from ..dial import Dialer
 from ..http_client import http_request
 from ..world import World
 
-__all__ = ["FETCH_SECONDS", "MemberRow", "fetch_members", "http_only_peer"]
+__all__ = ["FETCH_SECONDS", "ClusterMembers", "MemberRow", "fetch_members", "http_only_peer"]
 
 #: The timeout per peer, including the dial, if the result is required.
 #: Fixed: as in etcd. A member uses its request timeout if that is longer; a proxy has no timers.
@@ -47,9 +47,16 @@ class MemberRow(msgspec.Struct):
         )
 
 
+class ClusterMembers(NamedTuple):
+    """A member's response to ``GET /members``."""
+
+    cluster_id: int
+    rows: list[MemberRow]
+
+
 async def fetch_members(
     world: World, dialer: Dialer, urls: Iterable[str], seconds: float = FETCH_SECONDS
-) -> tuple[int, list[MemberRow]] | None:
+) -> ClusterMembers | None:
     """Return the cluster ID and members from the first of ``urls`` that responds, or None.
 
     Args:
@@ -58,12 +65,9 @@ async def fetch_members(
     for url in urls:
         with world.clock.timeout(seconds):
             try:
-                cluster, body = await _fetch(dialer, url)
-                rows = msgspec.json.decode(body, type=list[MemberRow])
+                return await _fetch(dialer, url)
             except (OSError, ValueError, trio.ClosedResourceError) as problem:
                 world.probe.log("debug", "could not get cluster response", url=url, error=str(problem))
-            else:
-                return cluster, rows
     return None
 
 
@@ -76,7 +80,7 @@ async def http_only_peer(world: World, dialer: Dialer, urls: Iterable[str], seco
     Args:
         seconds: Timeout per URL.
     """
-    found = ""
+    http_url = ""
     for url in urls:
         with (
             world.clock.timeout(seconds),
@@ -85,15 +89,17 @@ async def http_only_peer(world: World, dialer: Dialer, urls: Iterable[str], seco
         ):
             await connection.send_all(MAGIC)
             connection.close_sending()
-            if not (await connection.receive(64)).startswith(b"HTTP"):
+            response = await connection.receive(64)
+            if not response.startswith(b"HTTP"):
                 return ""
-            found = url
-    return found
+            http_url = url
+    return http_url
 
 
-async def _fetch(dialer: Dialer, url: str) -> tuple[int, bytes]:
-    """Return the cluster ID and body of ``GET /members``. Raises ``ValueError`` on a non-200 status."""
+async def _fetch(dialer: Dialer, url: str) -> ClusterMembers:
+    """Request ``/members``. Raises ``OSError``, or ``ValueError`` for an error or a malformed response."""
     response = await http_request(dialer, url, "/members")
     if response.status != 200:
         raise ValueError(f"status {response.status}")
-    return int(response.headers.get(b"x-etcd-cluster-id", b"0"), 16), response.body
+    cluster_id = int(response.headers.get(b"x-etcd-cluster-id", b"0"), 16)
+    return ClusterMembers(cluster_id, msgspec.json.decode(response.body, type=list[MemberRow]))

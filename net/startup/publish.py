@@ -47,19 +47,19 @@ async def publish(world: World, config: MemberConfig, node: Node) -> None:
 async def publish_cluster_version(world: World, config: MemberConfig, node: Node) -> None:
     """Wait for the cluster version and log it. The leader proposes it if it is unset."""
     major, minor, *_ = config.reported_version.split(".")
-    wanted = f"{major}.{minor}.0"
+    version = f"{major}.{minor}.0"
     while not node.machine.cluster_version:
         if node.is_leader:
             try:
-                payload = internal.ClusterVersion(version=wanted).SerializeToString()
+                payload = internal.ClusterVersion(version=version).SerializeToString()
                 await node.propose_and_wait(Command.CLUSTER_VERSION, payload)
-                world.probe.log("info", "set initial cluster version", cluster_version=wanted)
+                world.probe.log("info", "set initial cluster version", cluster_version=version)
                 break
             except RpcError as error:
                 world.probe.log("warn", "failed to set the cluster version", error=error.message)
         await world.clock.sleep(VERSION_POLL_SECONDS)
-    known = node.machine.cluster_version.rpartition(".")[0]
-    world.probe.log("info", "enabled capabilities for version", cluster_version=known)
+    major_and_minor = node.machine.cluster_version.rpartition(".")[0]
+    world.probe.log("info", "enabled capabilities for version", cluster_version=major_and_minor)
 
 
 def log_soft_state(world: World, soft_state: SoftState) -> None:

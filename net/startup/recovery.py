@@ -10,7 +10,7 @@ from __future__ import annotations
 import posixpath
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,7 +31,15 @@ from .bootstrap import BootstrapResult, save_token
 from .replay import REPLAY_BYTES, replay_omitted
 from .vote_promise import read_promise, write_promise
 
-__all__ = ["RecoveredState", "committer_config", "is_obsolete", "load_log", "match_log", "recover"]
+__all__ = [
+    "InitialLog",
+    "RecoveredState",
+    "committer_config",
+    "is_obsolete",
+    "load_log",
+    "match_log",
+    "recover",
+]
 
 ELECTION_TICKS_MIN: Final = 2  # Fixed: a lower bound of the timers themselves.
 
@@ -44,6 +52,14 @@ class RecoveredState:
     committer: Committer
     state: raft.RaftState
     incarnation: int  # counts starts, from 1
+
+
+class InitialLog(NamedTuple):
+    """The part of the WAL with which Raft starts."""
+
+    hard_state: HardState
+    entries: tuple[Entry, ...]  # those that are neither truncated nor omitted
+    base_term: int  # of the entry before them; 0 if it is unknown
 
 
 async def recover(
@@ -100,16 +116,15 @@ async def recover(
     return RecoveredState(storage, committer, state, incarnation)
 
 
-async def load_log(
-    world: World, storage: Storage, log: Recovered, committer: Committer
-) -> tuple[HardState, tuple[Entry, ...], int]:
+async def load_log(world: World, storage: Storage, log: Recovered, committer: Committer) -> InitialLog:
     """Return the result of ``match_log``, once the backend has every entry before the returned ones."""
-    hard_state, entries, base_term = await match_log(storage, log, committer.meta)
+    initial_log = await match_log(storage, log, committer.meta)
+    entries = initial_log.entries
     world.probe.point("start.matched")
     if entries and entries[0].index > committer.meta.index + 1:
         world.probe.log("info", "replaying the WAL", entries=entries[0].index - committer.meta.index - 1)
         await replay_omitted(storage, committer)
-    return hard_state, entries, base_term
+    return initial_log
 
 
 async def _with_bootstrap_entries(
@@ -130,20 +145,23 @@ async def _with_bootstrap_entries(
 async def _defragment(world: World, committer: Committer, megabytes: int) -> None:
     """Defragment if that frees at least ``megabytes``; 0 disables it."""
     free_bytes = committer.backend.size() - committer.backend.size_in_use()
-    if megabytes and free_bytes >= megabytes << 20:
-        try:
-            await committer.backend.defragment()
-        except OSError as error:  # the backend is unchanged, and usable
-            world.probe.log("warn", "failed to defragment", error=str(error))
-        else:
-            world.probe.log("info", "defragmented at startup", freed_bytes=free_bytes)
-    elif megabytes:
+    if not megabytes:
+        return
+    if free_bytes < megabytes << 20:
         world.probe.log("info", "Skipping defragmentation: below the threshold", free_bytes=free_bytes)
+        return
+    try:
+        await committer.backend.defragment()
+    except OSError as error:  # the backend is unchanged, and usable
+        world.probe.log("warn", "failed to defragment", error=str(error))
+    else:
+        world.probe.log("info", "defragmented at startup", freed_bytes=free_bytes)
 
 
 def _raft_config(
     config: MemberConfig, member_id: int, entries: tuple[Entry, ...], earlier_promise_ms: int
 ) -> raft.Config:
+    """Return the core's settings. The initial voters come from the bootstrap entries, if any remain."""
     return raft.Config(
         node_id=member_id,
         voters=initial_voters(entries),
@@ -186,15 +204,11 @@ def _next_incarnation(world: World, data_dir: str) -> int:
     return previous + 1
 
 
-# Check at startup that the WAL and the backend are consistent.
-#
-# The log must connect to the backend's state and reach at least its applied index; otherwise one of them was
-# lost or replaced. The exception is a crash during snapshot installation, which leaves the new backend with
-# the old, obsolete WAL.
-
-
 def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
     """Return whether the WAL is obsolete because a crash interrupted a snapshot installation.
+
+    Such a crash leaves the new backend with the old WAL. In every other case, the log must connect to the
+    backend's state and reach at least its applied index.
 
     Args:
         log: The recovered WAL.
@@ -204,10 +218,12 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
     """
     entries = log.entries
-    base = log.base
-    if base is not None and base[0] > meta.index:
+    base = log.base  # the index and term of the snapshot after which the log was restarted, if it was
+    base_index = meta.base_index if base is None else base[0]
+    if base is not None and base_index > meta.index:
         raise Corruption(
-            f"the log starts after entry {base[0]}, but the backend is only applied up to entry {meta.index}"
+            f"the log starts after entry {base_index}, but the backend is only applied up to entry "
+            f"{meta.index}"
         )
     first_index = entries[0].index - log.omitted if entries else log.next_index
     # The old log begins at or before the snapshot. One that begins later is the new log, which has lost the
@@ -222,7 +238,7 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
         )
     if entries and entries[-1].index < meta.index:
         raise Corruption(f"the log ends with entry {entries[-1].index}, but entry {meta.index} was applied")
-    if not entries and meta.index > (base or (meta.base_index,))[0]:
+    if not entries and meta.index > base_index:
         raise Corruption(f"the log is empty, but entry {meta.index} was applied")
     if not entries and base is None and log.next_index > meta.base_index + 1:
         raise Corruption(
@@ -232,14 +248,8 @@ def is_obsolete(log: Recovered | Recovery, meta: Meta) -> bool:
     return False
 
 
-async def match_log(
-    storage: Storage, recovered: Recovered, meta: Meta
-) -> tuple[HardState, tuple[Entry, ...], int]:
+async def match_log(storage: Storage, recovered: Recovered, meta: Meta) -> InitialLog:
     """Check the WAL against the backend and finish an interrupted snapshot installation.
-
-    Returns:
-        Raft's initial hard state, the untruncated entries that were not omitted, and the term of the entry
-            before them (0 if unknown).
 
     Raises:
         Corruption: There is a gap between the WAL and the backend, so one was lost or replaced.
@@ -254,6 +264,7 @@ async def match_log(
         entries = ()
         await storage.restart_at(meta.index, meta.term, hard_state)
     if entries:
-        entries = entries[max(0, meta.base_index + 1 - entries[0].index) :]
-    follows = bool(entries) and entries[0].index == meta.base_index + 1
-    return hard_state, entries, meta.base_term if follows else 0
+        truncated_count = max(0, meta.base_index + 1 - entries[0].index)
+        entries = entries[truncated_count:]
+    starts_at_base = bool(entries) and entries[0].index == meta.base_index + 1
+    return InitialLog(hard_state, entries, base_term=meta.base_term if starts_at_base else 0)

@@ -47,7 +47,7 @@ _DISK: Final = {
 }  # fmt: skip
 
 
-class _State(NamedTuple):
+class _BackendSummary(NamedTuple):
     """A summary of the member's database."""
 
     revision: int
@@ -72,13 +72,18 @@ def describe(problem: BaseException) -> str:
 
 def explain(problem: BaseException) -> str:
     """Return ``describe(problem)`` followed by the error's first note, for tools other than the server."""
-    return "\n".join((describe(problem), *getattr(problem, "__notes__", ())[:1]))
+    notes = getattr(problem, "__notes__", ())
+    return "\n".join((describe(problem), *notes[:1]))
 
 
 def recovery_steps(
-    problem: BaseException, disk: Disk, config: MemberConfig, command: Command, arguments: Sequence[str],
+    problem: BaseException,
+    disk: Disk,
+    config: MemberConfig,
+    command: Command,
+    arguments: Sequence[str],
     environment: Mapping[str, str] | None = None,
-) -> str:  # fmt: skip
+) -> str:
     """Return recovery steps for the error, or "" if there is nothing to add.
 
     Args:
@@ -86,7 +91,8 @@ def recovery_steps(
         environment: The variables that the member read its settings from. None: it read none.
     """
     launch = _Launch(command, arguments, environment or {})
-    if notes := getattr(problem, "__notes__", ()):  # the error carries its own advice
+    notes = getattr(problem, "__notes__", ())
+    if notes:  # the error carries its own advice
         return "\n".join(notes)
     if isinstance(problem, (OSError, StorageFailed)):
         return _DISK.get(problem.errno or 0, "").format(path=config.data_dir)
@@ -96,8 +102,8 @@ def recovery_steps(
         return ""
     state = _inspect_backend(disk, posixpath.join(config.data_dir, "member", "backend"))
     members = state.members if state is not None else ()
-    own = next((one for one in members if one.name == config.name), None)
-    others = [one for one in members if one is not own]
+    local = next((member for member in members if member.name == config.name), None)
+    others = [member for member in members if member is not local]
     if not members and len(config.initial_cluster) > 1:
         return (
             "The other members have all the data. Remove this member and add it again (member remove, "
@@ -105,34 +111,36 @@ def recovery_steps(
             "the initial-cluster that member add prints and with initial-cluster-state existing.\n"
             f"{_NEEDS_QUORUM}"
         )
-    if own is None or not _voters(others):
+    if local is None or not _voters(others):
         return _restore_steps(disk, config, state, command, command("tercet", *arguments))
-    return _replacement_steps(disk, config, own, others, launch)
+    return _replacement_steps(disk, config, local, others, launch)
 
 
 def _voters(members: Sequence[MemberView]) -> list[MemberView]:
-    return [one for one in members if not one.is_learner]
+    return [member for member in members if not member.is_learner]
 
 
 def _missing_data_steps(problem: AlreadyStarted, disk: Disk, config: MemberConfig, launch: _Launch) -> str:
     """Return the steps for a member that has started before but whose data is missing."""
-    [own] = [one for one in problem.members if one.id == problem.own_id]
-    others = [one for one in problem.members if one is not own]
+    [local] = [member for member in problem.members if member.id == problem.own_id]
+    others = [member for member in problem.members if member is not local]
     elsewhere = f"If the member's data is not in {config.data_dir}, point --data-dir to it."
     if not _voters(others):
         return elsewhere
-    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, own, others, launch)}"
+    return f"{elsewhere} If it is lost:\n{_replacement_steps(disk, config, local, others, launch)}"
 
 
 def _replacement_steps(
-    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], launch: _Launch
+    disk: Disk, config: MemberConfig, local: MemberView, others: Sequence[MemberView], launch: _Launch
 ) -> str:
     """Return the steps to replace this member with one that replicates from the others."""
     voters = _voters(others)
-    no_quorum = len(voters) == 1 and not own.is_learner
+    is_quorum_lost = len(voters) == 1 and not local.is_learner
     # The recovery removes all other members, including learners.
-    steps = _replace(disk, config, own, voters if no_quorum else others, launch, remove=not no_quorum)
-    if no_quorum:
+    steps = _replace_commands(
+        disk, config, local, voters if is_quorum_lost else others, launch, remove=not is_quorum_lost
+    )
+    if is_quorum_lost:
         return (
             f"{voters[0].name} has all the data but no quorum. Stop it, run 'tercetutl recover' on its data "
             f"directory, and start it again. Then replace this member:\n{steps}"
@@ -140,7 +148,7 @@ def _replacement_steps(
     return f"The other members have all the data. Replace this member:\n{steps}\n{_NEEDS_QUORUM}"
 
 
-def _inspect_backend(disk: Disk, path: str) -> _State | None:
+def _inspect_backend(disk: Disk, path: str) -> _BackendSummary | None:
     """Scan the whole database. Return None if it is missing or its membership is unreadable."""
     if not disk.exists(path):
         return None
@@ -155,7 +163,7 @@ def _inspect_backend(disk: Disk, path: str) -> _State | None:
     except (OSError, Corruption, UnsupportedFormat):
         return None
     else:
-        return _State(meta.revision, members.all(), _is_intact(view)) if meta is not None else None
+        return _BackendSummary(meta.revision, members.all(), _is_intact(view)) if meta is not None else None
     finally:
         if view is not None:
             view.close()
@@ -163,6 +171,7 @@ def _inspect_backend(disk: Disk, path: str) -> _State | None:
 
 
 def _is_intact(rows: BackendView) -> bool:
+    """Read every row, and return whether all of them pass their checksums."""
     try:
         for bucket in rows.buckets():
             for _ in rows.scan(bucket):
@@ -173,63 +182,76 @@ def _is_intact(rows: BackendView) -> bool:
 
 
 def _restore_steps(
-    disk: Disk, config: MemberConfig, state: _State | None, command: Command, start: str
+    disk: Disk, config: MemberConfig, state: _BackendSummary | None, command: Command, start_command: str
 ) -> str:
     """Return the steps to restore a single-member cluster from its database or a snapshot."""
-    member = posixpath.join(config.data_dir, "member")
-    fresh = _unused(disk, posixpath.join(config.data_dir, "restored"))
+    member_dir = posixpath.join(config.data_dir, "member")
+    restored_dir = _unused_path(disk, posixpath.join(config.data_dir, "restored"))
     name = config.name
     urls = config.own_peer_urls
-    source = "SNAPSHOT" if state is None else posixpath.join(member, "backend")
+    source = "SNAPSHOT" if state is None else posixpath.join(member_dir, "backend")
     restore_args = [
-        "snapshot", "restore", source, "--data-dir", fresh, "--name", name,
+        "snapshot", "restore", source, "--data-dir", restored_dir, "--name", name,
         "--initial-cluster", ",".join(f"{name}={url}" for url in urls),
         "--initial-advertise-peer-urls", ",".join(urls),
         "--initial-cluster-token", config.initial_cluster_token,
     ]  # fmt: skip
-    moves = [_move_aside(disk, member), _move(f"{fresh}/member", member)]
+    moves = [_move_aside(disk, member_dir), _move(f"{restored_dir}/member", member_dir)]
     if config.wal_dir:
-        log = _unused(disk, f"{config.wal_dir}.restored")
-        restore_args += ["--wal-dir", log]
-        moves += [_move_aside(disk, config.wal_dir), _move(log, config.wal_dir)]
+        restored_wal_dir = _unused_path(disk, f"{config.wal_dir}.restored")
+        restore_args += ["--wal-dir", restored_wal_dir]
+        moves += [_move_aside(disk, config.wal_dir), _move(restored_wal_dir, config.wal_dir)]
     if state is None:
-        why = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
+        explanation = "Neither the WAL nor the database is readable. Restore the newest snapshot:"
     elif state.intact:
-        why = (
+        explanation = (
             f"The database is intact up to revision {state.revision}; only the last writes before the "
             "failure may be missing. Restore from it:"
         )
     else:
         restore_args.append("--skip-hash-check")
-        why = (
+        explanation = (
             f"The database is also corrupt. If you have a snapshot, use it instead of {source}. Otherwise "
             "these commands salvage the readable data and list the affected keys:"
         )
-    return "\n  ".join((why, command("tercetutl", *restore_args), *moves, start))
+    return "\n  ".join((explanation, command("tercetutl", *restore_args), *moves, start_command))
 
 
-def _replace(
-    disk: Disk, config: MemberConfig, own: MemberView, others: Sequence[MemberView], launch: _Launch, *,
+def _replace_commands(
+    disk: Disk,
+    config: MemberConfig,
+    local: MemberView,
+    others: Sequence[MemberView],
+    launch: _Launch,
+    *,
     remove: bool,
-) -> str:  # fmt: skip
-    """Return the commands that replace ``own`` with a new member."""
-    known = [url for other in _voters(others) for url in other.client_urls[:1]]
-    endpoints = ",".join(known) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
-    secure = any(url.startswith(("https:", "unixs:")) for url in known)
-    ctl = ("tercetctl", "--endpoints", endpoints, *(_tls_flags(config) if secure else ()), "member")
-    names = [one.name or f"{one.id:x}" for one in others]  # a member that has never started has no name
-    peers = zip((*names, config.name), (*others, own), strict=True)
-    start, notes = _rejoin(launch, ",".join(f"{name}={url}" for name, one in peers for url in one.peer_urls))
-    member = posixpath.join(config.data_dir, "member")
-    role = ["--learner"] if own.is_learner else []
-    steps = [
-        launch.command(*ctl, "remove", f"{own.id:x}"),
-        launch.command(*ctl, "add", config.name, f"--peer-urls={','.join(own.peer_urls)}", *role),
-        *(_move_aside(disk, path) for path in (member, config.wal_dir) if path and disk.exists(path)),
-        start,
-    ]
+) -> str:
+    """Return the commands that replace a member with a new one. Without ``remove``, they only add it."""
+    client_urls = [voter.client_urls[0] for voter in _voters(others) if voter.client_urls]
+    endpoints = ",".join(client_urls) or "CLIENT-URLS-OF-THE-OTHERS"  # they were never published
+    ctl = ["tercetctl", "--endpoints", endpoints]
+    if any(url.startswith(("https:", "unixs:")) for url in client_urls):
+        ctl += _tls_flags(config)
+
+    # A member that has never started has no name.
+    urls_by_name = [(member.name or f"{member.id:x}", member.peer_urls) for member in others]
+    urls_by_name.append((config.name, local.peer_urls))
+    initial_cluster = ",".join(f"{name}={url}" for name, urls in urls_by_name for url in urls)
+    start_command, notes = _rejoin(launch, initial_cluster)
     notes.append("If authentication is enabled, add --user root to the tercetctl commands.")
-    return "\n".join([*(f"  {step}" for step in (steps if remove else steps[1:])), *notes])
+
+    steps = []
+    if remove:
+        steps.append(launch.command(*ctl, "member", "remove", f"{local.id:x}"))
+    add_flags = [f"--peer-urls={','.join(local.peer_urls)}"]
+    if local.is_learner:
+        add_flags.append("--learner")
+    steps.append(launch.command(*ctl, "member", "add", config.name, *add_flags))
+    for path in (posixpath.join(config.data_dir, "member"), config.wal_dir):
+        if path and disk.exists(path):
+            steps.append(_move_aside(disk, path))
+    steps.append(start_command)
+    return "\n".join([f"  {step}" for step in steps] + notes)
 
 
 def _tls_flags(config: MemberConfig) -> list[str]:
@@ -266,9 +288,8 @@ def _rejoin(launch: _Launch, cluster: str) -> tuple[str, list[str]]:
         start = f"env {' '.join(f'-u {name}' for name in variables)} {start}"
     if not (path or variables):
         return start, []
-    edits = [f"set {name} to {text}" for name, text in changes.items()] + [
-        f"remove {one}" for one in obsolete
-    ]
+    edits = [f"set {name} to {text}" for name, text in changes.items()]
+    edits += [f"remove {name}" for name in obsolete]
     return start, [
         f"If a service manager starts the member, edit {path or 'its ETCD_* variables'} instead of running "
         f"the last command: {'; '.join(edits)}."
@@ -281,10 +302,10 @@ def _move(old: str, new: str) -> str:
 
 def _move_aside(disk: Disk, path: str) -> str:
     """Return a command that moves a path aside. Suggested commands never delete data."""
-    return _move(path, _unused(disk, f"{path}.damaged"))
+    return _move(path, _unused_path(disk, f"{path}.damaged"))
 
 
-def _unused(disk: Disk, path: str) -> str:
+def _unused_path(disk: Disk, path: str) -> str:
     """Return the path, with a numeric suffix if it already exists."""
     candidates = (path, *(f"{path}{number}" for number in range(2, 1000)))
-    return next(one for one in candidates if not disk.exists(one))
+    return next(candidate for candidate in candidates if not disk.exists(candidate))

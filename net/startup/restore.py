@@ -124,21 +124,22 @@ def _is_absent_or_empty(world: World, directory: str) -> bool:
 
 
 async def _check_flags(world: World, config: MemberConfig) -> None:
-    own = config.initial_cluster.get(config.name)
-    if own is None:
+    """Raise ``RestoreError``, with etcd's message, unless the cluster flags agree with each other."""
+    initial_urls = config.initial_cluster.get(config.name)
+    if initial_urls is None:
         name = f'"{config.name}"'
         raise RestoreError(f"couldn't find local name {name} in the initial cluster configuration")
     advertised = config.initial_advertise_peer_urls
-    if await same_urls(world, own, advertised):
+    if await same_urls(world, initial_urls, advertised):
         _check_duplicate_urls(config)
         return
     for url in sorted(advertised):
-        if url not in own:
-            listed = ",".join(f"{config.name}={known}" for known in own)
+        if url not in initial_urls:
+            listed = ",".join(f"{config.name}={initial_url}" for initial_url in initial_urls)
             raise RestoreError(
                 f"--initial-advertise-peer-urls has {url} but missing from --initial-cluster={listed}"
             )
-    for url in sorted(own):
+    for url in sorted(initial_urls):
         if url not in advertised:
             raise RestoreError(
                 f"--initial-cluster has {config.name}={url} but missing from"
@@ -174,44 +175,46 @@ async def _check_hash(file: DiskFile, *, skip: bool) -> int:
 
 
 def _go_bytes(data: bytes) -> str:
+    """Format bytes as Go prints a slice, such as "[1 2 3]"."""
     return f"[{' '.join(map(str, data))}]"
 
 
 async def _write(
-    world: World, config: MemberConfig, source: Import, members: list[MemberView], bump: int
+    world: World, config: MemberConfig, source: Import, members: list[MemberView], bump_revision: int
 ) -> None:
     """Write the data directory. The marker is created first and removed last."""
     cluster = cluster_id(tuple(member.id for member in members))
     member = member_id(config.own_peer_urls, config.initial_cluster_token)
     disk = world.disk
-    mark = _marker_path(config.data_dir)
-    snap = posixpath.join(config.data_dir, "member", "snap")
-    disk.make_dirs(posixpath.dirname(mark))
-    disk.write_atomic(mark, b"")
+    marker = _marker_path(config.data_dir)
+    snap_dir = posixpath.join(config.data_dir, "member", "snap")
+    disk.make_dirs(posixpath.dirname(marker))
+    disk.write_atomic(marker, b"")
     mark_directory(disk, config.data_dir)
     # With a flag from an earlier recovery attempt, each restored member would form a cluster of its own.
     if len(members) > 1:
         mark_flag_used(disk, config.data_dir)
-    disk.make_dirs(snap)
+    disk.make_dirs(snap_dir)
     disk.make_dirs(config.wal_directory)
-    v2 = source.v2_store()
-    buckets = restored_buckets(source, members, bump)
-    await _write_database(world, posixpath.join(snap, "db"), Export(buckets))
-    disk.write_atomic(posixpath.join(snap, store_name(len(members))), store_file(members, v2))
+    v2_store = source.v2_store()
+    buckets = restored_buckets(source, members, bump_revision)
+    await _write_database(world, posixpath.join(snap_dir, "db"), Export(buckets))
+    disk.write_atomic(posixpath.join(snap_dir, store_name(len(members))), store_file(members, v2_store))
     disk.write_atomic(posixpath.join(config.wal_directory, LOG_NAME), log_file(member, cluster, members))
-    disk.remove(mark)
-    disk.sync_dir(posixpath.dirname(mark))
+    disk.remove(marker)
+    disk.sync_dir(posixpath.dirname(marker))
 
 
 async def _write_database(world: World, path: str, export: Export) -> None:
+    """Write etcd's database file, with a sync after each chunk. An ``OSError`` removes it again."""
     for _ in export.measure():
         await trio.lowlevel.checkpoint()
     file = world.disk.open(path, create=True)
     try:
         offset = 0
-        done = export.size
+        database_bytes = export.size
         for chunk in export.chunks(_READ_BYTES):
-            if offset < done:  # omit the snapshot's trailing hash
+            if offset < database_bytes:  # omit the snapshot's trailing hash
                 file.write_at(offset, chunk)
                 offset += len(chunk)
                 await file.sync()

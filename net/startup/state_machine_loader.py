@@ -10,6 +10,7 @@ from importlib import import_module
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
+from typing import TypeGuard
 
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import Definition, definition_of
@@ -19,7 +20,7 @@ __all__ = ["find_machines", "import_file"]
 
 def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
     """Load the state machines in order. Raises ``ValueError`` naming the invalid spec."""
-    found: dict[str, Definition] = {}
+    definitions: dict[str, Definition] = {}
     for spec in specs:
         source, _, name = spec.rpartition(":")
         if not source or not name.isidentifier():
@@ -29,10 +30,10 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
         except (Exception, SystemExit) as problem:  # importing user code can raise anything
             text = str(problem) or type(problem).__name__
             raise ValueError(f"--machine {spec}: {text}") from problem
-        if definition.name in found:
+        if definition.name in definitions:
             raise ValueError(f"--machine {spec}: duplicate state machine name {definition.name}")
-        found[definition.name] = definition
-    return tuple(found.values())
+        definitions[definition.name] = definition
+    return tuple(definitions.values())
 
 
 def _module(source: str) -> ModuleType:
@@ -53,15 +54,18 @@ def import_file(source: str) -> ModuleType:
     A module with relative imports is imported as a part of its package, whose directory is added instead.
     """
     tree = ast.parse(Path(source).read_bytes(), source)
-    if levels := max((one.level for one in ast.walk(tree) if isinstance(one, ast.ImportFrom)), default=0):
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
+    levels = max((node.level for node in imports), default=0)  # the most leading dots of an import
+    if levels:
         return _import_from_package(Path(posixpath.abspath(source)), levels)
     directory = posixpath.dirname(posixpath.abspath(source))
-    stem = posixpath.basename(source)[:-3]
+    stem = posixpath.basename(source)[: -len(".py")]
     _add_to_path(directory)
     name = stem if stem not in sys.modules else f"machine_{stem}"  # do not shadow e.g. queue
     spec = spec_from_file_location(name, source)
     assert spec is not None and spec.loader is not None
-    module = sys.modules[name] = module_from_spec(spec)
+    module = module_from_spec(spec)
+    sys.modules[name] = module
     spec.loader.exec_module(module)
     return module
 
@@ -74,9 +78,10 @@ def _import_from_package(file: Path, levels: int) -> ModuleType:
     parts = file.with_suffix("").relative_to(package.parent).parts
     name = ".".join(parts).removesuffix(".__init__")
     _add_to_path(str(package.parent))
+    # Another package may have the same name, and a name with a dot cannot be imported at all.
     spec = None if "." in package.name else find_spec(package.name)
-    places = (spec and spec.submodule_search_locations) or ()
-    if not any(package.samefile(one) for one in places):
+    locations = None if spec is None else spec.submodule_search_locations
+    if not any(package.samefile(location) for location in locations or ()):
         raise ValueError(
             f"{file.name} has relative imports, but the name {package.name} does not import its package "
             f"{package}: rename that directory, or use absolute imports"
@@ -85,13 +90,13 @@ def _import_from_package(file: Path, levels: int) -> ModuleType:
 
 
 def _class_in(module: ModuleType, name: str) -> type[StateMachine]:
-    found = getattr(module, name, None)
-    if isinstance(found, type) and issubclass(found, StateMachine) and found is not StateMachine:
-        return found
-    defined = [
-        key for key, value in vars(module).items()
-        if isinstance(value, type) and issubclass(value, StateMachine) and value is not StateMachine
-    ]  # fmt: skip
-    raise ValueError(
-        f"{name} is not a tercet.StateMachine; the module defines {', '.join(defined) if defined else 'none'}"
-    )
+    """Return a module's state machine class. Raises ``ValueError``, which lists those that it has."""
+    value = getattr(module, name, None)
+    if _is_machine_class(value):
+        return value
+    defined = ", ".join(key for key, other in vars(module).items() if _is_machine_class(other))
+    raise ValueError(f"{name} is not a tercet.StateMachine; the module defines {defined or 'none'}")
+
+
+def _is_machine_class(value: object) -> TypeGuard[type[StateMachine]]:
+    return isinstance(value, type) and issubclass(value, StateMachine) and value is not StateMachine

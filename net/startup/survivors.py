@@ -190,6 +190,7 @@ class Survey:
                         nursery.start_soon(ask, member.id, url)
 
     async def _ask(self, dialer: Dialer, member_id: int, url: str) -> None:
+        """Request a member's log position once. Record it, or a TLS error; ignore other errors."""
         try:
             response = await http_request(dialer, url, LOG_POSITION_PATH)
             position = msgspec.json.decode(response.body, type=LogPosition)
@@ -226,26 +227,28 @@ class Survey:
 
     def check(self) -> None:
         """Raise ``RecoveryRejected`` unless the quorum is lost and no running member has newer data."""
-        own_id = self.newest.identity.member_id
-        own_name = self.name_of(own_id)
+        survivor_id = self.newest.identity.member_id
+        survivor_name = self.name_of(survivor_id)
         for member_id, peer in sorted(self.running.items()):
             name = self.name_of(member_id)
             if peer.has_leader:
-                advice = f'Start {own_name} as usual, or follow the runbook "Replace a dead member"'
-                if own_id in peer.removed_ids:
-                    advice = f"{own_name} was removed: move its data aside, and add it as a new member"
+                advice = f'Start {survivor_name} as usual, or follow the runbook "Replace a dead member"'
+                if survivor_id in peer.removed_ids:
+                    advice = f"{survivor_name} was removed: move its data aside, and add it as a new member"
                 raise RecoveryRejected(
                     f"the cluster still has a quorum: {name} is running and has a leader. {advice}"
                 )
-            if own_id in peer.removed_ids:
-                raise RecoveryRejected(f"{name} reports that {own_name} was removed. Recover {name} instead")
+            if survivor_id in peer.removed_ids:
+                raise RecoveryRejected(
+                    f"{name} reports that {survivor_name} was removed. Recover {name} instead"
+                )
         self._check_quorum_is_lost()
         if self.running:
             peer = max(self.running.values(), key=lambda peer: (peer.last_term, peer.last_index))
             if (peer.last_term, peer.last_index) > self.newest.position:
                 name = self.name_of(peer.member_id)
                 raise RecoveryRejected(
-                    f"{name} has the newest data. Stop {name}, and recover it instead of {own_name}"
+                    f"{name} has the newest data. Stop {name}, and recover it instead of {survivor_name}"
                 )
         for member_id, error in sorted(self.unverified.items()):
             if member_id not in self.running:
@@ -255,16 +258,17 @@ class Survey:
                 )
 
     def _check_quorum_is_lost(self) -> None:
+        """Raise ``RecoveryRejected`` if the voters that run or could start are still a majority."""
         voter_ids = {member.id for member in self.newest.members if not member.is_learner}
         if voter_ids == {self.newest.identity.member_id}:
             return  # an interrupted recovery may be repeated
         startable_ids = {survivor.identity.member_id for survivor in self.survivors if not survivor.exclusion}
-        left_ids = voter_ids & (startable_ids | self.running.keys())
-        if len(left_ids) > len(voter_ids) // 2:
-            names = ", ".join(sorted(map(self.name_of, left_ids)))
+        available_ids = voter_ids & (startable_ids | self.running.keys())
+        if len(available_ids) > len(voter_ids) // 2:
+            names = ", ".join(sorted(map(self.name_of, available_ids)))
             raise RecoveryRejected(
-                f"the cluster still has a quorum: {len(left_ids)} of {len(voter_ids)} voters have their data "
-                f"({names}). Start them as usual, which loses no write"
+                f"the cluster still has a quorum: {len(available_ids)} of {len(voter_ids)} voters have their "
+                f"data ({names}). Start them as usual, which loses no write"
             )
 
     def consequences(self) -> list[str]:

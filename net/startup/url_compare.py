@@ -29,8 +29,10 @@ async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) ->
     """Return whether both lists denote the same addresses. Resolve names only if the strings differ."""
     some = tuple(sorted(some))
     others = tuple(sorted(others))
-    if some == others or len(some) != len(others):
-        return some == others
+    if some == others:
+        return True
+    if len(some) != len(others):
+        return False
     return await resolve_urls(world, some, others) == await resolve_urls(world, others, some)
 
 
@@ -42,20 +44,23 @@ async def resolve_urls(world: World, urls: Iterable[str], others: Collection[str
     the lowest, because name servers vary their order. Raises ``UnknownHost``.
     """
     preferred = {_canonical_ip(read_url(url).host) for url in others}
-    found = []
+    resolved = []
     for url in urls:
         address = read_url(url)
         if not (url in others or address.path or address.host == "localhost"):
             host = _canonical_ip(address.host)
             if not host:
                 addresses = await _look_up(world, address)
+                # First those that the other side has, and then IPv4 before IPv6.
                 host = min(addresses, key=lambda ip: (ip not in preferred, ":" in ip, ip))
-            url = f"{url.partition('://')[0]}://{address._replace(host=host).authority}"
-        found.append(url)
-    return tuple(sorted(found))
+            scheme, _, _ = url.partition("://")
+            url = f"{scheme}://{address._replace(host=host).authority}"
+        resolved.append(url)
+    return tuple(sorted(resolved))
 
 
 async def _look_up(world: World, address: Address) -> tuple[str, ...]:
+    """Return a host's addresses, retrying for ``LOOKUP_SECONDS``. Raises ``UnknownHost``."""
     problem = ""
     with world.clock.timeout(LOOKUP_SECONDS):
         while True:
@@ -64,8 +69,9 @@ async def _look_up(world: World, address: Address) -> tuple[str, ...]:
             except OSError as error:
                 if not problem:
                     problem = str(error)
-                    world.probe.log("warn", "failed to resolve a peer URL; retrying",
-                                    host=address.host, error=problem)  # fmt: skip
+                    world.probe.log(
+                        "warn", "failed to resolve a peer URL; retrying", host=address.host, error=problem
+                    )
             await world.clock.sleep(RETRY_SECONDS)
     raise UnknownHost(
         f"cannot resolve the peer host {address.host} ({problem}): correct --initial-cluster or "

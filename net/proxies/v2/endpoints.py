@@ -91,7 +91,7 @@ class Endpoints:
         if response is None:
             log("warn", "failed to get cluster from remote peers", **{"peer-urls": self._peers})
             return
-        rows = response[1]
+        rows = response.rows
         found = {url for row in rows for url in row.clientURLs}
         added = sorted(found - set(self._urls))
         self._world.rng.stream("proxy/endpoints").shuffle(added)

@@ -33,7 +33,7 @@ def test_v3_wait_returns_after_service_compacts() -> None:
             state = await registry.fetch()
             await registry.register("1", "a=http://a:2380")
             await client.put(b"other", b"")
-            await client.compact((await registry.fetch()).at)
+            await client.compact((await registry.fetch()).revision)
             with world.clock.timeout(30) as scope:
                 await registry.wait(state)
             assert not scope.cancelled_caught
