@@ -39,12 +39,16 @@ class ApplyVersionMonitor:
     """
 
     def __init__(self, world: World, node: Node, peer_calls: PeerCalls, limit: int = 0) -> None:
+        """Determine the range of versions to announce, and register the peer call that reports it."""
         self._world = world
         self._member = node
         self._peer_calls = peer_calls
         supported = apply_version.SUPPORTED
-        # A limit below the oldest supported version cannot be met: announce that version alone.
-        self._announced = supported[: max(1, limit + 1 - supported.start)] if limit else supported
+        self._announced = supported
+        if limit:
+            # A limit below the oldest supported version cannot be met: announce that version alone.
+            count = max(1, limit + 1 - supported.start)
+            self._announced = supported[:count]
         self._blockers: list[str] = []  # as last logged
         peer_calls.register(_METHOD, self._announce)
 
@@ -52,18 +56,20 @@ class ApplyVersionMonitor:
         """Run until the newest version that this build supports is active."""
         member = self._member
         supported = apply_version.SUPPORTED
-        logged = 0
+        logged_version = 0
         while True:
             active = member.machine.apply_version.active
-            if active != logged:
-                logged = active
+            if active != logged_version:
+                logged_version = active
                 self._world.probe.log(
                     "info", "apply version is active", apply_version=active, supported=describe(supported)
                 )
             if active == supported[-1]:
                 return
-            if member.is_leader and active < self._announced[-1] and not await self._activate(active):
-                await self._world.clock.sleep(RETRY_SECONDS)
+            if member.is_leader and active < self._announced[-1]:
+                has_activated = await self._activate(active)
+                if not has_activated:
+                    await self._world.clock.sleep(RETRY_SECONDS)
             await self._world.clock.sleep(CHECK_SECONDS)
 
     async def _announce(self, payload: bytes) -> bytes:
@@ -74,7 +80,11 @@ class ApplyVersionMonitor:
         responses = await call_other_members(self._member, self._peer_calls, _METHOD)
         announced = {member_id: _decode(response) for member_id, response in responses.items()}
         announced[self._member.member_id] = self._announced
-        common = [one for one in self._announced if all(one in versions for versions in announced.values())]
+        common = [
+            version
+            for version in self._announced
+            if all(version in versions for versions in announced.values())
+        ]
         if not common or common[-1] <= active:
             self._log_blockers(announced, active)
             return False
@@ -87,6 +97,7 @@ class ApplyVersionMonitor:
         return True
 
     def _log_blockers(self, announced: dict[int, range], active: int) -> None:
+        """Log the members that lack the version after ``active``, unless the last line had the same ones."""
         blockers = [
             f"{member_id:x}: {describe(versions) if versions else 'no response'}"
             for member_id, versions in sorted(announced.items())

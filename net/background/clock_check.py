@@ -53,18 +53,19 @@ class ClockCheck:
         return msgspec.msgpack.encode(self._world.clock.wall())
 
     async def _compare(self, member_id: int) -> None:
+        """Read a member's wall clock, and warn if it is too far from any time during the call."""
         clock = self._world.clock
         sent_at = clock.wall()
         try:
             response = await self._peer_calls.call_member(
                 member_id, _METHOD, b"", self._node.limits.peer_timeout
             )
-            theirs = msgspec.msgpack.decode(response, type=float)
+            peer_time = msgspec.msgpack.decode(response, type=float)
         except (RpcError, msgspec.MsgspecError):
             return  # the transport logs an unreachable member
         # The member read its clock at some time during the call, so a slow link proves no difference.
-        closest = min(max(theirs, sent_at), clock.wall())
-        difference = theirs - closest
+        closest_local_time = min(max(peer_time, sent_at), clock.wall())
+        difference = peer_time - closest_local_time
         if abs(difference) > DIFFERENCE_SECONDS_MAX:
             self._world.probe.log(
                 "warn", "found high clock drift between this member and a peer; synchronize the clocks",

@@ -57,39 +57,53 @@ class Compactor:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        if self._retention > 0:
-            await (self._by_revision() if self._mode == "revision" else self._by_time())
+        if self._retention <= 0:
+            return
+        if self._mode == "revision":
+            await self._by_revision()
+        else:
+            await self._by_time()
 
     async def _by_revision(self) -> None:
+        """Every 5 minutes, compact all but the newest ``retention`` revisions. Never returns."""
         samples = _Samples(self._world, self._member, self._path, step=_REVISION_SECONDS, period=0.0)
         await samples.load()
-        done = 0
+        compacted_revision = 0
         while True:
-            if not await samples.advance():
+            is_due = await samples.advance()  # the samples only serve as a timer that survives restarts
+            if not is_due:
                 continue
             revision = self._member.machine.revision - int(self._retention)
-            if revision > 0 and revision != done and self._member.is_leader and await self._compact(revision):
-                done = revision
+            if revision <= 0 or revision == compacted_revision or not self._member.is_leader:
+                continue
+            is_compacted = await self._compact(revision)
+            if is_compacted:
+                compacted_revision = revision
 
     async def _by_time(self) -> None:
+        """Once per interval, compact to the revision of ``retention`` seconds ago. Never returns."""
         clock = self._world.clock
         interval = min(self._retention, _INTERVAL_MAX)
         step = interval / _DIVISOR
         samples = _Samples(self._world, self._member, self._path, step=step, period=self._retention)
         await samples.load()
-        due = -inf
-        done = 0
+        next_compaction_at = -inf
+        compacted_revision = 0
         while True:
             await samples.advance()
             revision = samples.expired_revision()
-            if revision in (0, done) or not self._member.is_leader or clock.monotonic() < due:
+            if revision in (0, compacted_revision):
                 continue
-            if await self._compact(revision):
+            if not self._member.is_leader or clock.monotonic() < next_compaction_at:
+                continue
+            is_compacted = await self._compact(revision)
+            if is_compacted:
                 # Half a step of tolerance, or the duration of this compaction would delay the next by a step.
-                due = clock.monotonic() + interval - step / 2
-                done = revision
+                next_compaction_at = clock.monotonic() + interval - step / 2
+                compacted_revision = revision
 
     async def _compact(self, revision: int) -> bool:
+        """Propose a compaction. Return whether the store is now compacted at least to ``revision``."""
         log = self._world.probe.log
         request = rpc.CompactionRequest(revision=revision).SerializeToString()
         try:
@@ -166,15 +180,18 @@ class _Samples:
         return oldest.revision if self._world.clock.monotonic() - oldest.time >= self._period else 0
 
     async def _save(self, now: float) -> None:
+        """Replace the file with the ages of the samples as of ``now``. A disk error is only logged."""
         self._saved = now
         body = b"".join(_STORED_SAMPLE.pack(now - time, revision) for time, revision in self._samples)
+        checksum = _CHECKSUM.pack(crc32(body))
         disk = self._world.disk
         try:
-            await disk.offload(partial(disk.write_atomic, self._path, _CHECKSUM.pack(crc32(body)) + body))
+            await disk.offload(partial(disk.write_atomic, self._path, checksum + body))
         except OSError as error:
             self._world.probe.log("warn", "failed to store the timer of auto compaction", error=str(error))
 
     def _read(self) -> list[tuple[float, int]]:
+        """Return the stored ages in seconds, each with its revision. Raises ``ValueError`` if damaged."""
         disk = self._world.disk
         if not disk.exists(self._path):
             return []

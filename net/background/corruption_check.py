@@ -54,6 +54,8 @@ _CATCH_UP_TIMEOUTS = 5  # peer timeouts for a lagging member to apply the entry 
 _STATE_HASH_SECONDS = 300.0
 _KEY_HASH_SECONDS = 30.0  # Fixed: likewise, for millions of records
 _POLL_SECONDS = 0.05  # Fixed: only the interval of a poll.
+_NEWEST = 0  # as a revision
+_WHOLE_CLUSTER = 0  # as the member ID of an alarm
 _AHEAD = -1  # placeholder hash: the member reports a revision that the leader has not seen
 _MAJORITY_TIMEOUTS = 10  # peer timeouts for which the initial check waits for a majority if hashes differ
 
@@ -78,6 +80,7 @@ _StateHashes: TypeAlias = dict[str, ComponentHash]
 
 
 def _hash_history(machine: Machine, revision: int) -> Steps[_Hash]:
+    """Hash the keys up to ``revision`` (0: the newest). Raises ``RpcError`` if it is not available."""
     store = machine.store
     newest = store.revision
     compacted = store.compacted
@@ -85,7 +88,8 @@ def _hash_history(machine: Machine, revision: int) -> Steps[_Hash]:
         raise rpc_errors.FUTURE_REVISION.with_traceback(None)
     if 0 < revision < max(compacted, 1):
         raise rpc_errors.COMPACTED.with_traceback(None)
-    return _Hash(newest, compacted, (yield from hash_in_pages(store, revision or newest)))
+    value = yield from hash_in_pages(store, revision or newest)
+    return _Hash(newest, compacted, value)
 
 
 class CorruptionCheck:
@@ -108,6 +112,7 @@ class CorruptionCheck:
         *,
         peer_timeout: float,
     ) -> None:
+        """Register the peer calls, which a member serves even if its own checks are turned off."""
         self._world = world
         self._member = node
         self._peer_calls = peer_calls
@@ -130,41 +135,58 @@ class CorruptionCheck:
             InconsistentData: This member differs from the majority. Its data is unchanged.
         """
         clock = self._world.clock
-        member = self._member
         voters = self._voters()
-        others = [one for one in voters if one != member.member_id]
-        until = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
+        deadline = clock.monotonic() + _MAJORITY_TIMEOUTS * self._peer_timeout
         with clock.timeout(self._peer_timeout):
-            while any(member.connected_since(one) is None for one in others):
+            while self._count_disconnected(voters):
                 await clock.sleep(_POLL_SECONDS)
-        while True:
-            mine = await self._hash(0)
-            found = {member.member_id: mine.hash}
-            for other, theirs in await self._query_peers(_METHOD, mine.revision, _Hash):
-                if theirs.compacted == mine.compacted:
-                    found[other] = theirs.hash
-            decided = dissenters(found, voters) is not None or found.keys() >= {*voters}
-            if decided or clock.monotonic() > until:
-                break
-            await clock.sleep(self._peer_timeout)
-        comparisons = [_Comparison(_KEYS, f"revision {mine.revision}", found)]
+        comparisons = [await self._compare_keys_at_start(voters, deadline)]
         self._stop_if_corrupt(comparisons)
-        if sum(member.connected_since(one) is None for one in others) < len(voters) / 2:
+        has_quorum = self._count_disconnected(voters) < len(voters) / 2
+        if has_quorum:
             try:
                 comparisons += await self._compare_state()
             except RpcError as error:
                 self._world.probe.log("warn", "initial check compared only keys", error=error.message)
         self._stop_if_corrupt(comparisons)
-        if not [one for comparison in comparisons for one in self._log_mismatch(comparison)]:
+        accused_ids = self._log_mismatches(comparisons)
+        if not accused_ids:
             self._world.probe.log("info", "initial corruption checking passed; no corruption")
 
+    def _count_disconnected(self, voters: Iterable[int]) -> int:
+        """Return the number of other voters to which this member has no connection."""
+        member = self._member
+        return sum(voter != member.member_id and member.connected_since(voter) is None for voter in voters)
+
+    async def _compare_keys_at_start(self, voters: list[int], deadline: float) -> _Comparison:
+        """Collect the hashes of the keys, repeatedly until they are conclusive or ``deadline`` passes."""
+        clock = self._world.clock
+        while True:
+            local = await self._hash(_NEWEST)
+            hashes = await self._comparable_hashes(local, local.revision)
+            is_conclusive = dissenters(hashes, voters) is not None or hashes.keys() >= set(voters)
+            if is_conclusive or clock.monotonic() > deadline:
+                return _Comparison(_KEYS, f"revision {local.revision}", hashes)
+            await clock.sleep(self._peer_timeout)
+
+    async def _comparable_hashes(self, local: _Hash, revision: int) -> dict[int, int]:
+        """Return by member ID the ``local`` hash at ``revision``, and those of equally compacted peers."""
+        hashes = {self._member.member_id: local.hash}
+        for member_id, remote in await self._query_peers(_METHOD, revision, _Hash):
+            if remote.compacted == local.compacted:
+                hashes[member_id] = remote.hash
+        return hashes
+
     def _stop_if_corrupt(self, comparisons: Iterable[_Comparison]) -> None:
-        own = self._member.member_id
-        for one in comparisons:
-            if own in (dissenters(one.hashes, self._voters()) or ()):
+        """Raise ``InconsistentData`` if this member differs from the majority in any comparison."""
+        member_id = self._member.member_id
+        for comparison in comparisons:
+            minority = dissenters(comparison.hashes, self._voters())
+            if minority and member_id in minority:
                 raise InconsistentData(
-                    f"{own:x} found data inconsistency with peers: the majority has a different hash of "
-                    f"{one.component} at {one.position} ({_format_hashes(one.hashes)})"
+                    f"{member_id:x} found data inconsistency with peers: the majority has a different hash "
+                    f"of {comparison.component} at {comparison.position} "
+                    f"({_format_hashes(comparison.hashes)})"
                 )
 
     async def run(self) -> None:
@@ -173,17 +195,20 @@ class CorruptionCheck:
             nursery.start_soon(self._expire_captures)
             nursery.start_soon(self._repeat, self._interval, self.check, self.check_state)
             nursery.start_soon(self._repeat, lambda: self._compaction_seconds, self.check_compaction)
-            if self._seconds is None and self._member.machine.applied_index:
+            has_restarted = self._member.machine.applied_index > 0
+            if self._seconds is None and has_restarted:
                 while not self._member.leader_id:
                     await self._world.clock.sleep(self._peer_timeout)
                 await self._attempt(self.check_state)
 
     def _interval(self) -> float:
+        """Return the seconds until the next periodic check, and restart the count of the hashing time."""
         spent = self._hashing_seconds
         self._hashing_seconds = 0.0
         return max(DEFAULT_SECONDS, spent * PAUSE_FACTOR) if self._seconds is None else self._seconds
 
     async def _repeat(self, interval: Callable[[], float], *checks: Callable[[], Awaitable[None]]) -> None:
+        """Run ``checks`` after each interval while this member leads. An interval of 0 ends this."""
         while (seconds := interval()) > 0:
             await self._world.clock.sleep(seconds)
             for check in checks:
@@ -202,7 +227,8 @@ class CorruptionCheck:
             applied = self._member.machine.applied_index
             await self._world.clock.sleep(_KEY_HASH_SECONDS + self._catch_up_seconds)
             pending = self._member.machine.captures.pending
-            for index in [index for index in pending if index <= applied]:
+            expired = [index for index in pending if index <= applied]
+            for index in expired:
                 del pending[index]
 
     async def check(self) -> None:
@@ -212,25 +238,27 @@ class CorruptionCheck:
             RpcError: There is no quorum. The alarm may or may not have been raised.
         """
         member = self._member
-        before = await self._hash(0)
+        before = await self._hash(_NEWEST)
         responses = await self._query_peers(_METHOD, before.revision, _Hash)
+        # Catch up, so that no correct peer can have reported a later revision than ``after`` has.
         await wait_for(member.read_index)
-        after = await self._hash(0)
+        after = await self._hash(_NEWEST)
         position = f"revision {before.revision}"
-        if (before.revision, before.compacted) == (after.revision, after.compacted) and before != after:
+        is_same_history = before.revision == after.revision and before.compacted == after.compacted
+        if is_same_history and before.hash != after.hash:  # this member disagrees with itself
             self._world.probe.log(
                 "error", "found hash mismatch", component=_KEYS, at=position, members=f"{member.member_id:x}",
                 hashes=f"first {before.hash}, then {after.hash}",
             )  # fmt: skip
             await self._raise_alarm(member.member_id)
             return
-        found: dict[int, int] = {member.member_id: before.hash}
-        for member_id, theirs in responses:
-            if theirs.revision > after.revision or theirs.compacted > after.compacted:
-                found[member_id] = _AHEAD
-            elif theirs.compacted == before.compacted:
-                found[member_id] = theirs.hash
-        await self._report([_Comparison(_KEYS, position, found)])
+        hashes: dict[int, int] = {member.member_id: before.hash}
+        for member_id, remote in responses:
+            if remote.revision > after.revision or remote.compacted > after.compacted:
+                hashes[member_id] = _AHEAD
+            elif remote.compacted == before.compacted:
+                hashes[member_id] = remote.hash
+        await self._report([_Comparison(_KEYS, position, hashes)])
 
     async def check_state(self) -> None:
         """Compare all components except the keys once; otherwise like ``check``."""
@@ -242,16 +270,14 @@ class CorruptionCheck:
         compacted = member.machine.store.compacted
         if compacted <= self._checked:
             return
-        mine = await self._hash(compacted)
-        others = await self._query_peers(_METHOD, compacted, _Hash)
-        found = {member.member_id: mine.hash}
-        found.update((one, theirs.hash) for one, theirs in others if theirs.compacted == mine.compacted)
-        await self._report([_Comparison(_KEYS, f"compacted revision {compacted}", found)])
-        agreed = len({*found.values()}) == 1 and found.keys() >= {*self._voters()}
-        if agreed and member.machine.store.compacted == compacted:
+        local = await self._hash(compacted)
+        hashes = await self._comparable_hashes(local, compacted)
+        await self._report([_Comparison(_KEYS, f"compacted revision {compacted}", hashes)])
+        have_all_agreed = len(set(hashes.values())) == 1 and hashes.keys() >= set(self._voters())
+        if have_all_agreed and member.machine.store.compacted == compacted:
             self._checked = compacted
         self._world.probe.log(
-            "info", "finished compaction hash check", revision=compacted, number_of_members=len(found)
+            "info", "finished compaction hash check", revision=compacted, number_of_members=len(hashes)
         )
 
     async def _compare_state(self) -> list[_Comparison]:
@@ -267,36 +293,47 @@ class CorruptionCheck:
         capture = self._take_capture(index)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(query_peers)
-            responses.append((member.member_id, await self._timed(hash_capture(capture))))
+            local_hashes = await self._timed(hash_capture(capture))
+            responses.append((member.member_id, local_hashes))
         groups: dict[tuple[str, str], dict[int, int]] = {}
         for member_id, hashes in responses:
-            for component, one in hashes.items():
-                groups.setdefault((component, one.layout), {})[member_id] = one.value
+            for component, component_hash in hashes.items():
+                group = groups.setdefault((component, component_hash.layout), {})
+                group[member_id] = component_hash.value
         self._world.probe.log("debug", "compared state hashes", index=index, number_of_members=len(responses))
-        return [_Comparison(name, f"index {index}", found) for (name, _), found in sorted(groups.items())]
+        return [_Comparison(name, f"index {index}", group) for (name, _), group in sorted(groups.items())]
 
     async def _report(self, comparisons: Iterable[_Comparison]) -> None:
         """Log every mismatch, then raise the alarms."""
-        wrong = {one for comparison in comparisons for one in self._log_mismatch(comparison)}
-        for member_id in sorted(wrong):
+        accused_ids = self._log_mismatches(comparisons)
+        for member_id in sorted(accused_ids):
             await self._raise_alarm(member_id)
 
-    def _log_mismatch(self, comparison: _Comparison) -> tuple[int, ...]:
-        """Return the members that need an alarm: none if the hashes are equal, 0 if there is no majority."""
-        wrong = dissenters(comparison.hashes, self._voters())
-        if wrong != ():
+    def _log_mismatches(self, comparisons: Iterable[_Comparison]) -> set[int]:
+        """Log each comparison whose hashes differ, and return the member IDs that need an alarm."""
+        member_ids: set[int] = set()
+        for comparison in comparisons:
+            minority = dissenters(comparison.hashes, self._voters())
+            if minority is None:
+                message = "found hash mismatch, and no majority agrees"
+                member_ids.add(_WHOLE_CLUSTER)
+            elif minority:
+                message = "found hash mismatch"
+                member_ids.update(minority)
+            else:
+                continue
             self._world.probe.log(
                 "error",
-                "found hash mismatch" if wrong else "found hash mismatch, and no majority agrees",
+                message,
                 component=comparison.component,
                 at=comparison.position,
-                members=", ".join(f"{one:x}" for one in wrong or ()),
+                members=", ".join(f"{member_id:x}" for member_id in minority or ()),
                 hashes=_format_hashes(comparison.hashes),
             )
-        return (0,) if wrong is None else wrong
+        return member_ids
 
     def _voters(self) -> list[int]:
-        return [one.id for one in self._member.machine.members.voters()]
+        return [voter.id for voter in self._member.machine.members.voters()]
 
     async def _raise_alarm(self, member_id: int) -> None:
         if Alarm(member_id, rpc.CORRUPT) in self._member.machine.alarms:
@@ -311,13 +348,17 @@ class CorruptionCheck:
         return await self._timed(steps)
 
     async def _timed(self, steps: Steps[T]) -> T:
+        """Run ``steps`` within the work budget, and add the duration to the hashing time."""
         began = self._world.clock.monotonic()
         result = await self._world.budget.run(steps)
         self._hashing_seconds += self._world.clock.monotonic() - began
         return result
 
     def _take_capture(self, index: int) -> Capture:
-        """Raises ``RpcError`` if the member lags, or skipped the entry because of a snapshot or restart."""
+        """Remove and return the state that the entry at ``index`` has captured.
+
+        Raises ``RpcError`` if the member lags, or skipped the entry because of a snapshot or restart.
+        """
         capture = self._member.machine.captures.pending.pop(index, None)
         if capture is None:
             raise RpcError(Status.UNAVAILABLE, f"etcdserver: the state at index {index} is not available")
@@ -327,15 +368,17 @@ class CorruptionCheck:
         return msgspec.msgpack.encode(await self._hash(_decode_request(payload)))
 
     async def _serve_state_hash(self, payload: bytes) -> bytes:
+        """Wait until the requested index is applied, and return the encoded hashes of its capture."""
         index = _decode_request(payload)
         clock = self._world.clock
         with clock.timeout(self._catch_up_seconds):
             while self._member.machine.applied_index < index:
                 await clock.sleep(_POLL_SECONDS)
-        return msgspec.msgpack.encode(await self._world.budget.run(hash_capture(self._take_capture(index))))
+        hashes = await self._world.budget.run(hash_capture(self._take_capture(index)))
+        return msgspec.msgpack.encode(hashes)
 
     async def _query_peers(
-        self, method: str, position: int, response: type[T], hash_seconds: float = _KEY_HASH_SECONDS
+        self, method: str, position: int, response_type: type[T], hash_seconds: float = _KEY_HASH_SECONDS
     ) -> list[tuple[int, T]]:
         """Request the hash at a revision or index from all peers; return the responses by member ID."""
         responses: dict[int, T] = {}
@@ -344,8 +387,8 @@ class CorruptionCheck:
 
         async def query(member_id: int) -> None:
             try:
-                row = await self._peer_calls.call_member(member_id, method, payload, timeout)
-                responses[member_id] = msgspec.msgpack.decode(row, type=response)
+                response = await self._peer_calls.call_member(member_id, method, payload, timeout)
+                responses[member_id] = msgspec.msgpack.decode(response, type=response_type)
             except (RpcError, msgspec.MsgspecError) as error:
                 self._world.probe.log(
                     "warn", "failed to get hash from a peer", member=f"{member_id:x}", error=str(error)
@@ -365,25 +408,28 @@ def _decode_request(payload: bytes) -> int:
         raise RpcError(Status.INVALID_ARGUMENT, "etcdserver: malformed hash request") from None
 
 
-def dissenters(found: Mapping[int, int], voters: Collection[int]) -> tuple[int, ...] | None:
+def dissenters(hashes: Mapping[int, int], voters: Collection[int]) -> tuple[int, ...] | None:
     """Return the sorted IDs of the members whose hash differs from that of a majority of the voters.
 
     Args:
-        found: The hash of each member that responded, including learners.
+        hashes: The hash of each member that responded, including learners.
         voters: The IDs of all voters, including those that did not respond.
 
     Returns:
         An empty tuple if all hashes are equal. None if they differ and no hash has a majority.
     """
-    if len({*found.values()}) < 2:
+    if len(set(hashes.values())) < 2:
         return ()
-    for value, votes in Counter(found[one] for one in voters if one in found).items():
+    votes_by_hash = Counter(hashes[voter] for voter in voters if voter in hashes)
+    for value, votes in votes_by_hash.items():
         if votes > len(voters) // 2:
-            return tuple(sorted(member_id for member_id in found if found[member_id] != value))
+            return tuple(sorted(member_id for member_id in hashes if hashes[member_id] != value))
     return None
 
 
-def _format_hashes(found: Mapping[int, int]) -> str:
+def _format_hashes(hashes: Mapping[int, int]) -> str:
     """Format the hash of each member."""
-    shown = {one: "ahead" if value == _AHEAD else str(value) for one, value in sorted(found.items())}
-    return ", ".join(f"{one:x}: {value}" for one, value in shown.items())
+    texts = {
+        member_id: "ahead" if value == _AHEAD else str(value) for member_id, value in sorted(hashes.items())
+    }
+    return ", ".join(f"{member_id:x}: {value}" for member_id, value in texts.items())

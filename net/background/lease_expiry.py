@@ -77,6 +77,7 @@ class LeaseExpirer:
         election_timeout: float,
         checkpoint_interval: float | None = None,
     ) -> None:
+        """Register the leader's peer calls, and follow this member's changes of role from now on."""
         self._clock = world.clock
         self._member = member
         self._grace = election_timeout
@@ -109,7 +110,8 @@ class LeaseExpirer:
             seconds = self._until_sweep()
             self._sweep_at = self._clock.monotonic() + seconds
             await self._clock.sleep(seconds)
-            if self._refresh():
+            is_tracking = self._refresh()
+            if is_tracking:
                 self._track_page()
                 self._expire()
                 if self._checkpoint_interval is not None:
@@ -121,9 +123,11 @@ class LeaseExpirer:
             return 0.0
         if self._checkpoint_queue:  # each page is a proposal, and a burst would crowd out those of clients
             return _SWEEP_SECONDS_MIN
-        end = self._deadlines.next_deadline() if self._term and not self._expiry_failed else None
-        left = _SWEEP_SECONDS if end is None else end - self._clock.monotonic()
-        return min(max(left, _SWEEP_SECONDS_MIN), _SWEEP_SECONDS)
+        if not self._term or self._expiry_failed:
+            return _SWEEP_SECONDS
+        deadline = self._deadlines.next_deadline()
+        seconds = _SWEEP_SECONDS if deadline is None else deadline - self._clock.monotonic()
+        return min(max(seconds, _SWEEP_SECONDS_MIN), _SWEEP_SECONDS)
 
     async def renew(self, lease_id: int) -> int:
         """Restart a lease's TTL. Leader only.
@@ -135,13 +139,15 @@ class LeaseExpirer:
             RpcError: This member is not the leader or could not confirm its leadership.
         """
         self._require_leader()
-        self._blocking.append(began := self._clock.monotonic())
+        began = self._clock.monotonic()
+        self._blocking.append(began)
         try:
             return await self._renew_after_log(lease_id)
         finally:
             self._blocking.remove(began)
 
     async def _renew_after_log(self, lease_id: int) -> int:
+        """Renew a lease once all committed entries are applied. Returns and raises like ``renew``."""
         with self._hold([lease_id]) as arrived:
             if self._has_checkpoint(lease_id):  # the next leader must not resume from a stale checkpoint
                 await self._clear_checkpoint(lease_id)
@@ -149,9 +155,9 @@ class LeaseExpirer:
             ttl = self._restart(lease_id, arrived, self._clock.monotonic())
         if ttl is not None:
             return ttl
-        if self._has_checkpoint(lease_id):
+        if self._has_checkpoint(lease_id):  # a new one was proposed meanwhile, so the client must retry
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        await self._wait_expired(lease_id)
+        await self._wait_expired(lease_id)  # the renewal came too late
         return 0
 
     async def renew_batch(self, lease_ids: Sequence[int]) -> list[int | None]:
@@ -169,7 +175,10 @@ class LeaseExpirer:
             # A faster member may already have acknowledged a grant or a revocation that is unapplied here.
             ending = self._unapplied_endings()
             ttls = [self._restart(lease_id, arrived, now) for lease_id in lease_ids]
-            return [None if one in ending else ttl or None for one, ttl in zip(lease_ids, ttls, strict=True)]
+            return [
+                None if ttl == 0 or lease_id in ending else ttl
+                for lease_id, ttl in zip(lease_ids, ttls, strict=True)
+            ]
 
     @contextmanager
     def _hold(self, lease_ids: Sequence[int]) -> Iterator[float]:
@@ -191,15 +200,16 @@ class LeaseExpirer:
         lessor = self._member.machine.lessor
         for lease_id in lease_ids:
             lease = lessor.get(lease_id)
-            end = self._deadline(lease_id)
-            if lease is not None and end is not None and arrived < end < now + lease.ttl:
+            deadline = self._deadline(lease_id)
+            if lease is not None and deadline is not None and arrived < deadline < now + lease.ttl:
                 self._deadlines.set(lease_id, now + lease.ttl)
 
     async def _confirm(self, start: Callable[[Callable[[RpcError | None], None]], None]) -> None:
         """Wait for a ReadIndex round. Raises ``RpcError`` unless this member still leads in the same term."""
         term = self._term
         await _wait_read_index(start)
-        if not self._refresh() or self._term != term:
+        is_tracking = self._refresh()
+        if not is_tracking or self._term != term:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _unapplied_endings(self) -> dict[int, int]:
@@ -208,17 +218,24 @@ class LeaseExpirer:
         committed = self._member.commit_index
         self._ending = {lease_id: index for lease_id, index in self._ending.items() if index > applied}
         for entry in self._member.state.log.entries(max(applied, self._scanned_index) + 1, committed):
-            if lease_id := _ended_lease(entry):
+            lease_id = _ended_lease(entry)
+            if lease_id:
                 self._ending[lease_id] = entry.index
         self._scanned_index = committed
         return self._ending
 
     def _restart(self, lease_id: int, arrived: float, now: float) -> int | None:
+        """Restart a lease's TTL at ``now``, unless it was overdue when its renewal ``arrived``.
+
+        Returns:
+            The TTL in seconds, or 0 if the lease does not exist. None if the renewal cannot be acknowledged:
+            the lease was overdue, or it has a checkpoint, from which the next leader would resume.
+        """
         lease = self._member.machine.lessor.get(lease_id)
-        end = self._deadline(lease_id)
-        if lease is None or end is None:
+        deadline = self._deadline(lease_id)
+        if lease is None or deadline is None:
             return 0
-        if end <= arrived:
+        if deadline <= arrived:
             return None
         self._deadlines.set(lease_id, now + lease.ttl)
         if lease.remaining or lease_id in self._checkpointing:
@@ -234,17 +251,25 @@ class LeaseExpirer:
         """
         self._require_leader()
         self._restart_renewing()
-        end = self._deadline(lease_id)
-        left = -1.0 if end is None else end - self._clock.monotonic()
+        deadline = self._deadline(lease_id)
+        if deadline is None:
+            return None
+        seconds = deadline - self._clock.monotonic()
         lease = self._member.machine.lessor.get(lease_id)
-        return min(int(left), lease.ttl) if left > 0 and lease is not None else None
+        if seconds <= 0 or lease is None:
+            return None
+        return min(int(seconds), lease.ttl)  # a grace period does not show
 
     def ids(self) -> Steps[Iterator[int]]:
         """Return the IDs of the leases at the first step: by deadline on the leader, and otherwise by ID."""
         self._refresh()
         leases = list(self._member.machine.lessor)
-        ends = ((self._deadline(lease.id), lease.id) for lease in leases)
-        in_order = yield from sorted_in_pages((inf if end is None else end, one) for end, one in ends)
+
+        def sort_key(lease: Lease) -> tuple[float, int]:
+            deadline = self._deadline(lease.id)
+            return inf if deadline is None else deadline, lease.id
+
+        in_order = yield from sorted_in_pages(map(sort_key, leases))
         return (lease_id for _, lease_id in in_order)
 
     def on_grant(self) -> None:
@@ -252,7 +277,9 @@ class LeaseExpirer:
         self._refresh()
 
     def _require_leader(self) -> None:
-        if not self._refresh():
+        """Update the deadlines. Raises NOT_LEADER unless this member tracks them."""
+        is_tracking = self._refresh()
+        if not is_tracking:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _refresh(self) -> bool:
@@ -279,24 +306,28 @@ class LeaseExpirer:
         lessor = self._member.machine.lessor
         for lease_id in self._deadlines.due(now + self._grace, len(self._deadlines)):
             lease = lessor.get(lease_id)
-            end = self._deadline(lease_id)
-            extended_to, count = self._extended.get(lease_id, (end, 0))
-            count = count if extended_to == end else 0  # a renewal has changed the deadline
-            if lease is not None and end is not None and end > now - paused and count < _EXTENSIONS_MAX:
-                end = now + min(paused, lease.ttl) + self._grace
-                self._deadlines.set(lease_id, end)
-                self._extended[lease_id] = (end, count + 1)
+            deadline = self._deadline(lease_id)
+            if lease is None or deadline is None or deadline <= now - paused:
+                continue  # it is gone, or was overdue before the pause
+            extended_to, count = self._extended.get(lease_id, (deadline, 0))
+            if extended_to != deadline:  # a renewal has changed the deadline
+                count = 0
+            if count < _EXTENSIONS_MAX:
+                deadline = now + min(paused, lease.ttl) + self._grace
+                self._deadlines.set(lease_id, deadline)
+                self._extended[lease_id] = (deadline, count + 1)
 
     def _sync_role(self) -> None:
         """Start or stop tracking. It starts once all entries of earlier terms are applied."""
         member = self._member
-        term = member.term if member.is_leader and member.machine.applied_term >= member.term else 0
+        should_track = member.is_leader and member.machine.applied_term >= member.term
+        term = member.term if should_track else 0
         if term == self._term:
             return
         self._term = term
         self._deadlines.clear()
-        for end in self._expiring.values():
-            end.set()
+        for finished in self._expiring.values():
+            finished.set()
         self._expiring.clear()
         self._extended.clear()
         self._checkpointing.clear()
@@ -307,7 +338,7 @@ class LeaseExpirer:
         now = self._clock.monotonic()
         self._next_checkpoint = now + (self._checkpoint_interval or 0.0)
         lessor = self._member.machine.lessor
-        lessor.take_removed()
+        lessor.take_removed()  # discard them, because they have no deadlines
         for lease in lessor.take_granted(term):  # granted in this term, so no grace period is needed
             self._deadlines.set(lease.id, now + lease.ttl)
         self._untracked = list(lessor)
@@ -316,7 +347,7 @@ class LeaseExpirer:
     def _track_page(self) -> None:
         """Give a page of the leases from earlier terms their deadlines."""
         for lease in self._untracked[-PAGE_KEYS:]:
-            self._deadline(lease.id)
+            self._deadline(lease.id)  # sets one if it has none
         del self._untracked[-PAGE_KEYS:]
 
     def _deadline(self, lease_id: int) -> float | None:
@@ -324,20 +355,23 @@ class LeaseExpirer:
 
         A lease from an earlier term restarts when it is first visited, which can only delay its expiry.
         """
-        end = self._deadlines.get(lease_id)
-        if end is None and self._untracked and (lease := self._member.machine.lessor.get(lease_id)):
-            end = self._clock.monotonic() + (lease.remaining or lease.ttl) + self._grace
-            self._deadlines.set(lease_id, end)
-        return end
+        deadline = self._deadlines.get(lease_id)
+        if deadline is None and self._untracked:
+            lease = self._member.machine.lessor.get(lease_id)
+            if lease is not None:
+                deadline = self._clock.monotonic() + (lease.remaining or lease.ttl) + self._grace
+                self._deadlines.set(lease_id, deadline)
+        return deadline
 
     def _restart_renewing(self) -> None:
         """Restart the TTL of the leases with a renewal in progress, if any lease is overdue."""
-        end = self._deadlines.next_deadline()
-        if end is not None and end <= self._clock.monotonic():
+        deadline = self._deadlines.next_deadline()
+        if deadline is not None and deadline <= self._clock.monotonic():
             for lease_ids, arrived in self._renewing.values():
                 self._restart_held(lease_ids, arrived)
 
     def _expire(self) -> None:
+        """Propose the expiry of overdue leases, after extending those whose clients are not at fault."""
         now = self._clock.monotonic()
         self._restart_renewing()
         # A client renews a lease whose revocation is slow to apply, and its other leases on the same stream.
@@ -350,7 +384,8 @@ class LeaseExpirer:
 
     def _propose_expiry(self, lease_id: int) -> trio.Event:
         """Propose a lease's expiry and return an event that is set when the proposal completes."""
-        finished = self._expiring[lease_id] = trio.Event()
+        finished = trio.Event()
+        self._expiring[lease_id] = finished
         # The entry may commit even after the proposal has timed out, so nothing may extend the lease again.
         self._deadlines.set(lease_id, -inf)
         request = internal.LeaseExpire(ID=lease_id, term=self._term)
@@ -373,11 +408,15 @@ class LeaseExpirer:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
 
     def _expiry_done(self, lease_id: int, term: int) -> Callable[[ApplyResult | RpcError], None]:
+        """Return the callback for an expiry that is proposed in ``term``."""
+
         def done(outcome: ApplyResult | RpcError) -> None:
             self._expiry_failed = not isinstance(outcome, ApplyResult) or outcome.error is not None
-            self.expired += not self._expiry_failed
-            if self._term == term:
-                self._expiring.pop(lease_id).set()
+            if not self._expiry_failed:
+                self.expired += 1
+            if self._term == term:  # otherwise ``_sync_role`` has released the waiters
+                finished = self._expiring.pop(lease_id)
+                finished.set()
 
         return done
 
@@ -397,25 +436,25 @@ class LeaseExpirer:
             lease = self._member.machine.lessor.get(queued.id)  # the ID may have been revoked or reused
             if lease is None:
                 continue
-            end = self._deadline(lease.id)
-            if end is None or lease.ttl <= interval or end <= now:
+            deadline = self._deadline(lease.id)
+            if deadline is None or lease.ttl <= interval or deadline <= now:
                 continue
-            left = ceil(end - now)
-            if left < (lease.remaining or lease.ttl):
-                batch.append(rpc.LeaseCheckpoint(ID=lease.id, remaining_TTL=left))
+            remaining_ttl = ceil(deadline - now)
+            if remaining_ttl < (lease.remaining or lease.ttl):
+                batch.append(rpc.LeaseCheckpoint(ID=lease.id, remaining_TTL=remaining_ttl))
         if batch:
             self._propose_checkpoints(batch)
 
     def _propose_checkpoints(self, checkpoints: list[rpc.LeaseCheckpoint]) -> None:
         """Propose checkpoints. If the proposal is lost, the next interval repeats it."""
-        leases = [checkpoint.ID for checkpoint in checkpoints]
-        proposal = object()
-        self._checkpointing.update(dict.fromkeys(leases, proposal))
+        lease_ids = [checkpoint.ID for checkpoint in checkpoints]
+        proposal = object()  # tells this proposal from later ones for the same lease
+        self._checkpointing.update(dict.fromkeys(lease_ids, proposal))
 
         def done(outcome: ApplyResult | RpcError) -> None:
             # After a timeout the entry may still commit, and would then shorten a lease that was renewed.
             if isinstance(outcome, ApplyResult):
-                for lease_id in leases:
+                for lease_id in lease_ids:
                     self._forget_checkpoint(lease_id, proposal)
 
         payload = rpc.LeaseCheckpointRequest(checkpoints=checkpoints).SerializeToString()
@@ -427,28 +466,29 @@ class LeaseExpirer:
             self._checkpointing.pop(lease_id, None)
 
     def _has_checkpoint(self, lease_id: int) -> bool:
+        """Return whether a lease has a checkpoint that is applied, or that may yet commit."""
         lease = self._member.machine.lessor.get(lease_id)
         return lease is not None and (bool(lease.remaining) or lease_id in self._checkpointing)
 
     async def _clear_checkpoint(self, lease_id: int) -> None:
         """Restore the lease's full TTL on every member. Raises ``RpcError``."""
         finished = trio.Event()
-        failed: list[RpcError] = []
+        errors: list[RpcError] = []
 
         def done(outcome: ApplyResult | RpcError) -> None:
             error = outcome.error if isinstance(outcome, ApplyResult) else outcome
             if error is not None:
-                failed.append(error)
+                errors.append(error)
             finished.set()
 
-        earlier = self._checkpointing.get(lease_id)
+        earlier_proposal = self._checkpointing.get(lease_id)
         checkpoint = rpc.LeaseCheckpoint(ID=lease_id, remaining_TTL=0)
         payload = rpc.LeaseCheckpointRequest(checkpoints=[checkpoint]).SerializeToString()
         self._member.propose(Command.LEASE_CHECKPOINT, payload, done)
         await finished.wait()
-        if failed:
-            raise failed[0].with_traceback(None)
-        self._forget_checkpoint(lease_id, earlier)
+        if errors:
+            raise errors[0].with_traceback(None)
+        self._forget_checkpoint(lease_id, earlier_proposal)
 
     # ---- peer calls served by the leader
 
@@ -465,14 +505,17 @@ class LeaseExpirer:
         return msgspec.msgpack.encode(await self.renew_batch(lease_ids))
 
     async def _serve_time_to_live(self, payload: bytes) -> bytes:
+        """Respond with the remaining and the granted TTL of a lease. A TTL of -1 means that it is gone."""
         request = rpc.LeaseTimeToLiveRequest.FromString(payload)
         self._require_leader()
         await _wait_read_index(self._member.read_index)
-        left = self.remaining(request.ID)
+        remaining_ttl = self.remaining(request.ID)
         lease = self._member.machine.lessor.get(request.ID)
-        if left is None or lease is None:
+        if remaining_ttl is None or lease is None:
             return rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1).SerializeToString()
-        return rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=left, grantedTTL=lease.ttl).SerializeToString()
+        return rpc.LeaseTimeToLiveResponse(
+            ID=request.ID, TTL=remaining_ttl, grantedTTL=lease.ttl
+        ).SerializeToString()
 
 
 def _ended_lease(entry: Entry) -> int:
@@ -487,23 +530,23 @@ def _ended_lease(entry: Entry) -> int:
             _, kind, payload = unwrap(payload)
         if kind not in _ENDS_LEASE:
             return 0
-        request = rpc.LeaseRevokeRequest if kind == Command.LEASE_REVOKE else internal.LeaseExpire
-        return request.FromString(payload).ID
+        request_class = rpc.LeaseRevokeRequest if kind == Command.LEASE_REVOKE else internal.LeaseExpire
+        return request_class.FromString(payload).ID
     except (RpcError, DecodeError):  # applying it fails in the same way
         return 0
 
 
 async def _wait_read_index(start: Callable[[Callable[[RpcError | None], None]], None]) -> None:
     """Wait for the ReadIndex round that ``start`` requests. Raises ``RpcError`` on timeout."""
-    reached = trio.Event()
-    failed: list[RpcError] = []
+    finished = trio.Event()
+    errors: list[RpcError] = []
 
     def done(error: RpcError | None) -> None:
         if error is not None:
-            failed.append(error)
-        reached.set()
+            errors.append(error)
+        finished.set()
 
     start(done)
-    await reached.wait()
-    if failed:
-        raise failed[0].with_traceback(None)
+    await finished.wait()
+    if errors:
+        raise errors[0].with_traceback(None)

@@ -29,7 +29,7 @@ __all__ = ["V2Expiry"]
 _EXPIRED_PER_ENTRY: Final = 500  # keys per entry
 #: Tolerated number of stale deadlines (keys deleted with their directory); the leader drops them when due.
 _STALE_MAX: Final = 1000
-_END_BYTES: Final = 16  # maximum encoding overhead per path
+_PATH_OVERHEAD_BYTES: Final = 16  # at most, in the encoded entry
 _RETRY_SECONDS: Final = 0.1  # Fixed: only a pause between attempts.
 _IDLE_SECONDS: Final = 3600.0  # Fixed: only schedules background work.
 
@@ -38,12 +38,13 @@ class V2Expiry:
     """Tracks the v2 key deadlines of one member."""
 
     def __init__(self, world: World, node: Node) -> None:
+        """Subscribe to the node's v2 events, snapshots and changes of role."""
         self._clock = world.clock
         self._node = node
         self._deadlines = Deadlines[str]()
         self._tracked: dict[str, int] = {}  # expiration time of each tracked key
         self._tracking = False  # whether keys that existed at startup are tracked
-        self._proposed: dict[str, None] = {}
+        self._proposed: dict[str, None] = {}  # the keys with an expiry in flight
         self._failed = False  # the last proposal failed, so delay the next one
         self._changed = trio.Event()
         node.subscribe_v2(self._on_events)
@@ -61,7 +62,10 @@ class V2Expiry:
                 self._expire()
 
     def _is_ready_leader(self) -> bool:
-        """Return whether this member is the leader and has applied all entries of earlier terms."""
+        """Return whether this member leads and has applied all entries of earlier terms.
+
+        If so, it also starts tracking the keys that existed at startup, unless it has done that.
+        """
         node = self._node
         if not node.is_leader or node.machine.applied_term < node.term:
             return False
@@ -75,69 +79,79 @@ class V2Expiry:
             return _IDLE_SECONDS
         if self._proposed or self._failed or not self._is_ready_leader():
             return _RETRY_SECONDS
-        end = self._deadlines.next_deadline()
-        return _IDLE_SECONDS if end is None else max(0.0, end - self._clock.monotonic())
+        deadline = self._deadlines.next_deadline()
+        return _IDLE_SECONDS if deadline is None else max(0.0, deadline - self._clock.monotonic())
 
     def _track_all(self) -> None:
         """Track all keys by wall-clock expiration time. Unchanged keys keep their deadline."""
         self._tracking = True
         now = self._clock.monotonic()
-        date = int(self._clock.wall() * SECOND)
-        for path, end in self._node.machine.v2.tree.expirations.items():
-            if self._tracked.get(path) != end:
-                self._track(path, end, now + max(0.0, (end - date) / SECOND))
+        wall_now = int(self._clock.wall() * SECOND)
+        for path, expiration in self._node.machine.v2.tree.expirations.items():
+            if self._tracked.get(path) != expiration:
+                seconds_left = max(0.0, (expiration - wall_now) / SECOND)
+                self._track(path, expiration, deadline=now + seconds_left)
         self._changed.set()
 
-    def _track(self, path: str, end: int, deadline: float) -> None:
-        self._tracked[path] = end
+    def _track(self, path: str, expiration: int, deadline: float) -> None:
+        self._tracked[path] = expiration
         self._deadlines.set(path, deadline)
 
     def _forget(self, path: str) -> None:
         self._tracked.pop(path, None)
         self._deadlines.drop(path)
 
-    def _on_events(self, events: Sequence[Event], old: bool) -> None:
-        ends = self._node.machine.v2.tree.expirations
-        if old or not (ends or self._tracked):
+    def _on_events(self, events: Sequence[Event], is_replayed: bool) -> None:
+        """Start, restart or drop the deadlines of the keys that a batch of entries has changed."""
+        expirations = self._node.machine.v2.tree.expirations
+        if is_replayed or not (expirations or self._tracked):
             return
         now = self._clock.monotonic()
-        last = {event.node.key: event.node for event in events}  # the last TTL wins
-        for path, node in last.items():
-            end = ends.get(path)
-            if end is None:
+        latest_nodes = {event.node.key: event.node for event in events}  # the last TTL wins
+        for path, node in latest_nodes.items():
+            expiration = expirations.get(path)
+            if expiration is None:
                 if path in self._tracked:
                     self._forget(path)
-            elif self._tracked.get(path) != end and node.expiration is not None:
-                self._track(path, end, now + node.ttl)
+            elif self._tracked.get(path) != expiration and node.expiration is not None:
+                self._track(path, expiration, now + node.ttl)
                 self._changed.set()
-        if len(self._tracked) > 2 * len(ends) + _STALE_MAX:
-            for path in [path for path, end in self._tracked.items() if ends.get(path) != end]:
+        if len(self._tracked) > 2 * len(expirations) + _STALE_MAX:
+            stale_paths = [
+                path for path, tracked in self._tracked.items() if expirations.get(path) != tracked
+            ]
+            for path in stale_paths:
                 self._forget(path)
         if not self._tracking:
             self._track_all()
 
     def _expire(self) -> None:
-        ends = self._node.machine.v2.tree.expirations
+        """Propose one entry that expires overdue keys, as many as fit into half of the request limit."""
+        expirations = self._node.machine.v2.tree.expirations
         due: list[tuple[str, int]] = []
-        room = self._node.limits.max_request_bytes // 2
+        room_bytes = self._node.limits.max_request_bytes // 2
         for path in self._deadlines.due(self._clock.monotonic(), _EXPIRED_PER_ENTRY):
-            end = self._tracked[path]
-            if ends.get(path) != end:  # deleted with its directory
+            expiration = self._tracked[path]
+            if expirations.get(path) != expiration:  # deleted with its directory
                 self._forget(path)
             elif path not in self._proposed:
-                room -= len(path.encode()) + _END_BYTES
-                if room < 0 and due:
+                room_bytes -= len(path.encode()) + _PATH_OVERHEAD_BYTES
+                if room_bytes < 0 and due:
                     break
-                due.append((path, end))
+                due.append((path, expiration))
         if due:
             self._proposed.update(dict.fromkeys(path for path, _ in due))
             expiry = Expiry(int(self._clock.wall() * SECOND), tuple(due))
             # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
-            self._node.propose_internal(Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._done(due))
+            self._node.propose_internal(
+                Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._expiry_done(due)
+            )
 
-    def _done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
+    def _expiry_done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
+        """Return the callback for the proposal that expires these paths."""
+
         def done(outcome: ApplyResult | RpcError) -> None:
-            for path, _end in due:
+            for path, _ in due:
                 self._proposed.pop(path, None)
             if isinstance(outcome, ApplyResult) and outcome.error is None:
                 self._changed.set()

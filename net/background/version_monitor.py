@@ -77,25 +77,29 @@ class VersionMonitor:
     async def check(self) -> None:
         """Poll the members and update the cluster version if needed. Raises ``RpcError``."""
         machine = self._member.machine
-        ours = minor_version(self._reported)
-        now = minor_version(machine.cluster_version)
+        local_version = minor_version(self._reported)
+        cluster_version = minor_version(machine.cluster_version)
         target = minor_version(machine.downgrade)
-        if target is None and ours == now:
+        if target is None and local_version == cluster_version:
             return
-        found = await self._query_members()
-        if found is None or minor_version(machine.downgrade) != target:
+        versions = await self._query_members()
+        if versions is None:
             return
-        wanted = min(found if target is None else [*found, target])
-        if wanted != now:
+        if minor_version(machine.downgrade) != target:  # a downgrade began or ended during the poll
+            return
+        wanted = min(versions if target is None else [*versions, target])
+        if wanted != cluster_version:
             await self._set_version(wanted)
-        if target is not None and max(found) <= target:
-            await self._member.propose_and_wait(Command.DOWNGRADE, internal.Downgrade().SerializeToString())
-            version = self._member.machine.cluster_version
-            self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version)
+        if target is not None and max(versions) <= target:
+            end_of_downgrade = internal.Downgrade().SerializeToString()
+            await self._member.propose_and_wait(Command.DOWNGRADE, end_of_downgrade)
+            version_text = self._member.machine.cluster_version
+            self._world.probe.log("info", "the cluster has been downgraded", cluster_version=version_text)
 
-    async def _set_version(self, numbers: tuple[int, int]) -> None:
+    async def _set_version(self, version: tuple[int, int]) -> None:
         before = self._member.machine.cluster_version
-        after = f"{numbers[0]}.{numbers[1]}.0"
+        major, minor = version
+        after = f"{major}.{minor}.0"
         payload = internal.ClusterVersion(version=after).SerializeToString()
         await self._member.propose_and_wait(Command.CLUSTER_VERSION, payload)
         fields = {"from": before, "to": after}
@@ -108,5 +112,10 @@ class VersionMonitor:
         """Return every member's version, or None if any member fails to report one."""
         responses = await call_other_members(self._member, self._peer_calls, _METHOD)
         texts = [(response or b"").decode("ascii", "replace") for response in responses.values()]
-        found = [minor_version(text) for text in (self._reported, *texts)]
-        return None if None in found else [one for one in found if one is not None]
+        versions = []
+        for text in (self._reported, *texts):
+            version = minor_version(text)
+            if version is None:
+                return None
+            versions.append(version)
+        return versions
