@@ -43,8 +43,8 @@ class Channel:
         self._pending_max = pending_max
         self._pending: list[bytes] = []
         self._pending_bytes = 0
-        self._sending = False
-        self._more = trio.Event()
+        self._sending = False  # ``write_pending`` is passing data to the connection
+        self._has_pending = trio.Event()
 
     @property
     def pending_bytes(self) -> int:
@@ -56,29 +56,29 @@ class Channel:
 
         Connection errors are left for the reader and writer tasks to detect.
         """
-        if self._sending or self._pending:
+        if self._sending or self._pending:  # earlier data must go first
             if self._pending_bytes + len(data) > self._pending_max:
                 return False
         else:
             try:
-                taken = self.connection.try_send(data)
+                sent_bytes = self.connection.try_send(data)
             except (OSError, trio.ClosedResourceError):
                 return False
-            self.accepted_bytes += taken
-            if taken == len(data):
+            self.accepted_bytes += sent_bytes
+            if sent_bytes == len(data):
                 return True
-            data = data[taken:]
+            data = data[sent_bytes:]
         self.accepted_bytes += len(data)
         self._pending.append(data)
         self._pending_bytes += len(data)
-        self._more.set()
+        self._has_pending.set()
         return True
 
     async def write_pending(self) -> None:
         """Send buffered data until cancelled. Raises ``OSError`` if the connection fails."""
         while True:
-            await self._more.wait()
-            self._more = trio.Event()
+            await self._has_pending.wait()
+            self._has_pending = trio.Event()
             self._sending = True
             while self._pending:
                 data = b"".join(self._pending)

@@ -44,7 +44,7 @@ def member_id(peer_urls: tuple[str, ...], token: str) -> int:
 
 def cluster_id(member_ids: tuple[int, ...]) -> int:
     """Return the cluster ID, derived as in etcd from the IDs of the initial members."""
-    joined = b"".join(i.to_bytes(8, "big") for i in sorted(member_ids))
+    joined = b"".join(member.to_bytes(8, "big") for member in sorted(member_ids))
     return int.from_bytes(hashlib.sha1(joined).digest()[:8], "big")
 
 

@@ -50,10 +50,10 @@ def divide_descriptors(descriptors: int) -> FdBudget:
     scrapers = max(8, min(SCRAPERS_MAX, descriptors // 32))
     clients = descriptors - RESERVED_DESCRIPTORS - peers - scrapers
     if clients < 1:
-        least = descriptors - clients + 1
+        descriptors_min = descriptors - clients + 1
         raise ValueError(
-            f"the open file limit is {descriptors}, but a member needs at least {least}: raise the limit "
-            "(ulimit -n 1024, or LimitNOFILE= in a systemd unit)"
+            f"the open file limit is {descriptors}, but a member needs at least {descriptors_min}: raise the "
+            "limit (ulimit -n 1024, or LimitNOFILE= in a systemd unit)"
         )
     return FdBudget(min(clients, CLIENTS_MAX), peers, scrapers)
 
@@ -99,7 +99,10 @@ class ConnectionLimiter:
                 except trio.ClosedResourceError:
                     return
                 host = _host_of(connection)
-                if self.active < self._limit or (evict() if evict else self._evict_for(host)):
+                has_room = self.active < self._limit
+                if not has_room:
+                    has_room = self._evict_for(host) if evict is None else evict()
+                if has_room:
                     self.active += 1
                     self._by_host.setdefault(host, {})[connection] = None
                     nursery.start_soon(self._serve_connection, connection, host, serve)
@@ -108,11 +111,14 @@ class ConnectionLimiter:
                     self._warn_once(connection)
 
     def _evict_for(self, host: str) -> bool:
-        """Close a connection of the host with the most, unless ``host`` would then have more."""
-        most = max(self._by_host.values(), key=len, default={})
-        if len(most) <= len(self._by_host.get(host, ())) + 1:
+        """Close a connection of the host with the most, unless ``host`` would then have more.
+
+        Return whether one was closed.
+        """
+        largest_share = max(self._by_host.values(), key=len, default={})
+        if len(largest_share) <= len(self._by_host.get(host, ())) + 1:
             return False
-        connection, _ = most.popitem()
+        connection, _ = largest_share.popitem()  # the newest
         connection.close()
         self._warn_once(connection)
         return True
@@ -120,6 +126,7 @@ class ConnectionLimiter:
     async def _serve_connection(
         self, connection: Connection, host: str, serve: Callable[[Connection], Awaitable[None]]
     ) -> None:
+        """Serve an admitted connection, and then close it and free its place."""
         try:
             await serve(connection)
         finally:
@@ -129,7 +136,7 @@ class ConnectionLimiter:
             connections.pop(connection, None)
             if not connections:
                 self._by_host.pop(host, None)
-            if self.active < self._limit // 2:
+            if self.active < self._limit // 2:  # the overload is over, so the next one is logged
                 self._warned = False
 
     def _warn_once(self, connection: Connection) -> None:

@@ -76,6 +76,7 @@ class Dialer:
         return self.uses_tls(address) and not self._credentials.settings.insecure_skip_verify
 
     async def _dial(self, address: Address, first_address: int, timeout: float) -> Connection:
+        """Connect to a parsed URL, through the proxy if there is one. A failed handshake closes it again."""
         world = self._world
         if address.path:
             transport = await world.net.connect_unix(address.path)
@@ -97,6 +98,7 @@ class Dialer:
             raise
 
     async def _handshake(self, transport: Connection, address: Address) -> Connection:
+        """Return a TLS connection over ``transport``, once the server has passed all checks."""
         settings = self._credentials.settings
         try:
             context = self._credentials.context()

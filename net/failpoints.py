@@ -20,7 +20,7 @@ import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from .config import MemberConfig
 from .flags.goflags.go_format import parse_duration
@@ -47,31 +47,40 @@ ETCD_FAILPOINTS: Final[Mapping[str, str]] = {
     "defragBeforeRename": "committer.defragment.after",
 }
 _TERM: Final = re.compile(r"(?:(\d+)\*|(\d+(?:\.\d+)?)%)?(off|panic|sleep|return|print|break)(?:\((.*)\))?")
+_UNLIMITED: Final = -1
 
 
 @dataclass(slots=True)
 class _Term:
     action: str
     seconds: float = 0.0
-    left: int = -1  # remaining hits; -1: unlimited
+    hits_left: int = _UNLIMITED
     probability: float = 1.0
+
+
+class _Setting(NamedTuple):
+    """The terms of one failpoint, as they were written and as they were parsed."""
+
+    text: str
+    terms: list[_Term]
 
 
 def _read_terms(text: str) -> list[_Term]:
     """Parse a chain of terms. Raises ``ValueError`` if it is malformed."""
-    found: list[_Term] = []
+    terms: list[_Term] = []
     for part in text.strip().split("->"):
         match = _TERM.fullmatch(part.strip())
         if match is None:
             raise ValueError(f"failpoint: could not parse {part.strip()!r}")
-        count, probability, action, argument = match.groups()
+        count, percent, action, argument = match.groups()
         seconds = 0.0
         if action == "sleep":
-            word = (argument or "").strip('"')
-            seconds = int(word) / 1000 if word.isdecimal() else parse_duration(word)
-        part_of = float(probability) / 100 if probability else 1.0
-        found.append(_Term(action, seconds, int(count) if count else -1, part_of))
-    return found
+            duration = (argument or "").strip('"')
+            seconds = int(duration) / 1000 if duration.isdecimal() else parse_duration(duration)
+        probability = float(percent) / 100 if percent else 1.0
+        hits_left = int(count) if count else _UNLIMITED
+        terms.append(_Term(action, seconds, hits_left, probability))
+    return terms
 
 
 def _point_of(name: str, term: _Term) -> str:
@@ -91,7 +100,7 @@ class FailPoints:
     config: Final = MemberConfig()
 
     def __init__(self, initial: str = "") -> None:
-        self._terms: dict[str, tuple[str, list[_Term]]] = {}
+        self._settings: dict[str, _Setting] = {}
         for part in filter(None, initial.split(";")):
             name, _, text = part.partition("=")
             self.set(name.strip(), text)
@@ -100,19 +109,20 @@ class FailPoints:
         """Set a failpoint. Raises ``ValueError`` for an unknown name or malformed terms."""
         if name not in ETCD_FAILPOINTS:
             raise ValueError(f"failpoint: failpoint {name} does not exist")
-        self._terms[name] = text.strip(), _read_terms(text)
+        self._settings[name] = _Setting(text.strip(), _read_terms(text))
 
     def clear(self, name: str) -> bool:
         """Clear a failpoint and return whether it was set."""
-        return self._terms.pop(name, None) is not None
+        return self._settings.pop(name, None) is not None
 
     def reach(self, point: str) -> float | None:
         """Run the term that is set for a Tercet failpoint. Return the seconds to sleep, or None."""
-        for name, (_, terms) in self._terms.items():
-            term = next((term for term in terms if term.left), None)
+        for name, setting in self._settings.items():
+            term = next((term for term in setting.terms if term.hits_left != 0), None)
             if term is None or point != _point_of(name, term) or random.random() >= term.probability:
                 continue
-            term.left -= term.left > 0
+            if term.hits_left != _UNLIMITED:
+                term.hits_left -= 1
             if term.action == "panic":
                 flush_logs()
                 sys.stderr.write(f"panic: failpoint panic: {name}\n")
@@ -126,10 +136,7 @@ class FailPoints:
         """Handle a gofail HTTP request."""
         name = request.path.lstrip("/")
         if request.method == "GET":
-            if name and name not in self._terms:
-                return plain_error(404, f"failed to GET: failpoint: failpoint {name} is disabled")
-            lines = [f"{one}={self._terms.get(one, ('', []))[0]}\n" for one in sorted(ETCD_FAILPOINTS)]
-            return Response(200, [TEXT], (f"{self._terms[name][0]}\n" if name else "".join(lines)).encode())
+            return self._show(name) if name else self._show_all()
         if request.method == "PUT":
             try:
                 self.set(name, request.body.decode("utf-8", "replace"))
@@ -141,3 +148,13 @@ class FailPoints:
                 return Response(204, [])
             return plain_error(400, f"failed to delete failpoint {name}: failpoint: failpoint is disabled")
         return plain_error(405, "Method not allowed")
+
+    def _show(self, name: str) -> Response:
+        if name not in self._settings:
+            return plain_error(404, f"failed to GET: failpoint: failpoint {name} is disabled")
+        return Response(200, [TEXT], f"{self._settings[name].text}\n".encode())
+
+    def _show_all(self) -> Response:
+        texts = {name: setting.text for name, setting in self._settings.items()}
+        lines = [f"{name}={texts.get(name, '')}\n" for name in sorted(ETCD_FAILPOINTS)]
+        return Response(200, [TEXT], "".join(lines).encode())

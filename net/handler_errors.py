@@ -64,6 +64,6 @@ def isolate_errors(handler: Http1Handler) -> Http1Handler:
         try:
             await handler(world, connection, first)
         except Exception as error:
-            status_of(world.probe, error)
+            status_of(world.probe, error)  # logs it, or raises it if the member must stop
 
     return wrapper

@@ -49,15 +49,16 @@ class HttpExchange:
         *,
         head_bytes_max: int = HEAD_BYTES_MAX,
     ) -> None:
+        """Encode the request, without sending it. ``head_bytes_max`` limits the head of the response."""
         self._connection = connection
-        self._http = http = h11.Connection(h11.CLIENT, max_incomplete_event_size=head_bytes_max)
+        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=head_bytes_max)
         try:
+            request = h11.Request(method=method, target=target, headers=headers)
             #: The encoded request: the head, each part of ``body``, and the end. Parts may be empty.
-            self.request_parts = [
-                http.send(h11.Request(method=method, target=target, headers=headers)) or b"",
-                *(http.send(h11.Data(part)) or b"" if part else b"" for part in body),
-                http.send(h11.EndOfMessage()) or b"",
-            ]
+            self.request_parts = [self._encode(request)]
+            for part in body:
+                self.request_parts.append(self._encode(h11.Data(part)) if part else b"")
+            self.request_parts.append(self._encode(h11.EndOfMessage()))
         except h11.LocalProtocolError as problem:
             raise ValueError(f"invalid HTTP request: {problem}") from None
         self.status = 0  # 0 until the response head arrives
@@ -66,27 +67,36 @@ class HttpExchange:
         self.chunks: deque[bytes] = deque()  # the part of the body that is received but not consumed
         self.complete = False  # the response has ended, or the connection has switched protocols
 
+    def _encode(self, event: h11.Event) -> bytes:
+        return self._http.send(event) or b""
+
     @property
     def trailing_data(self) -> bytes:
         """The bytes received after a complete response."""
-        return self._http.trailing_data[0]
+        data, _is_closed = self._http.trailing_data
+        return data
 
     @property
     def reusable(self) -> bool:
         """Whether the response is complete and the connection can carry another exchange."""
-        return self._http.our_state is self._http.their_state is h11.DONE and not self.trailing_data
+        is_done = self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
+        return is_done and not self.trailing_data
 
     def feed(self, data: bytes) -> None:
         """Parse received bytes; b"" means EOF. Raises ``h11.RemoteProtocolError`` if they are invalid."""
         self._http.receive_data(data)
-        while not self.complete and (event := self._http.next_event()) is not h11.NEED_DATA:
+        while not self.complete:
+            event = self._http.next_event()
+            if event is h11.NEED_DATA:
+                return
             if isinstance(event, h11.Data):
                 self.chunks.append(bytes(event.data))
             elif not isinstance(event, (h11.Response, h11.InformationalResponse)):
-                self.complete = True
+                self.complete = True  # the end of the message, or a switch to another protocol
             elif event.status_code >= 200 or event.status_code == 101:  # skip interim responses
                 self.status = event.status_code
-                self.headers, self.raw_headers = dict(event.headers), event.headers.raw_items()
+                self.headers = dict(event.headers)
+                self.raw_headers = event.headers.raw_items()
 
     def take_lines(self) -> list[bytes]:
         """Consume the complete lines in ``chunks`` and return them without their newlines."""
@@ -151,11 +161,11 @@ async def http_request(
     headers = [("Host", read_url(url).authority), ("Connection", "close")]
     if form:
         headers += [_FORM, ("Content-Length", str(len(form)))]
+    if proxy:
+        target = url + target  # a proxy needs the whole URL
     connection = await dialer.dial(proxy or url)
     try:
-        exchange = HttpExchange(
-            connection, method, url + target if proxy else target, headers, [form.encode()]
-        )
+        exchange = HttpExchange(connection, method, target, headers, [form.encode()])
         await exchange.send()
         return await exchange.receive_response()
     finally:

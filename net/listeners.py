@@ -41,6 +41,7 @@ def with_auto_certificates(world: World, config: MemberConfig) -> MemberConfig:
 
 
 def _hosts(urls: Sequence[str]) -> list[str]:
+    """Return the host of each URL, without the zone of an IPv6 address."""
     return [(urlsplit(url).hostname or "").partition("%")[0] for url in urls]
 
 
@@ -68,36 +69,40 @@ class Listeners:
         Raises ``OSError`` or ``TlsError`` with a note that names the flag or files involved. The caller must
         still call ``close``.
         """
-        client = ServerCredentials(self._world, config.client_tls, protocols=CLIENT_PORT_PROTOCOLS)
-        peer = ServerCredentials(self._world, config.peer_tls)
+        client_credentials = ServerCredentials(
+            self._world, config.client_tls, protocols=CLIENT_PORT_PROTOCOLS
+        )
+        peer_credentials = ServerCredentials(self._world, config.peer_tls)
         for flag, urls, credentials, listeners in (
-            ("listen-peer-urls", config.listen_peer_urls, peer, self.peer),
-            ("listen-client-urls", config.listen_client_urls, client, self.client),
-            ("listen-client-http-urls", config.listen_client_http_urls, client, self.http),
-            ("listen-metrics-urls", config.listen_metrics_urls, client, self.metrics),
+            ("listen-peer-urls", config.listen_peer_urls, peer_credentials, self.peer),
+            ("listen-client-urls", config.listen_client_urls, client_credentials, self.client),
+            ("listen-client-http-urls", config.listen_client_http_urls, client_credentials, self.http),
+            ("listen-metrics-urls", config.listen_metrics_urls, client_credentials, self.metrics),
         ):
-            groups: dict[tuple[str, int], list[Address]] = {}
-            for url in urls:
-                address = read_url(url)
-                groups.setdefault(address.bind_address, []).append(address)
-            for addresses in groups.values():
+            for addresses in _group_by_port(urls):
                 with _noting(f"The address comes from --{flag}={','.join(urls)}"):
                     listeners.append(await self._bind(addresses, credentials))
-        for name, settings in (("client", config.client_tls), ("peer", config.peer_tls)):
-            if not settings.empty:
-                self._world.probe.log(
-                    "info",
-                    f"starting with {name} TLS",
-                    cert=settings.cert_file,
-                    key=settings.key_file,
-                    **{"trusted-ca": settings.trusted_ca_file},
-                    **{"client-cert-auth": settings.client_cert_auth, "crl-file": settings.crl_file},
-                )
+        self._log_tls("client", config.client_tls)
+        self._log_tls("peer", config.peer_tls)
+
+    def _log_tls(self, name: str, settings: TlsSettings) -> None:
+        """Log the TLS settings of the client or peer ports in etcd's words, if there are any."""
+        if settings.empty:
+            return
+        fields = {
+            "cert": settings.cert_file,
+            "key": settings.key_file,
+            "trusted-ca": settings.trusted_ca_file,
+            "client-cert-auth": settings.client_cert_auth,
+            "crl-file": settings.crl_file,
+        }
+        self._world.probe.log("info", f"starting with {name} TLS", **fields)
 
     async def _bind(self, addresses: list[Address], credentials: ServerCredentials) -> Listener:
+        """Return one listener for URLs that share a port. It accepts TLS, plaintext or both, as they do."""
         secure = [address for address in addresses if address.secure]
         if secure:
-            _check(secure[0], credentials.settings)
+            _require_certificate(secure[0], credentials.settings)
             with _noting(_advice(credentials.settings)):
                 credentials.context()  # fail early on invalid certificate files
         listener = await listen(self._world, addresses[0])
@@ -110,7 +115,16 @@ class Listeners:
             listener.close()
 
 
-def _check(address: Address, settings: TlsSettings) -> None:
+def _group_by_port(urls: Sequence[str]) -> list[list[Address]]:
+    """Parse URLs, and group those that share a listener."""
+    groups: dict[tuple[str, int], list[Address]] = {}
+    for url in urls:
+        address = read_url(url)
+        groups.setdefault(address.bind_address, []).append(address)
+    return list(groups.values())
+
+
+def _require_certificate(address: Address, settings: TlsSettings) -> None:
     if settings.empty:
         location = address.path or address.authority
         raise TlsError(f"cannot listen on TLS for {location}: KeyFile and CertFile are not presented")
@@ -127,8 +141,8 @@ def _noting(advice: str) -> Iterator[None]:
 
 
 def _advice(settings: TlsSettings) -> str:
-    named = (settings.cert_file, settings.key_file, settings.trusted_ca_file)
+    files = (settings.cert_file, settings.key_file, settings.trusted_ca_file)
     return (
-        f"Check {', '.join(filter(None, named))}: the certificate, key and CA must be matching PEM files, "
+        f"Check {', '.join(filter(None, files))}: the certificate, key and CA must be matching PEM files, "
         "such as those from tercet certs."
     )

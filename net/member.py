@@ -129,13 +129,16 @@ async def run_member(
     try:
         await _run(world, config, task_status)
     except BaseExceptionGroup as group:
-        leaves = [leaf for leaf in _leaves(group) if not isinstance(leaf, trio.Cancelled)]
-        if not leaves or (len(leaves) > 1 and not all(isinstance(leaf, Corruption) for leaf in leaves)):
-            raise  # several Corruption errors share one cause, so only the first is raised below
-        raise leaves[0] from None
+        errors = [leaf for leaf in _leaves(group) if not isinstance(leaf, trio.Cancelled)]
+        # Several Corruption errors share one cause, so the first stands for all.
+        has_one_cause = len(errors) == 1 or all(isinstance(error, Corruption) for error in errors)
+        if errors and has_one_cause:
+            raise errors[0] from None
+        raise
 
 
 async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember]) -> None:
+    """Find the cluster, open the listeners and the data, and run the member. Errors may be in groups."""
     with ExitStack() as resources:
         listeners = Listeners(world)
         # The log records its caller. Without the lambda, that would be ``contextlib``.
@@ -144,8 +147,11 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
             lambda probe, name: probe.log("info", "closed etcd server", name=name), world.probe, config.name
         )
         resources.callback(listeners.close)
+
+        # Determine the member's identity, and prepare its data directory.
         check_directory(world.disk, config.data_dir, config.wal_directory)
-        config = await discover(world, with_auto_certificates(world, config))
+        config = with_auto_certificates(world, config)
+        config = await discover(world, config)
         config = await join_discovery(world, config)
         check_restored(world, config.data_dir)
         wal_dir = config.wal_directory
@@ -154,11 +160,13 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
         start = await _plan_start(world, config)  # before listening, or new members would deadlock
         if force_new_cluster:
             await force_once(world, config)
+
         await listeners.open(config)
         recovered = await recover(world, config, start, resources)
         clear_exclusion(world, config.data_dir)  # any record that is left does not apply to this data
         if not force_new_cluster:
             mark_flag_absent(world.disk, config.data_dir)
+
         tracing: AbstractAsyncContextManager[None] = nullcontext()
         if config.trace_file:
             tracer = TraceWriter(world, config.trace_file, Header(program="tercet", members=start.names))
@@ -171,7 +179,7 @@ async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[
             except BaseException as error:
                 _record_diagnosis(world, config, member.node, error)
                 raise
-            _record_diagnosis(world, config, member.node, None)
+            _record_diagnosis(world, config, member.node, error=None)
 
 
 async def _plan_start(world: World, config: MemberConfig) -> BootstrapResult:
@@ -206,12 +214,13 @@ class _Member:
     def __init__(
         self, world: World, config: MemberConfig, start: BootstrapResult, recovered: RecoveredState
     ) -> None:
+        """Create the components around the recovered state, and connect them to each other."""
         recorder = FlightRecorder(world)
         world = recorder.world  # all parts must use this one, so that their steps are recorded
         self._world = world
         self._config = config
         self._committer = recovered.committer
-        self._hints = start.peer_urls  # peers to dial until the log provides the membership
+        self._initial_peer_urls = start.peer_urls  # to dial until the log provides the membership
         self._ready = trio.Event()
         self._failed = False
         # The time for a peer's greeting. The check of a client certificate's names waits for the name server.
@@ -270,7 +279,7 @@ class _Member:
         return Peers(
             self._world,
             identity,
-            self._hints,
+            self._initial_peer_urls,
             config.initial_advertise_peer_urls,
             dialer,
             config.shared_limits.peer_calls,
@@ -282,6 +291,7 @@ class _Member:
     def _build_background_tasks(
         self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
     ) -> None:
+        """Create the components that act on timers. They also register the peer calls that they serve."""
         self._space_alarm = SpaceAlarm(world, node, self._committer.space, self._committer.unsaved_bytes)
         self._compactor = Compactor(
             world, node, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
@@ -292,16 +302,20 @@ class _Member:
         self._clock_check = ClockCheck(world, node, peer_calls, config.clock_check_time)
         self._apply_version = ApplyVersionMonitor(world, node, peer_calls, config.max_apply_version)
         self._promoter = AutoPromoter(world, node, peer_calls, config.election_timeout_ms / 1000)
+        corrupt_check_time = config.corrupt_check_time
+        if corrupt_check_time is None and not config.machines:
+            corrupt_check_time = 0.0  # only a member with state machines checks by default
         self._corruption = CorruptionCheck(
             world,
             node,
             peer_calls,
-            config.corrupt_check_time if config.machines else config.corrupt_check_time or 0.0,
+            corrupt_check_time,
             config.compact_hash_check_time if config.compact_hash_check_enabled else 0.0,
             peer_timeout=config.peer_timeout,
         )
 
     def _build_peer_server(self, world: World, config: MemberConfig, node: Node, identity: Identity) -> None:
+        """Create the server of the peer port, which also serves the reverse connections of ``Peers``."""
         http_handler = make_http1_handler(node, config, None, health_monitor=self._services.health_monitor)
         self._peer_server = PeerServer(
             world,
@@ -318,6 +332,7 @@ class _Member:
         self._peers.serve = self._peer_server.serve
 
     def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
+        """Create the v2 API and the handlers of the client and metrics ports."""
         services = self._services
         gate = self._parts.gate
         self._v2 = V2Router(
@@ -331,9 +346,9 @@ class _Member:
             self._peers,
             self._peer_server,
         )
-        requests = services.timed_paths
+        timed_paths = services.timed_paths
         durations = CallDurations(world)
-        services.console.overview.request_durations = partial(durations.merged, requests)
+        services.console.overview.request_durations = partial(durations.merged, timed_paths)
         self._client_http = make_http1_handler(
             node,
             config,
@@ -380,22 +395,20 @@ class _Member:
             self.node.post_event(MemberDown(member_id))
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
-        """Run until cancelled or removed, then shut down gracefully. A failure skips the graceful
-        shutdown.
-        """
+        """Run until cancelled or removed, and then shut down gracefully, unless a task has failed."""
         async with self._services.request_recorder.running(), trio.open_nursery() as nursery:
             stop = await nursery.start(self._run_tasks, listeners)
             task_status.started(
                 RunningMember(
-                    self.node,
-                    self._parts,
-                    self._services,
-                    self._client_server,
-                    self._services.console,
-                    self._ready,
-                    tuple(listener.address for listener in listeners.client),
-                    tuple(listener.address for listener in listeners.peer),
-                    tuple(listener.address for listener in listeners.metrics),
+                    node=self.node,
+                    parts=self._parts,
+                    methods=self._services,
+                    server=self._client_server,
+                    console=self._services.console,
+                    ready=self._ready,
+                    client_addresses=tuple(listener.address for listener in listeners.client),
+                    peer_addresses=tuple(listener.address for listener in listeners.peer),
+                    metrics_addresses=tuple(listener.address for listener in listeners.metrics),
                 )
             )
             try:
@@ -442,21 +455,28 @@ class _Member:
         known = self._peers.peers.get(sender)
         if known is not None:
             known.advertised_urls = urls
-        if known is not None or (urls and self._peers.add_unknown(sender, urls)):
             return None
+        if urls:  # it may be a member whose addition is not applied here yet
+            was_added = self._peers.add_unknown(sender, urls)
+            if was_added:
+                return None
         return HelloReject(f"member {sender:x} is not part of this cluster")
 
     def _update_peers(self) -> None:
         """Update the peer connections after a membership change."""
         members = self.node.machine.members
         if members.get(self.node.member_id) is not None:
-            self._hints = {}  # the log now covers every member that existed when we joined
-        urls = {member: found for member, found in self._hints.items() if member not in members.removed}
-        urls.update((member.id, member.peer_urls) for member in members.all())
-        for gone in self._peers.peers:
-            if gone not in urls and gone in members.removed:
-                self._peer_server.disconnect(gone)
-        self._peers.set_members(urls, members.removed)
+            self._initial_peer_urls = {}  # the log now covers every member that existed when we joined
+        urls_by_member = {
+            member_id: urls
+            for member_id, urls in self._initial_peer_urls.items()
+            if member_id not in members.removed
+        }
+        urls_by_member.update((member.id, member.peer_urls) for member in members.all())
+        for member_id in self._peers.peers:
+            if member_id not in urls_by_member and member_id in members.removed:
+                self._peer_server.disconnect(member_id)
+        self._peers.set_members(urls_by_member, members.removed)
 
     async def _run_tasks(
         self, listeners: Listeners, *, task_status: trio.TaskStatus[Callable[[], None]]
@@ -465,37 +485,11 @@ class _Member:
         try:
             with trio.CancelScope() as scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self.node.run)
-                    nursery.start_soon(self._committer.run)
-                    nursery.start_soon(self._space_alarm.run)
-                    nursery.start_soon(self._compactor.run)
-                    nursery.start_soon(self._corruption.run)
-                    nursery.start_soon(self._snapshots.run)
-                    nursery.start_soon(self._peers.run)
-                    nursery.start_soon(self._client_server.run)
-                    nursery.start_soon(self._services.run)
-                    nursery.start_soon(self._v2.run)
-                    nursery.start_soon(self._versions.run)
-                    nursery.start_soon(self._apply_version.run)
-                    if self._config.clock_check_time:
-                        nursery.start_soon(self._clock_check.run)
-                    nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
-                    peers = self._peer_server.serve
-                    evict = self._peer_server.drop_unadmitted
-                    for listener in listeners.peer:
-                        nursery.start_soon(listeners.peer_limiter.accept_loop, listener, peers, evict)
-                    scrapes = only_http(self._world, self._metrics_http)
-                    for listener in listeners.metrics:
-                        nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, scrapes)
+                    self._start_components(nursery)
+                    self._accept_peers_and_scrapes(nursery, listeners)
                     if self._config.initial_corrupt_check:
                         await self._corruption.check_at_start()
-                    requests = only_http(self._world, self._client_http)
-                    for listener in listeners.http:
-                        nursery.start_soon(listeners.client_limiter.accept_loop, listener, requests)
-                    for listener in listeners.client:
-                        nursery.start_soon(
-                            listeners.client_limiter.accept_loop, listener, self._client_server.serve
-                        )
+                    self._accept_clients(nursery, listeners)
                     nursery.start_soon(self._become_ready, listeners)
                     task_status.started(scope.cancel)
                     # A caller that is already cancelled never receives ``stop``, so do not shield.
@@ -503,6 +497,41 @@ class _Member:
         except BaseException:
             self._failed = True
             raise
+
+    def _start_components(self, nursery: trio.Nursery) -> None:
+        """Start the tasks of the components. None of them accepts a connection."""
+        nursery.start_soon(self.node.run)
+        nursery.start_soon(self._committer.run)
+        nursery.start_soon(self._space_alarm.run)
+        nursery.start_soon(self._compactor.run)
+        nursery.start_soon(self._corruption.run)
+        nursery.start_soon(self._snapshots.run)
+        nursery.start_soon(self._peers.run)
+        nursery.start_soon(self._client_server.run)
+        nursery.start_soon(self._services.run)
+        nursery.start_soon(self._v2.run)
+        nursery.start_soon(self._versions.run)
+        nursery.start_soon(self._apply_version.run)
+        if self._config.clock_check_time:
+            nursery.start_soon(self._clock_check.run)
+        nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
+
+    def _accept_peers_and_scrapes(self, nursery: trio.Nursery, listeners: Listeners) -> None:
+        server = self._peer_server
+        for listener in listeners.peer:
+            nursery.start_soon(
+                listeners.peer_limiter.accept_loop, listener, server.serve, server.drop_unadmitted
+            )
+        serve_metrics = only_http(self._world, self._metrics_http)
+        for listener in listeners.metrics:
+            nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve_metrics)
+
+    def _accept_clients(self, nursery: trio.Nursery, listeners: Listeners) -> None:
+        serve_http = only_http(self._world, self._client_http)
+        for listener in listeners.http:
+            nursery.start_soon(listeners.client_limiter.accept_loop, listener, serve_http)
+        for listener in listeners.client:
+            nursery.start_soon(listeners.client_limiter.accept_loop, listener, self._client_server.serve)
 
     async def _become_ready(self, listeners: Listeners) -> None:
         """Announce this member through the log, wait for the cluster version, then report readiness.
@@ -518,6 +547,7 @@ class _Member:
         self._ready.set()
 
     async def _shut_down(self, listeners: Listeners) -> None:
+        """Hand over the leadership, let the requests in flight finish, and save the applied state."""
         self._world.probe.log("info", "stopping", name=self._config.name)
         await self._transfer_leadership()
         for listener in (*listeners.client, *listeners.http):
@@ -547,13 +577,14 @@ class _Member:
         others = [member for member in node.machine.members.voters() if member.id != node.member_id]
         if not node.is_leader or not others or node.removed.is_set():
             return
-        node.transfer_leadership(0)
+        node.transfer_leadership(0)  # to the most up-to-date voter
         with clock.timeout(self._config.peer_timeout):
             while node.leader_id in (0, node.member_id):
                 await clock.sleep(TRANSFER_POLL_SECONDS)
 
 
 def _limits(config: MemberConfig) -> Limits:
+    """Return the node's limits: those from the flags, and the overrides in ``config.limits``."""
     overrides = config.limits_of(Limits)
     overrides.setdefault("request_timeout", config.request_timeout)
     return Limits(
@@ -566,7 +597,8 @@ def _limits(config: MemberConfig) -> Limits:
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    found: list[BaseException] = []
+    """Return the exceptions of a group and of its nested groups, in order."""
+    leaves: list[BaseException] = []
     for error in group.exceptions:
-        found += _leaves(error) if isinstance(error, BaseExceptionGroup) else [error]
-    return found
+        leaves += _leaves(error) if isinstance(error, BaseExceptionGroup) else [error]
+    return leaves

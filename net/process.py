@@ -97,12 +97,15 @@ def run_command_line(
 
 
 def _run(
-    startup: Startup, environment: Mapping[str, str], arguments: Sequence[str],
+    startup: Startup,
+    environment: Mapping[str, str],
+    arguments: Sequence[str],
     player: Callable[[], Player] | None,
-) -> int:  # fmt: skip
+) -> int:
+    """Prepare the process for a member, run it, and return the exit status. Errors go to stderr."""
     config = startup.config
     if config.seed == 0:
-        config = replace(config, seed=int.from_bytes(os.urandom(7), "big") | 1)
+        config = replace(config, seed=int.from_bytes(os.urandom(7), "big") | 1)  # never 0
     if startup.machines:
         from .startup.state_machine_loader import find_machines
 
@@ -132,6 +135,17 @@ def _run(
         world.probe.log("warn", warning)
     _warn_about_pure_python(world.probe)
     _warn_about_permissions(world.probe, config)
+    return _run_until_exit(world, config, environment, arguments, player)
+
+
+def _run_until_exit(
+    world: World,
+    config: MemberConfig,
+    environment: Mapping[str, str],
+    arguments: Sequence[str],
+    player: Callable[[], Player] | None,
+) -> int:
+    """Run the event loop and return the exit status. After a failure, print the steps to recover."""
     try:
         return trio.run(_serve, world, config, player, strict_exception_groups=True)
     except KeyboardInterrupt:
@@ -167,7 +181,7 @@ def _warn_about_permissions(probe: Probe, config: MemberConfig) -> None:
 
 
 def _warn_about_pure_python(probe: Probe) -> None:
-    """Both libraries fall back to pure Python on an interpreter for which they have no binary wheel."""
+    """Warn if protobuf or CRC-32C lacks a binary wheel for this interpreter, and so runs in Python."""
     implementations = {"protobuf": api_implementation.Type(), "google-crc32c": google_crc32c.implementation}
     for package, implementation in implementations.items():
         if implementation == "python":
@@ -180,12 +194,12 @@ def _warn_about_pure_python(probe: Probe) -> None:
 
 async def _serve(world: World, config: MemberConfig, player: Callable[[], Player] | None) -> int:
     """Run the member until a stop signal arrives."""
-    serve_points = _fail_points(world)
+    serve_failpoints = _failpoint_task(world)
     try:
         with trio.CancelScope() as scope, _stop_on_signal(world, scope):
             async with trio.open_nursery() as nursery:
-                if serve_points is not None:
-                    await nursery.start(serve_points)
+                if serve_failpoints is not None:
+                    await nursery.start(serve_failpoints)
                 running: RunningMember | None = await nursery.start(
                     _run_member_or_proxy, world, config, scope
                 )
@@ -231,7 +245,7 @@ def _log_addresses(world: World, running: RunningMember) -> None:
     )
 
 
-def _fail_points(world: World) -> Callable[..., Awaitable[None]] | None:
+def _failpoint_task(world: World) -> Callable[..., Awaitable[None]] | None:
     """Return the task that serves the failpoint port, or None if failpoints are disabled."""
     address = world.environment.get("GOFAIL_HTTP", "")
     probe = world.probe
@@ -289,15 +303,15 @@ def _stop_on_signal(world: World, scope: trio.CancelScope) -> Iterator[None]:
         scope.cancel()
 
     def handle(number: int, _: object) -> None:
-        for again in STOP_SIGNALS:
-            signal.signal(again, signal.SIG_DFL)
+        for stop_signal in STOP_SIGNALS:
+            signal.signal(stop_signal, signal.SIG_DFL)
         token.run_sync_soon(stop, number)
 
-    before = [(number, signal.signal(number, handle)) for number in STOP_SIGNALS]
+    previous_handlers = [(number, signal.signal(number, handle)) for number in STOP_SIGNALS]
     try:
         yield
     finally:
-        for number, handler in before:
+        for number, handler in previous_handlers:
             signal.signal(number, handler)
 
 
@@ -305,6 +319,7 @@ def _notify_systemd(address: str) -> None:
     """Send ``READY=1`` to the socket of a ``Type=notify`` systemd unit; do nothing for an empty address."""
     if address:
         with suppress(OSError), socket.socket(unix_family(), socket.SOCK_DGRAM) as sock:
+            # A leading "@" names a socket in Linux's abstract namespace.
             sock.connect("\0" + address[1:] if address.startswith("@") else address)
             sock.send(b"READY=1")
 
@@ -338,33 +353,34 @@ def detect_stalls(probe: Probe) -> Iterator[None]:
     A member runs in one thread, so a blocked event loop cannot report its own stall. A second thread
     schedules a callback once a second and warns when the loop does not run it.
     """
-    done = threading.Event()
+    has_ended = threading.Event()
     token = trio.lowlevel.current_trio_token()
-    member = threading.get_ident()
+    loop_thread_id = threading.get_ident()
 
     def warn(seconds: float) -> None:
-        frame = sys._current_frames().get(member)
+        frame = sys._current_frames().get(loop_thread_id)
         location = "" if frame is None else f"{frame.f_globals.get('__name__', '')}:{frame.f_lineno}"
         probe.log("warn", f"the event loop has stalled for {seconds:g} s", at=location)
 
     def watch() -> None:
-        while not done.wait(PING_SECONDS):
-            alive = threading.Event()
+        """Ping the event loop until the block ends, and warn while a ping gets no response."""
+        while not has_ended.wait(PING_SECONDS):
+            has_responded = threading.Event()
             try:
-                token.run_sync_soon(alive.set)
+                token.run_sync_soon(has_responded.set)
             except trio.RunFinishedError:
                 return
             # Count waits, not time: a suspended process misses only one, however long it was stopped.
             missed = 0
-            due = MISSED_PINGS
-            while not alive.wait(PING_SECONDS):
+            next_warning = MISSED_PINGS
+            while not has_responded.wait(PING_SECONDS):
                 missed += 1
-                if missed == due:
+                if missed == next_warning:
                     warn(missed * PING_SECONDS)
-                    due *= 2
+                    next_warning *= 2
 
     threading.Thread(target=watch, name="stall-detector", daemon=True).start()
     try:
         yield
     finally:
-        done.set()
+        has_ended.set()

@@ -78,6 +78,7 @@ class _Pool:
     """The memory that the uploads of one kind of caller share."""
 
     def __init__(self, limit: int) -> None:
+        """Create an empty pool of ``limit`` bytes."""
         self.limit = limit
         #: The charged bytes of all uploads.
         self.total = 0
@@ -115,14 +116,15 @@ class _Pool:
             self._newest = None
 
     def serve(self) -> None:
-        """Grant the requests that may proceed."""
+        """Grant the waiting requests, oldest first. When the pool is full, make up to two of them exempt."""
         while self.line:
-            upload = self.line.peekitem(0)[1]
+            _, upload = self.line.peekitem(0)
             if self.total + upload.account._cost(upload) > self.limit:
                 if self._oldest is None:
                     self._oldest = upload
                 elif self._newest is None:
-                    upload = self._newest = self.line.peekitem(-1)[1]
+                    _, upload = self.line.peekitem(-1)
+                    self._newest = upload
                 else:
                     return
             upload.account._grant(upload)
@@ -171,6 +173,7 @@ class RequestAccount:
     )  # fmt: skip
 
     def __init__(self, memory: RequestMemory, disconnect: Callable[[], None]) -> None:
+        """Create an account without uploads. ``memory`` knows it only while it has some."""
         self.disconnect = disconnect
         #: The bytes that the client has sent since it last counted as active. The transport may add to it.
         self.progress = 0
@@ -191,6 +194,7 @@ class RequestAccount:
         memory = self._memory
         if memory.waiting < WAITING_MAX or not self._queue:
             return False
+        # Reject only if this connection has at least an equal share of the limit.
         return len(self._uploads) * len(memory._holders) >= WAITING_MAX
 
     def begin(
@@ -263,13 +267,14 @@ class RequestAccount:
         upload.on_granted()
 
     def _charge(self, upload: Upload, total: int) -> None:
-        more = total - upload.allowed
-        if more > 0:
-            free = min(more, self._free_bytes)
-            self._free_bytes -= free
-            upload.free += free
-            upload.charged += more - free
-            upload.pool.total += more - free
+        """Raise an upload's allowance to ``total`` bytes: first from the free bytes, then from its pool."""
+        added_bytes = total - upload.allowed
+        if added_bytes > 0:
+            free_bytes = min(added_bytes, self._free_bytes)
+            self._free_bytes -= free_bytes
+            upload.free += free_bytes
+            upload.charged += added_bytes - free_bytes
+            upload.pool.total += added_bytes - free_bytes
             upload.allowed = total
 
     def _stop_waiting(self, upload: Upload) -> None:
@@ -279,6 +284,7 @@ class RequestAccount:
         upload.pool.line.pop(upload.number, None)
 
     def _forget(self, upload: Upload) -> None:
+        """Return all that an upload holds. The caller must then call ``_serve`` for the waiting ones."""
         if upload.wanted:
             self._stop_waiting(upload)
         if upload.number:
@@ -288,7 +294,8 @@ class RequestAccount:
         del self._uploads[upload]
         if not self._uploads:
             del self._memory._holders[self]
-            self.progress = self._idle_checks = 0
+            self.progress = 0
+            self._idle_checks = 0
 
     def _serve(self) -> None:
         self._memory._known.serve()
@@ -308,15 +315,20 @@ class RequestAccount:
             upload.pool.request(upload)
 
     def _check(self) -> None:
-        """Count one interval. Counting, unlike a clock, does not blame a pause of the member on clients."""
+        """Count one interval: close the connection if it has stalled, and release requests held too long.
+
+        Counting, unlike a clock, does not blame a pause of the member on clients.
+        """
         expected = [upload for upload in self._uploads if upload.is_expected]
         if self.progress >= PROGRESS_BYTES or not expected:
-            self.progress = self._idle_checks = 0
+            self.progress = 0
+            self._idle_checks = 0
         self._idle_checks += 1
         if self._idle_checks > CHECKS + 1 and any(upload.pool.is_short for upload in expected):
             self.close()
             self.disconnect()
         for upload in list(self._uploads):
-            upload.held_checks += upload.has_arrived
+            if upload.has_arrived:
+                upload.held_checks += 1
             if upload.held_checks > CHECKS * HOLD_SECONDS / STALL_SECONDS:
                 self.release(upload)

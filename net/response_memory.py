@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -53,16 +53,26 @@ SMALL_BYTES: Final = 16 << 10
 #: Fixed: a minimum rate, which applies only while other clients wait for the memory.
 STALL_SECONDS: Final = 2.0
 PROGRESS_BYTES: Final = 64 << 10
-_TURNS: Final = 3  # see ``_wake_one``
+#: The kinds of waiter that ``_wake_one`` selects, in rotation.
+_TURNS: Final = ("oldest unary", "oldest", "newest")
 CHECKS: Final = 4  # per ``STALL_SECONDS``; counted, so that a pause of the member is not blamed on clients
 #: TCP reports a slow client's progress in bursts, so a burst counts for up to this many further checks.
 _CREDIT_CHECKS: Final = 3 * CHECKS
+
+
+class _Waiter(NamedTuple):
+    """A producer that waits until the member's limit admits ``size`` bytes."""
+
+    account: Account
+    size: int
+    is_stream: bool
 
 
 class ResponseMemory:
     """The accounts of one member. ``run`` must be running while producers may wait."""
 
     def __init__(self) -> None:
+        """Start without accounts. Each account registers itself while it holds memory."""
         #: The bytes of all accounts.
         self.total = 0
         #: The part of ``total`` that the member's limits apply to: all but the slow bytes.
@@ -75,9 +85,8 @@ class ResponseMemory:
         self.holders: dict[Account, None] = {}
         self._exempt: Account | None = None
         self._invited: Account | None = None  # was woken, and may become exempt ahead of the waiters
-        #: The account, the size, and whether a stream waits.
-        self._waiters: OrderedDict[Callable[[], None], tuple[Account, int, bool]] = OrderedDict()
-        self._turn = 0
+        self._waiters: OrderedDict[Callable[[], None], _Waiter] = OrderedDict()  # by callback, oldest first
+        self._turn = 0  # an index of ``_TURNS``
         self._changed = trio.lowlevel.ParkingLot()
         self._has_unread = trio.lowlevel.ParkingLot()
 
@@ -86,44 +95,62 @@ class ResponseMemory:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._close_stalled, sleep)
             while True:
-                while self._wake_one():
+                has_woken = self._wake_one()
+                if has_woken:
                     await trio.lowlevel.checkpoint()
-                await self._changed.park()
+                else:
+                    await self._changed.park()
 
     def _wake_one(self) -> bool:
-        """Wake in turn the oldest waiter, the newest, and the oldest unary read.
+        """Wake one waiter that is likely to be admitted, and return whether there was one.
 
-        Then a long line cannot block a new client, and a crowd of stalled streams cannot block a request.
+        The oldest waiter, the newest and the oldest unary read take turns. Then a long line cannot block a
+        new client, and a crowd of stalled streams cannot block a request.
         """
-        waiters = self._waiters
-        for _ in range(_TURNS if waiters else 0):
-            self._turn = (self._turn + 1) % _TURNS
-            reads = (one for one, (_, _, is_stream) in waiters.items() if not is_stream)
-            callback = next((reads, iter(waiters), reversed(waiters))[self._turn], None)
-            if callback is not None and (self._exempt is None or self._fits(*waiters[callback][:2])):
-                self._invited = waiters.pop(callback)[0]
+        if not self._waiters:
+            return False
+        for _ in _TURNS:
+            self._turn = (self._turn + 1) % len(_TURNS)
+            callback = self._select_waiter(_TURNS[self._turn])
+            if callback is None:
+                continue
+            waiter = self._waiters[callback]
+            if self._exempt is None or self._fits(waiter.account, waiter.size):
+                del self._waiters[callback]
+                self._invited = waiter.account
                 callback()
                 return True
         return False
+
+    def _select_waiter(self, turn: str) -> Callable[[], None] | None:
+        """Return the callback of the waiter that one of ``_TURNS`` selects, or None if there is none."""
+        if turn == "oldest":
+            return next(iter(self._waiters), None)
+        if turn == "newest":
+            return next(reversed(self._waiters), None)
+        return next((callback for callback, waiter in self._waiters.items() if not waiter.is_stream), None)
 
     def _wake_all_of(self, account: Account) -> None:
         waiters = account.waiters
         account.waiters = []
         for callback in waiters:
-            if self._waiters.pop(callback, None):
+            if callback in self._waiters:  # otherwise it has been woken, or has given up
+                del self._waiters[callback]
                 callback()
 
     async def _close_stalled(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Count each client's checks without progress. While a producer waits, evict the stalled ones."""
         while True:
             if not any(account.unread for account in self.holders):
                 await self._has_unread.park()
             await sleep(STALL_SECONDS / CHECKS)
-            is_needed = bool(self._waiters)
+            is_memory_needed = bool(self._waiters)
             for account in list(self.holders):
-                account.idle_checks += bool(account.unread)
-                if is_needed and account.idle_checks > CHECKS:
+                if account.unread:
+                    account.idle_checks += 1
+                if is_memory_needed and account.idle_checks > CHECKS:
                     self._evict(account)
-            if is_needed:
+            if is_memory_needed:
                 self._set_slow_aside()
 
     def _set_slow_aside(self) -> None:
@@ -131,7 +158,9 @@ class ResponseMemory:
         readers = [account for account in self.holders if account.is_reading and account.unread]
         largest = max((account.slow for account in self.holders), default=0)
         for account in sorted(readers, key=lambda account: -account.held):
-            if self.total - self.counted + account.counted - max(largest, account.held) <= SLOW_BYTES:
+            slow_bytes_after = self.total - self.counted + account.counted
+            # The account with the most slow bytes does not count against their limit.
+            if slow_bytes_after - max(largest, account.held) <= SLOW_BYTES:
                 largest = max(largest, account.held)
                 self.counted -= account.counted
                 account.slow = account.held
@@ -144,8 +173,12 @@ class ResponseMemory:
         account.disconnect()
 
     def _fits(self, account: Account, size: int) -> bool:
+        """Return whether the account is exempt, or ``size`` more bytes fit beside all but the exempt one."""
         exempt = self._exempt
-        return account is exempt or self.counted - (exempt.counted if exempt else 0) + size <= MEMBER_BYTES
+        if account is exempt:
+            return True
+        exempt_bytes = 0 if exempt is None else exempt.counted
+        return self.counted - exempt_bytes + size <= MEMBER_BYTES
 
     def _admit(self, account: Account, size: int) -> bool:
         """Return whether the account may take ``size`` more bytes, and make it exempt if necessary."""
@@ -162,7 +195,7 @@ class ResponseMemory:
         """Record that the account's bytes have changed by ``size``."""
         self.total += size
         self.counted += size
-        if account.slow > account.held:
+        if account.slow > account.held:  # it has released slow bytes, which ``counted`` did not include
             self.counted += account.slow - account.held
             account.slow = account.held
         if account.held:
@@ -178,16 +211,19 @@ class ResponseMemory:
             self._enforce_maximum()
 
     def _on_release(self, account: Account) -> None:
+        """End an account's exemption if it no longer needs one, and let ``run`` look at the waiters."""
         if account is self._exempt and (account.counted <= SMALL_BYTES or self.counted <= MEMBER_BYTES):
             self._exempt = None
         if self._waiters:
             self._changed.unpark()
 
     def _enforce_maximum(self) -> None:
+        """Evict accounts until all but the largest are within ``MEMBER_BYTES_MAX`` together."""
         exempt = self._exempt
         if exempt is not None and self.counted - exempt.counted <= MEMBER_BYTES_MAX:
             return
         largest = max(self.holders, key=lambda account: account.counted)
+        # Clients that do not read come first, and of those the ones with unread bytes. The sort is stable.
         for account in sorted(self.holders, key=lambda account: (account.is_reading, not account.unread)):
             if self.counted - largest.counted <= MEMBER_BYTES_MAX:
                 break
@@ -208,6 +244,7 @@ class Account:
     )  # fmt: skip
 
     def __init__(self, memory: ResponseMemory, disconnect: Callable[[], None]) -> None:
+        """Create an empty account, which counts against ``memory`` until it is closed."""
         self.disconnect = disconnect
         #: Unread and reserved bytes.
         self.held = 0
@@ -241,11 +278,17 @@ class Account:
             return
         self._progress += sent
         if self._progress >= PROGRESS_BYTES or not size:
-            self.is_reading |= self.idle_checks > 0 and sent > 0
-            earned = self._progress * CHECKS // PROGRESS_BYTES
-            idle_checks = min(0, min(self.idle_checks, CHECKS) - earned)
-            self._progress, self.idle_checks = 0, max(idle_checks, -_CREDIT_CHECKS if self.is_reading else 0)
-            if self in self._memory.holders:
+            # The client has made progress. That cancels its idle checks, and a reader keeps a surplus.
+            if self.idle_checks > 0 and sent > 0:
+                self.is_reading = True
+            if self.is_reading:
+                earned_checks = self._progress * CHECKS // PROGRESS_BYTES
+                surplus = max(0, earned_checks - min(self.idle_checks, CHECKS))
+                self.idle_checks = -min(surplus, _CREDIT_CHECKS)
+            else:
+                self.idle_checks = 0
+            self._progress = 0
+            if self in self._memory.holders:  # move it to the end
                 self._memory.holders[self] = self._memory.holders.pop(self)
         if size and not self.unread:
             self._memory._has_unread.unpark()
@@ -278,8 +321,9 @@ class Account:
             callback()
             return
         memory = self._memory
-        self.waiters = [*(waiter for waiter in self.waiters if waiter in memory._waiters), callback]
-        memory._waiters[callback] = (self, size, is_stream)
+        self.waiters = [waiter for waiter in self.waiters if waiter in memory._waiters]
+        self.waiters.append(callback)
+        memory._waiters[callback] = _Waiter(self, size, is_stream)
         memory._changed.unpark()
 
     @property
@@ -304,6 +348,7 @@ class Account:
         return Reservation(self, size, is_stream=True)
 
     def _try_reserve(self, size: int) -> bool:
+        """Reserve a stream's bytes if the limits allow it now, and return whether they did."""
         if self.streamed >= CONNECTION_BYTES or self.is_closed:
             return False
         if size > SMALL_BYTES:
@@ -312,6 +357,7 @@ class Account:
         return True
 
     async def _wait(self, size: int) -> None:
+        """Wait until the connection's limit, or else the member's, may admit ``size`` bytes."""
         room = trio.Event()
         if self.streamed >= CONNECTION_BYTES:
             self._room = room

@@ -66,7 +66,8 @@ class WorkBudget:
         """Charge the time since the renewal or the previous call to ``steps`` steps; return ``is_spent``."""
         now = self.now()
         self.used += (now - self.step_started) / SLICE_SECONDS + steps / STEPS_MAX
-        self.step_started, self.is_spent = now, self.used >= 1
+        self.step_started = now
+        self.is_spent = self.used >= 1
         return self.is_spent
 
     def charge(self, started: float) -> float:
@@ -82,14 +83,16 @@ class WorkBudget:
 
     async def wait(self) -> None:
         """Return when the caller may run a step. This is a checkpoint only if the caller has to wait."""
-        if self.is_spent or (self._competitors.value < _COMPETITORS_MAX and not self._has_turn()):
+        are_others_waiting = self._competitors.value < _COMPETITORS_MAX
+        if self.is_spent or (are_others_waiting and not self._has_turn()):
             async with self._competitors:
                 while self.is_spent:
                     renewals = self._renewals
                     await trio.lowlevel.checkpoint()
                     if renewals == self._renewals:  # the first task to run in this iteration
                         self.renew()
-            self._turn_owner, self._turn_end = trio.lowlevel.current_task(), self.used + _TURN
+            self._turn_owner = trio.lowlevel.current_task()
+            self._turn_end = self.used + _TURN
 
     def _has_turn(self) -> bool:
         return self.used < self._turn_end and self._turn_owner is trio.lowlevel.current_task()

@@ -136,14 +136,14 @@ class ReceiveLoop:
     """Mixin that implements ``Connection.receive_each`` on top of ``receive``."""
 
     async def receive_each(self: Receiver, on_data: Callable[[bytes], bool], *, urgent: bool = False) -> None:
-        """As in ``Connection``."""
-        data = b"?"
-        while data:
+        """Pass each read to ``on_data`` until it returns False or has received the EOF."""
+        while True:
             try:
                 data = await self.receive(RECEIVE_BYTES)
             except OSError as problem:
                 raise trio.BrokenResourceError(str(problem)) from problem
-            if not on_data(data):
+            wants_more = on_data(data)
+            if not wants_more or not data:
                 return
 
 
@@ -296,7 +296,7 @@ class PlainIoWaker(Waker):
         self._writer = Waker()
 
     async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
-        """As in ``IoWaker``."""
+        """Call ``loop``, with a second task that performs its writes."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._persist_each)
             await loop()
@@ -580,11 +580,12 @@ class InlineUserCode:
     """A ``UserCode`` that runs the calls in the caller's task, without a time limit."""
 
     async def run(self, job: UserJob, seconds: float, close: Callable[[], None]) -> None:
-        """As in ``UserCode``."""
+        """Run each call of the job, and send the outcome back to it. This is not a checkpoint."""
         outcome = None
         with suppress(StopIteration):
             while True:
-                outcome = job.send(outcome).run()
+                call = job.send(outcome)
+                outcome = call.run()
 
     def has_stopped_in(self, attempt: str) -> bool | None:
         """As in ``UserCode``. Nothing is recorded, so this is never true."""

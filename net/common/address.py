@@ -6,10 +6,13 @@ the dialer has credentials. As in etcd, the host and path of a Unix URL together
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 __all__ = ["Address", "read_url"]
+
+#: ``Address.secure`` for each valid scheme.
+_SECURE_BY_SCHEME: Final = {"": None, "http": False, "https": True, "unix": False, "unixs": True}
 
 
 class Address(NamedTuple):
@@ -47,15 +50,19 @@ def read_url(url: str) -> Address:
 
     User info, query and fragment are ignored. An IPv6 zone follows ``%25`` (RFC 6874) or a plain ``%``.
     """
-    scheme, found, rest = url.partition("://")
-    if not found:  # unix:/path, or a bare address
-        scheme, _, rest = url.partition(":") if url.startswith(("unix:/", "unixs:/")) else ("", "", url)
-    secure = {"": None, "http": False, "https": True, "unix": False, "unixs": True}.get(scheme, "?")
+    if "://" in url:
+        scheme, _, rest = url.partition("://")
+    elif url.startswith(("unix:/", "unixs:/")):
+        scheme, _, rest = url.partition(":")
+    else:
+        scheme = ""
+        rest = url
     if scheme in ("unix", "unixs") and rest:
         parts = urlsplit(url)
-        return Address(secure is True, "", 0, parts.netloc + parts.path)
-    authority = rest.partition("?")[0].partition("#")[0].rpartition("@")[2]
+        return Address(_SECURE_BY_SCHEME[scheme], host="", port=0, path=parts.netloc + parts.path)
+    without_query = rest.partition("?")[0].partition("#")[0]
+    _user_info, _, authority = without_query.rpartition("@")
     host, colon, port = authority.rstrip("/").rpartition(":")
-    if isinstance(secure, str) or not colon or not port.isdigit() or "/" in host:
+    if scheme not in _SECURE_BY_SCHEME or not colon or not port.isdigit() or "/" in host:
         raise ValueError(f"need http://host:port, got {url!r}")
-    return Address(secure, host.strip("[]").replace("%25", "%", 1), int(port))
+    return Address(_SECURE_BY_SCHEME[scheme], host.strip("[]").replace("%25", "%", 1), int(port))

@@ -82,18 +82,22 @@ class _Assessment:
         stopped: Collection[int],
         advice: str,
     ) -> None:
+        """Determine the voters from the most up-to-date report, and keep only their reports."""
         self._names = names
         self._stopped = stopped
         self._advice = advice
         by_member = {report.member_id: report for report in reports}
         # An isolated member has an old membership and old alarms.
-        self._newest = max(by_member.values(), key=lambda r: r.applied_index, default=MemberReport())
+        self._newest = max(
+            by_member.values(), key=lambda report: report.applied_index, default=MemberReport()
+        )
         self._voters = sorted(self._newest.voters or voters, key=self._name)
         self._quorum = len(self._voters) // 2 + 1
         #: The reports of the voters that have responded, in the order of their names.
         self._reports = {voter: by_member[voter] for voter in self._voters if voter in by_member}
 
     def health(self) -> Health:
+        """Find the leader that a quorum follows, and count the voters that could elect another one."""
         # An isolated leader of an earlier term may still believe that it leads.
         with_leader = [report for report in self._reports.values() if report.leader]
         current = max(with_leader, key=lambda report: report.term, default=MemberReport())
@@ -153,10 +157,10 @@ class _Assessment:
 
     def _are_connected(self, first: int, second: int) -> bool:
         """Return whether two voters are connected, unless the report of either one contradicts that."""
-        for own, other in ((first, second), (second, first)):
-            report = self._reports.get(own)
+        for reporter, other in ((first, second), (second, first)):
+            report = self._reports.get(reporter)
             # etcd reports neither voters nor connections.
-            if report is not None and report.voters and own != other and other not in report.peers:
+            if report is not None and report.voters and reporter != other and other not in report.peers:
                 return False
         return True
 
@@ -171,6 +175,7 @@ class _Assessment:
                 voter: [other for other in counted if not self._are_connected(voter, other)]
                 for voter in counted
             }
+            # Of equally connected voters, the last by name is excluded.
             worst = max(reversed(counted), key=lambda voter: len(missing[voter]))
             if not missing[worst]:
                 return
@@ -181,19 +186,19 @@ class _Assessment:
         responding = list(self._reports)
         absent = [voter for voter in self._voters if voter not in self._reports]
         problems = dict.fromkeys(responding, "has no leader") | dict.fromkeys(absent, "does not respond")
-        up = f"{len(responding)} of {len(self._voters)} voters up"
+        count_text = f"{len(responding)} of {len(self._voters)} voters up"
         has_quorum = self._may_elect(responding)
         if has_quorum:
             state = State.NO_LEADER
-            summary = f"No leader: {up}. Writes are unavailable until they elect one."
+            summary = f"No leader: {count_text}. Writes are unavailable until they elect one."
             # In a chain of five voters, an observer at one end does not reach the quorum at the other.
             if named_leader and absent:
                 state = State.OUT_OF_REACH
-                summary = f"No leader: {up}. Writes are unavailable, unless a quorum is out of reach."
+                summary = f"No leader: {count_text}. Writes are unavailable, unless a quorum is out of reach."
         else:
-            shortage = f"{up}, {self._quorum} needed"
+            shortage = f"{count_text}, {self._quorum} needed"
             if len(responding) >= self._quorum:
-                shortage = f"{up}, but no {self._quorum} of them are connected"
+                shortage = f"{count_text}, but no {self._quorum} of them are connected"
             # An observer that is cut off from a working majority sees the same as the last survivor.
             if self._may_elect([voter for voter in self._voters if voter not in self._stopped]):
                 state = State.OUT_OF_REACH
@@ -215,11 +220,13 @@ class _Assessment:
         )
 
     def _enumerate(self, members: Iterable[int]) -> str:
+        """Return the names of one or more members, such as "n1, n2 and n3"."""
         *others, last = map(self._name, members)
         return f"{', '.join(others)} and {last}" if others else last
 
 
 def _describe_tolerance(voters: int, counted: int, tolerated: int) -> str:
+    """Return the first sentence of the summary of a cluster that accepts writes."""
     failures = "failure" if tolerated == 1 else "failures"
     if counted < voters:
         outlook = f"tolerates {tolerated} more {failures}" if tolerated else "the next failure loses quorum"

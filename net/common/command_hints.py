@@ -13,7 +13,7 @@ __all__ = ["command"]
 def command(program: str, *arguments: str) -> str:
     """Return a command line for one of our programs, with its full path unless PATH resolves to it."""
     sibling = Path(sys.executable).parent / program
-    found = shutil.which(program)
-    if not sibling.exists() or (found and Path(found).samefile(sibling)):
+    on_path = shutil.which(program)
+    if not sibling.exists() or (on_path and Path(on_path).samefile(sibling)):
         return shlex.join([program, *arguments])
     return shlex.join([str(sibling), *arguments])

@@ -25,6 +25,7 @@ class Behavior:
     """The behaviors of the etcd release (major, minor). Each flag is false for etcd 3.4."""
 
     def __init__(self, release: tuple[int, int]) -> None:
+        """Set each flag if ``release`` is at least the one that introduced the behavior."""
         since_3_5 = release >= (3, 5)
         since_3_6 = release >= (3, 6)
 

@@ -7,7 +7,7 @@ __all__ = ["only_leaf"]
 
 def only_leaf(group: BaseException) -> BaseException:
     """Unwrap nested single-element groups and return the first exception that is not such a group."""
-    found = group
-    while isinstance(found, BaseExceptionGroup) and len(found.exceptions) == 1:
-        found = found.exceptions[0]
-    return found
+    error = group
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error

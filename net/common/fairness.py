@@ -131,9 +131,11 @@ class Shares:
         """Return whether the party may take ``amount``. With the default, it may overshoot by one request."""
         if self.total + amount <= limit:
             return True
-        if self._held.get(party, 0) * _SHARE_DIVISOR * len(self._held) >= limit:
+        has_large_share = self._held.get(party, 0) * _SHARE_DIVISOR * len(self._held) >= limit
+        if has_large_share:
             return False
-        return self.total + amount - max(self._held.values(), default=0) <= limit
+        largest_amount = max(self._held.values(), default=0)
+        return self.total + amount - largest_amount <= limit
 
     def add(self, party: object, amount: int) -> None:
         """Record that the party has taken ``amount``, or has returned it if it is negative."""

@@ -100,7 +100,10 @@ def _optional(name: str) -> Any:
 _fcntl = _optional("fcntl")
 _resource = _optional("resource")
 _termios = _optional("termios")
-_os, _select, _signal, _socket = (_optional(name) for name in ("os", "select", "signal", "socket"))
+_os = _optional("os")
+_select = _optional("select")
+_signal = _optional("signal")
+_socket = _optional("socket")
 _UNIX: Final = sys.platform != "win32" and _fcntl is not None
 
 
@@ -235,7 +238,10 @@ def credentials() -> tuple[int, int, set[int]]:
 def lock_file(descriptor: int, *, shared: bool = False, wait: bool = False) -> None:
     """Lock a file of a data directory until it is closed. Raises ``BlockingIOError`` unless ``wait``."""
     require_unix("a data directory")
-    _fcntl.flock(descriptor, (_fcntl.LOCK_SH if shared else _fcntl.LOCK_EX) | (0 if wait else _fcntl.LOCK_NB))
+    operation = _fcntl.LOCK_SH if shared else _fcntl.LOCK_EX
+    if not wait:
+        operation |= _fcntl.LOCK_NB
+    _fcntl.flock(descriptor, operation)
 
 
 def has_record_lock(path: str) -> bool:
@@ -280,9 +286,8 @@ CAN_RENAME_OPEN_FILES: Final = _fcntl is not None  # False on Windows
 HAS_EPOLL: Final = hasattr(_select, "epoll")
 EPOLLIN: Final[int] = getattr(_select, "EPOLLIN", 0)
 
-KEEPALIVE_IDLE_SECONDS: Final = (
-    30  # Fixed: as in etcd; the peer's kernel responds, however slow its program is
-)
+# Fixed: as in etcd; the peer's kernel responds, however slow its program is.
+KEEPALIVE_IDLE_SECONDS: Final = 30
 KEEPALIVE_INTERVAL_SECONDS: Final = 30  # Fixed: as in etcd, and far above any round trip
 KEEPALIVE_PROBES: Final = 8
 #: Options for all TCP connections; accepted sockets inherit them from the listener. As in etcd, keepalive
@@ -344,10 +349,13 @@ def receive_datagram(sock: Any, size: int) -> tuple[bytes, Any, list[tuple[int, 
     """Return a datagram, its sender, and the control data that sends a reply from its destination address."""
     data, control, _, sender = sock.recvmsg(size, 64)
     any_interface = bytes(4)  # the reply may take another route
-    return data, sender, [
-        (level, kind, info[:16] + any_interface if level == socket.IPPROTO_IPV6 else any_interface + info[4:])
-        for level, kind, info in control
-    ]  # fmt: skip
+    reply_control = []
+    for level, kind, info in control:
+        if level == socket.IPPROTO_IPV6:  # struct in6_pktinfo: the address, and then the interface
+            reply_control.append((level, kind, info[:16] + any_interface))
+        else:  # struct in_pktinfo: the interface, and then two addresses
+            reply_control.append((level, kind, any_interface + info[4:]))
+    return data, sender, reply_control
 
 
 def reuse_address(sock: socket.socket, *, share_port: bool = False) -> None:
@@ -379,8 +387,10 @@ def read_hidden(prompt: Callable[[], None], read_line: Callable[[], str]) -> str
         prompt()
         return getpass.getpass("")
     before = _termios.tcgetattr(sys.stdin)
+    without_echo = list(before)
+    without_echo[3] &= ~_termios.ECHO  # the local modes, c_lflag
     # Before the prompt, because this discards typed-ahead input.
-    _termios.tcsetattr(sys.stdin, _termios.TCSAFLUSH, [*before[:3], before[3] & ~_termios.ECHO, *before[4:]])
+    _termios.tcsetattr(sys.stdin, _termios.TCSAFLUSH, without_echo)
     try:
         prompt()
         return read_line()
@@ -390,7 +400,10 @@ def read_hidden(prompt: Callable[[], None], read_line: Callable[[], str]) -> str
 
 def wait_for_input(pipe: IO[Any], seconds: float) -> bool:
     """Return False if a pipe stays empty for ``seconds``. Windows cannot tell, and returns True at once."""
-    return not _UNIX or bool(_select.select([pipe], [], [], seconds)[0])
+    if not _UNIX:
+        return True
+    readable, _, _ = _select.select([pipe], [], [], seconds)
+    return bool(readable)
 
 
 @contextmanager
@@ -414,8 +427,9 @@ def unblock_signals(numbers: Iterable[int]) -> None:
 
 def require_native_threads() -> None:
     """Raise ``RuntimeError`` if gevent or eventlet has replaced the threads or selectors."""
-    origins = (getattr(one, "__module__", None) or "" for one in (_thread.start_new_thread, _select.select))
-    if any(origin.startswith(("gevent.", "eventlet.")) for origin in origins):  # debuggers also wrap them
+    functions = (_thread.start_new_thread, _select.select)
+    modules = [getattr(function, "__module__", None) or "" for function in functions]
+    if any(module.startswith(("gevent.", "eventlet.")) for module in modules):  # debuggers also wrap them
         raise RuntimeError(
             "Tercet's client needs native threads and selectors, which gevent or eventlet has replaced: run"
             " it in a process without monkey patching, for example with gunicorn's gthread workers"
@@ -456,10 +470,10 @@ def signal_group(group: int, number: int) -> bool:
 
 def signals_named(*names: str) -> list[int]:
     """Return the numbers of the signals that exist here, by names like ``HUP``. ``RT``: real-time ones."""
-    found = [int(getattr(_signal, f"SIG{name}")) for name in names if hasattr(_signal, f"SIG{name}")]
+    numbers = [int(getattr(_signal, f"SIG{name}")) for name in names if hasattr(_signal, f"SIG{name}")]
     if "RT" in names and hasattr(_signal, "SIGRTMIN"):
-        found += range(_signal.SIGRTMIN, _signal.SIGRTMAX + 1)
-    return found
+        numbers += range(_signal.SIGRTMIN, _signal.SIGRTMAX + 1)
+    return numbers
 
 
 def signal_name(number: int) -> str:
@@ -468,6 +482,10 @@ def signal_name(number: int) -> str:
         return str(_signal.Signals(number).name)
     except ValueError:
         return f"signal {number}"
+
+
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def _prctl() -> Callable[[int, int], object]:
@@ -481,15 +499,16 @@ def _prctl() -> Callable[[int, int], object]:
 
 def adopt_orphans() -> None:
     """On Linux, become the parent of orphaned descendants, as PID 1 is. The caller must reap them."""
-    _prctl()(36, 1)  # PR_SET_CHILD_SUBREAPER
+    prctl = _prctl()
+    prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def exited_child() -> int:
     """Return the ID of a child that has exited, without reaping it; 0 if there is none or this is unknown."""
     if hasattr(_os, "waitid"):
         with suppress(ChildProcessError):
-            found = _os.waitid(_os.P_ALL, 0, _os.WEXITED | _os.WNOHANG | _os.WNOWAIT)
-            return int(found.si_pid) if found else 0
+            child = _os.waitid(_os.P_ALL, 0, _os.WEXITED | _os.WNOHANG | _os.WNOWAIT)
+            return int(child.si_pid) if child else 0
     return 0
 
 
@@ -501,7 +520,7 @@ def supervised_options(death_signal: int, ignored: Iterable[int]) -> dict[str, A
     prctl = _prctl()
 
     def prepare() -> None:
-        prctl(1, death_signal)  # PR_SET_PDEATHSIG
+        prctl(_PR_SET_PDEATHSIG, death_signal)
         for number in ignored:
             _signal.signal(number, _signal.SIG_IGN)
 
@@ -523,6 +542,7 @@ _FALLBACK_FILES: Final = 10_240
 
 
 def _soft_limit(name: str, unlimited: int) -> int:
+    """Return the enforced value of the resource limit ``name``, or ``unlimited`` if there is none."""
     if _resource is None:
         return unlimited
     soft: int = _resource.getrlimit(getattr(_resource, name))[0]
@@ -550,7 +570,7 @@ def raise_open_files_limit() -> None:
     """Raise the limit on descriptors as far as permitted. Shells keep it low for the sake of select()."""
     if _resource is None:
         return
-    hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)[1]
+    _, hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)
     for wanted in (hard, _FALLBACK_FILES):
         if wanted != _resource.RLIM_INFINITY and wanted <= open_files_limit():
             return
@@ -565,8 +585,11 @@ def lock_memory() -> None:
         raise OSError(errno.ENOSYS, "locking memory needs Linux")
     import ctypes  # slow to import
 
-    current, future, on_fault = 1, 2, 4  # MCL_*; without ONFAULT, the kernel would populate every mapping
-    if ctypes.CDLL(None, use_errno=True).mlockall(current | future | on_fault):
+    mcl_current = 1
+    mcl_future = 2
+    mcl_onfault = 4  # without it, the kernel would populate every mapping
+    status = ctypes.CDLL(None, use_errno=True).mlockall(mcl_current | mcl_future | mcl_onfault)
+    if status != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
@@ -583,9 +606,8 @@ def peak_memory_bytes() -> int:
     """Return this process's peak resident memory, or 0 on Windows."""
     if _resource is None:
         return 0
-    return int(_resource.getrusage(_resource.RUSAGE_SELF).ru_maxrss) * (
-        1 if sys.platform == "darwin" else 1024
-    )
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return int(_resource.getrusage(_resource.RUSAGE_SELF).ru_maxrss) * unit_bytes
 
 
 def _proc(path: str) -> str:
@@ -597,24 +619,33 @@ def _proc(path: str) -> str:
 
 def memory_usage(pid: int | str = "self") -> dict[str, int]:
     """Return the sizes in /proc/PID/status, such as ``RssAnon``, in bytes. Empty except on Linux."""
-    rows = map(str.split, _proc(f"{pid}/status").splitlines())
-    return {row[0].rstrip(":"): int(row[1]) * 1024 for row in rows if row[2:] == ["kB"] and row[1].isdigit()}
+    sizes = {}
+    for line in _proc(f"{pid}/status").splitlines():
+        match line.split():
+            case [name, number, "kB"] if number.isdigit():
+                sizes[name.rstrip(":")] = int(number) * 1024
+    return sizes
 
 
 def cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time that a running process has used."""
-    fields = _proc(f"{pid}/stat").rpartition(")")[2].split()
-    if not fields:
+    activity = process_activity(pid)
+    if activity is None:
         raise UnsupportedPlatform(f"cannot read the CPU time of process {pid}: benchmarks need Linux's /proc")
-    return (int(fields[11]) + int(fields[12])) / int(_os.sysconf("SC_CLK_TCK"))
+    seconds, _ = activity
+    return seconds
 
 
 def process_activity(pid: int) -> tuple[float, bool] | None:
     """Return a process's CPU seconds, and whether its main thread is blocked. None without /proc."""
+    # The fields after the program's name, which is in parentheses and may contain spaces; see proc(5).
     fields = _proc(f"{pid}/stat").rpartition(")")[2].split()
     if not fields:
         return None
-    return (int(fields[11]) + int(fields[12])) / int(_os.sysconf("SC_CLK_TCK")), fields[0] in "ST"
+    is_blocked = fields[0] in "ST"  # sleeping or stopped
+    user_ticks = int(fields[11])
+    system_ticks = int(fields[12])
+    return (user_ticks + system_ticks) / int(_os.sysconf("SC_CLK_TCK")), is_blocked
 
 
 def thread_cpu_clock() -> Callable[[], float]:
@@ -640,8 +671,10 @@ def thread_cpu_seconds(pid: int) -> dict[int, float]:
 def network_bytes() -> tuple[int, int] | None:
     """Return the bytes that this network namespace has received and sent, or None except on Linux."""
     rows = [line.split() for line in _proc("self/net/netstat").splitlines() if line.startswith("IpExt:")]
-    counters = dict(zip(*rows, strict=True))
-    return (int(counters["InOctets"]), int(counters["OutOctets"])) if "InOctets" in counters else None
+    counters = dict(zip(*rows, strict=True))  # one row has the names, and the next has the values
+    if "InOctets" not in counters:
+        return None
+    return int(counters["InOctets"]), int(counters["OutOctets"])
 
 
 def open_files(pid: int | str = "self") -> list[str]:
@@ -656,14 +689,24 @@ def open_files(pid: int | str = "self") -> list[str]:
 
 def sockets_listening(port: int) -> set[str]:
     """Return the sockets that listen on a TCP port, named as in ``open_files``. Empty except on Linux."""
-    rows = (line.split() for table in ("tcp", "tcp6") for line in _proc(f"net/{table}").splitlines()[1:])
-    return {f"socket:[{row[9]}]" for row in rows if row[3] == "0A" and row[1].endswith(f":{port:04X}")}
+    sockets = set()
+    for table in ("tcp", "tcp6"):
+        for line in _proc(f"net/{table}").splitlines()[1:]:  # after the header
+            fields = line.split()
+            local_address = fields[1]
+            is_listening = fields[3] == "0A"  # TCP_LISTEN
+            inode = fields[9]
+            if is_listening and local_address.endswith(f":{port:04X}"):
+                sockets.add(f"socket:[{inode}]")
+    return sockets
 
 
 def process_holding(targets: set[str]) -> tuple[int, str] | None:
     """Return the ID and name of a process that has one of these files open, or None if none is known."""
+    if not targets:
+        return None
     with suppress(OSError):
-        for pid in filter(str.isdigit, _os.listdir("/proc") if targets else ()):
+        for pid in filter(str.isdigit, _os.listdir("/proc")):
             if not targets.isdisjoint(open_files(pid)):
                 return int(pid), _proc(f"{pid}/comm").strip()
     return None

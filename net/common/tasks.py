@@ -30,6 +30,7 @@ async def in_background(task: Callable[[], Awaitable[object]]) -> AsyncIterator[
             errors.append(error)
             body.cancel()
 
+    # Not ``async with``, which would wrap an exception of the body in a group.
     manager = trio.open_nursery()
     nursery = await manager.__aenter__()
     nursery.start_soon(run)

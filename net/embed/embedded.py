@@ -112,8 +112,8 @@ def member(
     flags = {"name": name, "log_level": "warn", **flags}
     login = (user, password) if user else None
     definitions = tuple(definition_of(machine) for machine in machines)
-    run_member = partial(_run, flags, definitions, timeout, login)
-    return _MemberScope(run_member, timeout)
+    run = partial(_run, flags, definitions, timeout, login)
+    return _MemberScope(run, timeout)
 
 
 class _MemberScope:
@@ -127,19 +127,19 @@ class _MemberScope:
         self._scope: AbstractAsyncContextManager[Client]
 
     async def __aenter__(self) -> Client:
+        """Start the member and return its client. On asyncio, the member gets a Trio thread."""
         if trio.lowlevel.in_trio_run():
             self._scope = self._run(None)
-        else:
-            from ..client.bridges.asyncio_bridge import (
-                AsyncioScope,  # imported lazily: Trio programs never need it
-            )
+            return await self._scope.__aenter__()
 
-            bridge: AsyncioScope = AsyncioScope(self._run(lambda: bridge.thread.ping()))
-            self._scope = cast("AbstractAsyncContextManager[Client]", bridge)
-            db = await self._scope.__aenter__()
-            bridge.thread.timeout = self._timeout  # only now: reading the data directory can block the loop
-            return db
-        return await self._scope.__aenter__()
+        # Imported lazily, because Trio programs never need it.
+        from ..client.bridges.asyncio_bridge import AsyncioScope
+
+        bridge: AsyncioScope = AsyncioScope(self._run(lambda: bridge.thread.ping()))
+        self._scope = cast("AbstractAsyncContextManager[Client]", bridge)
+        db = await self._scope.__aenter__()
+        bridge.thread.timeout = self._timeout  # only now: reading the data directory can block the loop
+        return db
 
     async def __aexit__(self, *error: Any) -> bool | None:
         return await self._scope.__aexit__(*error)
@@ -186,29 +186,31 @@ def _open(flags: dict[str, object], machines: tuple[Definition, ...], world: Wor
         raise ValueError(f"these flags do not start a member: {shlex.join(args)}")
     for warning in startup.warnings:
         world.probe.log("warn", warning)
-    seed = config.seed or world.rng.stream("member").getrandbits(56) | 1
+    seed = config.seed or (world.rng.stream("member").getrandbits(56) | 1)  # never 0
     return _EmbeddedMember(world, replace(config, seed=seed), args)
 
 
 def _command_line(flags: dict[str, object]) -> list[str]:
     """Convert keyword flags to command-line arguments, and derive defaults for the URL flags."""
-    texts = {flag: _text(value) for flag, value in flags.items() if value is not None}
+    texts = {flag: _flag_text(value) for flag, value in flags.items() if value is not None}
     entries = [part.strip().partition("=") for part in texts.get("initial_cluster", "").split(",")]
-    peer_urls = [url for one, _, url in entries if one == texts["name"]]
+    peer_urls = [url for name, _, url in entries if name == texts["name"]]
     if peer_urls:
         texts.setdefault("initial_advertise_peer_urls", ",".join(peer_urls))
         texts.setdefault("listen_peer_urls", ",".join(peer_urls))
-    clients = texts.get("listen_client_urls", "")
-    if clients and "//0.0.0.0:" not in clients and "//[::]:" not in clients:
-        texts.setdefault("advertise_client_urls", clients)
+    client_urls = texts.get("listen_client_urls", "")
+    has_wildcard = "//0.0.0.0:" in client_urls or "//[::]:" in client_urls  # which no client can dial
+    if client_urls and not has_wildcard:
+        texts.setdefault("advertise_client_urls", client_urls)
     return [f"--{flag.replace('_', '-')}={text}" for flag, text in texts.items()]
 
 
-def _text(value: object) -> str:
+def _flag_text(value: object) -> str:
+    """Format a keyword argument's value as it would be written on the command line."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, (list, tuple)):
-        return ",".join(map(_text, value))
+        return ",".join(map(_flag_text, value))
     return str(value)
 
 

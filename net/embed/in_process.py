@@ -41,9 +41,14 @@ class LocalClient(RpcClient):
     """
 
     def __init__(
-        self, world: World, methods: Methods, endpoints: Sequence[str], *, request_timeout: float,
+        self,
+        world: World,
+        methods: Methods,
+        endpoints: Sequence[str],
+        *,
+        request_timeout: float,
         login: tuple[str, str] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(world, endpoints, request_timeout=request_timeout, login=login)
         self._methods = methods
 
@@ -118,10 +123,14 @@ class UnaryCall(Call):
     deadline = None  # the client cancels the call when it times out
 
     def __init__(
-        self, calls: LocalChannel, path: str, handler: UnaryHandler | UnaryTask, metadata: Mapping[str, str],
+        self,
+        channel: LocalChannel,
+        path: str,
+        handler: UnaryHandler | UnaryTask,
+        metadata: Mapping[str, str],
         tasks: ShieldedTasks,
-    ) -> None:  # fmt: skip
-        super().__init__(calls, 0)
+    ) -> None:
+        super().__init__(channel, 0)
         self._handler = handler
         self._tasks = tasks
         self._path = path
@@ -178,10 +187,12 @@ class UnaryCall(Call):
             self._record(0)
         self.finish(rpc_error(code, message))
 
-    def _record(self, sent: int) -> None:
+    def _record(self, response_bytes: int) -> None:
         traffic = self.client.traffic
         if traffic is not None:
-            traffic.record_call(self._path, self.metadata, EMBEDDED, self.message, sent, self._started)
+            traffic.record_call(
+                self._path, self.metadata, EMBEDDED, self.message, response_bytes, self._started
+            )
 
 
 class StreamingCall(Call):
@@ -190,9 +201,9 @@ class StreamingCall(Call):
     __slots__ = ("_handler", "_tasks", "arrived", "half_closed", "inbox", "metadata", "scope", "writable")
 
     def __init__(
-        self, calls: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], tasks: ShieldedTasks
+        self, channel: LocalChannel, handler: StreamHandler, metadata: Mapping[str, str], tasks: ShieldedTasks
     ) -> None:
-        super().__init__(calls, 0)
+        super().__init__(channel, 0)
         self.metadata = metadata
         self.inbox: deque[bytes] = deque()  # requests that the handler has not read
         self.half_closed = False  # the client has half-closed
@@ -207,7 +218,7 @@ class StreamingCall(Call):
         self.inbox.append(message)
         self.half_closed = self.half_closed or end
         self.arrived.unpark()
-        if self._handler is not None and not self.ended:
+        if self._handler is not None and not self.ended:  # the first request starts the handler
             handler = self._handler
             self._handler = None
             self._tasks.start_soon(self._serve, handler)
@@ -225,6 +236,7 @@ class StreamingCall(Call):
 
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, handler: StreamHandler) -> None:
+        """Run the handler until it returns or the call is cancelled, and end the call with its status."""
         stream = LocalServerStream(self)
         with self.scope:
             try:
