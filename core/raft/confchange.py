@@ -43,6 +43,7 @@ def on_applied(state: RaftState, event: Applied, out: EffectsBuilder) -> RaftSta
 
 
 def _apply_change(state: RaftState, entry: Entry, out: EffectsBuilder) -> RaftState:
+    """Adopt the configuration of an applied entry. A leader that it removes steps down."""
     try:
         configuration = membership.apply_change(state.configuration, membership.decode_change(entry.data))
     except membership.ImpossibleChange as error:

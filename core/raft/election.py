@@ -80,6 +80,7 @@ def member_down(state: RaftState, event: MemberDown, out: EffectsBuilder) -> Raf
 
 
 def _leader_tick(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> RaftState:
+    """Advance the leader's timers: check the quorum, time out a transfer, and send due heartbeats."""
     elapsed = state.election_elapsed + 1
     if elapsed >= state.config.election_ticks:
         elapsed = 0
@@ -236,6 +237,7 @@ def _become_candidate(state: RaftState, out: EffectsBuilder, *, forced: bool = F
 def _vote_requests(
     state: RaftState, term: int, *, pre_vote: bool, forced: bool = False
 ) -> tuple[VoteRequest, ...]:
+    """Return a RequestVote for ``term`` to every other member that is not a learner."""
     node_id = state.config.node_id
     log = state.log
     return tuple(

@@ -155,6 +155,7 @@ def _acknowledge_committed(state: RaftState, request: AppendRequest, out: Effect
 
 
 def _reject_append(state: RaftState, request: AppendRequest, out: EffectsBuilder) -> None:
+    """Reject an AppendEntries that fails the consistency check, with a hint of where to retry."""
     hint = state.log.last_not_after_term(request.prev_log_index, request.prev_log_term)
     detail = f"entry {request.prev_log_index} of term {request.prev_log_term}"
     out.reject("append/no-match", detail)

@@ -81,6 +81,10 @@ def restart(
 
 
 def _log(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: int) -> Log:
+    """Build the log from the stored entries, or start it at ``snapshot`` if they contradict that.
+
+    ``base_term`` is the term of the entry before ``entries``; 0 if it is unknown.
+    """
     if snapshot is None:
         return log_of(entries)
     if not entries or entries[0].index > snapshot.index:
@@ -88,7 +92,7 @@ def _log(entries: tuple[Entry, ...], snapshot: SnapshotMeta | None, base_term: i
     first = entries[0]
     if first.index == 1 or base_term:
         log = log_of(entries, first.index - 1, base_term)
-    else:
+    else:  # the term before the first entry is unknown, so that entry becomes the base
         log = log_of(entries[1:], first.index, first.term)
     if log.term_at(snapshot.index) != snapshot.term:
         return empty_log(snapshot.index, snapshot.term)

@@ -68,7 +68,8 @@ def guard_at_start(config: Config) -> int:
     if config.earlier_promise_ms <= promise_ms(config):
         return promise_ticks(config)
     # The node promised 500 ms and restarts with ticks of 1 s. Its first tick may come immediately.
-    return -(-config.earlier_promise_ms // config.tick_ms) + 1
+    ticks_rounded_up = (config.earlier_promise_ms + config.tick_ms - 1) // config.tick_ms
+    return ticks_rounded_up + 1
 
 
 def guard_active(state: RaftState) -> bool:

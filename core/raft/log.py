@@ -62,13 +62,13 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
     def batch(self, first: int, max_entries: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return entries from ``first`` within both limits, but at least one if any exists."""
         start = first - self.base_index - 1
-        found = self.buffer[start : min(start + max_entries, self.last_index - self.base_index)]
+        candidates = self.buffer[start : min(start + max_entries, self.last_index - self.base_index)]
         size_bytes = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(candidates):
             size_bytes += len(entry.data)
             if size_bytes > max_bytes and count:
-                return tuple(found[:count])
-        return tuple(found)
+                return tuple(candidates[:count])
+        return tuple(candidates)
 
     def append(self, entries: tuple[Entry, ...], *, plain: bool = False) -> Log:
         """Return this log with ``entries`` appended: at least one, contiguous from ``last_index + 1``.
@@ -80,14 +80,14 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         buffer = self.buffer
         digests = self.digests
         length = self.last_index - self.base_index
-        if len(buffer) != length:
+        if len(buffer) != length:  # a newer view has appended to the buffer
             buffer = buffer[:length]
             digests = digests[:length]
         buffer.extend(entries)
         last_change = self.last_change
         if not plain:
             for entry in entries:
-                if entry.kind:
+                if entry.kind:  # a configuration change
                     last_change = entry.index
         last = entries[-1]
         return Log(buffer, digests, self.base_index, self.base_term, last.index, last.term, last_change)
@@ -97,7 +97,7 @@ class Log(msgspec.Struct, frozen=True, gc=False, eq=False):
         assert self.base_index <= last_index <= self.last_index, (self.base_index, last_index)
         last_term = self.term_at(last_index)
         last_change = self.last_change
-        if last_change > last_index:
+        if last_change > last_index:  # it is truncated, so search for the change before it
             last_change = last_index
             while last_change > self.base_index and not self.entry(last_change).kind:
                 last_change -= 1

@@ -134,7 +134,8 @@ def _apply_changes(
         elif change.kind == ChangeKind.ADD_LEARNER:
             # A member cannot be both voter and learner, so an old voter is demoted only on leaving the joint
             # configuration.
-            (learning_next if node_id in outgoing else learning)[node_id] = None
+            group = learning_next if node_id in outgoing else learning
+            group[node_id] = None
     if not voting:
         raise ImpossibleChange("conf/no-voters", "after the change")
     return configuration_of(voting, outgoing, learning, learning_next, auto_leave=auto_leave)

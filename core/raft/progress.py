@@ -22,6 +22,9 @@ from .log import Log
 from .types import AppendReply
 
 __all__ = [
+    "MAY_PROBE",
+    "PROBE_OVERDUE",
+    "PROBE_SENT",
     "Progress",
     "ProgressState",
     "acknowledged",
@@ -40,6 +43,13 @@ class ProgressState(IntEnum):
     SNAPSHOT = 2
 
 
+# The values of ``Progress.probe_wait``.
+MAY_PROBE = 0
+PROBE_SENT = 1
+PROBE_OVERDUE = 2  # a periodic heartbeat has followed the probe
+_SNAPSHOT_SENT = 3
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leader's view of one member. Invariant: match_index < next_index."""
 
@@ -48,7 +58,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     next_index: int = 1  # the first entry of the next AppendEntries
     state: int = ProgressState.PROBE
     inflight: tuple[int, ...] = ()  # last index of each in-flight request, ascending (REPLICATE)
-    probe_wait: int = 0  # PROBE: 0 may send, 1 sent, 2 sent and followed by a heartbeat; SNAPSHOT: 3
+    probe_wait: int = MAY_PROBE  # what the leader waits for in PROBE and SNAPSHOT
     sent_commit: int = 0  # the highest commit index sent to the member
     acked_round: int = 0  # the newest ReadIndex round that it acknowledged
     active: bool = False  # responded since the last quorum check
@@ -73,7 +83,7 @@ def sent(progress: Progress, last_index: int, commit_index: int, inflight_bytes:
         last_index + 1,
         _REPLICATE,
         (*progress.inflight, last_index),
-        0,
+        MAY_PROBE,
         last_index if last_index < commit_index else commit_index,
         progress.acked_round,
         progress.active,
@@ -99,10 +109,10 @@ def acknowledged(progress: Progress, match_index: int) -> Progress:
         next_index if next_index > match_index else match_index + 1,
         _REPLICATE,
         inflight,
-        0,
+        MAY_PROBE,
         progress.sent_commit,
         progress.acked_round,
-        True,
+        True,  # active
         progress.tick_match,
         progress.session,
         inflight_bytes,
@@ -119,7 +129,7 @@ def rewound(progress: Progress, next_index: int) -> Progress:
         state=ProgressState.PROBE,
         inflight=(),
         inflight_bytes=(),
-        probe_wait=0,
+        probe_wait=MAY_PROBE,
     )
 
 
@@ -127,12 +137,12 @@ def unreachable(progress: Progress) -> Progress:
     """Assume that in-flight requests are lost: probe at matchIndex + 1 once the member responds again."""
     if progress.state != ProgressState.REPLICATE:
         return progress
-    return replace(rewound(progress, progress.match_index + 1), probe_wait=1)
+    return replace(rewound(progress, progress.match_index + 1), probe_wait=PROBE_SENT)
 
 
 def awaiting_snapshot(progress: Progress, index: int) -> Progress:
     """Switch to SNAPSHOT: send nothing else until the snapshot at ``index`` is acknowledged or fails."""
-    return replace(rewound(progress, index + 1), state=ProgressState.SNAPSHOT, probe_wait=3)
+    return replace(rewound(progress, index + 1), state=ProgressState.SNAPSHOT, probe_wait=_SNAPSHOT_SENT)
 
 
 def snapshot_ended(progress: Progress, index: int, *, ok: bool) -> Progress:
@@ -145,7 +155,7 @@ def snapshot_ended(progress: Progress, index: int, *, ok: bool) -> Progress:
     next_index = progress.match_index + 1
     if ok:
         next_index = max(next_index, progress.next_index, index + 1)
-    return replace(rewound(progress, next_index), probe_wait=1)
+    return replace(rewound(progress, next_index), probe_wait=PROBE_SENT)
 
 
 def rejected(progress: Progress, reply: AppendReply, log: Log) -> Progress | None:

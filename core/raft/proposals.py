@@ -94,6 +94,7 @@ def on_propose_request(state: RaftState, message: ProposeRequest, out: EffectsBu
 
 
 def _not_leader(state: RaftState, message: ProposeRequest, out: EffectsBuilder) -> RaftState:
+    """Handle a forwarded proposal on a node that does not lead: forward it again, or reject it."""
     # Forward again only with a newer term than the sender's, so that two nodes cannot form a loop.
     if message.term < state.current_term and state.leader_id not in (0, message.sender):
         out.send += (
@@ -110,18 +111,19 @@ def _not_leader(state: RaftState, message: ProposeRequest, out: EffectsBuilder) 
 
 
 def _decodable(changes: tuple[bytes, ...]) -> tuple[ConfChange, ...]:
-    found = []
+    decoded = []
     for data in changes:
         try:
-            found.append(membership.decode_change(data))
+            decoded.append(membership.decode_change(data))
         except membership.ImpossibleChange:
             continue
-    return tuple(found)
+    return tuple(decoded)
 
 
 def _append(
     state: RaftState, leadership: Leadership, entries: tuple[bytes, ...], out: EffectsBuilder
 ) -> RaftState:
+    """Append proposals to the leader's log. Drop them during a transfer, or if too much is uncommitted."""
     # Target 3 has caught up and TimeoutNow is in flight. If a new entry reached 2 but not 3, the campaign of
     # 3 would depose leader 1, and both 1 and 2 would reject its shorter log.
     if leadership.transfer_target:
@@ -156,6 +158,7 @@ def change_pending(state: RaftState, leadership: Leadership) -> bool:
 def _append_conf_change(
     state: RaftState, leadership: Leadership, change: ConfChange, out: EffectsBuilder
 ) -> RaftState:
+    """Append a configuration change to the leader's log, or drop it and report the rule that forbids it."""
     rule = ""
     detail = ""
     if leadership.transfer_target:

@@ -134,6 +134,7 @@ def with_new_round(leadership: Leadership) -> Leadership:
 
 
 def _start_round(state: RaftState, out: EffectsBuilder) -> RaftState:
+    """Send the heartbeats of a new ReadIndex round. A sole voter confirms it immediately."""
     leadership = state.leadership
     assert leadership is not None
     leadership = with_new_round(leadership)
@@ -167,6 +168,7 @@ def confirm(state: RaftState, out: EffectsBuilder) -> RaftState:
 
 
 def _respond(state: RaftState, read: PendingRead, out: EffectsBuilder) -> None:
+    """Deliver a confirmed read index: to this node's driver, or to the node that requested it."""
     if read.asker == state.config.node_id:
         out.reads += (ReadState(read.context, read.read_index),)
         return
@@ -184,6 +186,6 @@ def _respond(state: RaftState, read: PendingRead, out: EffectsBuilder) -> None:
 def drop(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> None:
     """Drop unconfirmed reads on stepping down. Local ones are reported; other members retry their own."""
     if leadership.reads:
-        own = [read.context for read in leadership.reads if read.asker == state.config.node_id]
-        out.dropped_reads += tuple(own)
+        local_contexts = [read.context for read in leadership.reads if read.asker == state.config.node_id]
+        out.dropped_reads += tuple(local_contexts)
         out.reject("read/leader-changed", f"{len(leadership.reads)} reads")

@@ -17,7 +17,7 @@ from . import leader_lease, quorum, read_index, snapshot, transfer
 from . import progress as peers
 from .heartbeats import heartbeat_to, known_commit
 from .log import Log
-from .progress import Progress, ProgressState
+from .progress import MAY_PROBE, PROBE_OVERDUE, PROBE_SENT, Progress, ProgressState
 from .state import Config, EffectsBuilder, Leadership, RaftState
 from .types import (
     AppendReply,
@@ -81,8 +81,8 @@ def append(state: RaftState, data: tuple[bytes, ...], out: EffectsBuilder, kind:
                     session=peer.session,
                 ),
             )
-            in_bytes = (*peer.inflight_bytes, size) if config.max_inflight_bytes else ()
-            progress.append(peers.sent(peer, log.last_index, state.commit_index, in_bytes))
+            inflight_bytes = (*peer.inflight_bytes, size) if config.max_inflight_bytes else ()
+            progress.append(peers.sent(peer, log.last_index, state.commit_index, inflight_bytes))
         else:
             progress.append(_send_append(state, log, peer, out))
     return replace(state, log=log, leadership=replace(leadership, progress=tuple(progress)))
@@ -103,7 +103,8 @@ def _send_append(state: RaftState, log: Log, peer: Progress, out: EffectsBuilder
     while True:
         next_index = peer.next_index
         pipelined = peer.state == _REPLICATE
-        if not _has_room(config, peer) if pipelined else peer.probe_wait:
+        may_send = _has_room(config, peer) if pipelined else peer.probe_wait == MAY_PROBE
+        if not may_send:
             return peer
         if next_index <= log.base_index:
             return snapshot.send(state, peer, out)
@@ -122,11 +123,11 @@ def _send_append(state: RaftState, log: Log, peer: Progress, out: EffectsBuilder
         )
         last = next_index - 1 + len(entries)
         if not pipelined:
-            return replace(peer, probe_wait=1, sent_commit=min(last, state.commit_index))
-        in_bytes: tuple[int, ...] = ()
+            return replace(peer, probe_wait=PROBE_SENT, sent_commit=min(last, state.commit_index))
+        inflight_bytes: tuple[int, ...] = ()
         if config.max_inflight_bytes:
-            in_bytes = (*peer.inflight_bytes, sum([len(entry.data) for entry in entries]))
-        peer = peers.sent(peer, last, state.commit_index, in_bytes)
+            inflight_bytes = (*peer.inflight_bytes, sum([len(entry.data) for entry in entries]))
+        peer = peers.sent(peer, last, state.commit_index, inflight_bytes)
         if last >= log.last_index:
             return peer
 
@@ -162,8 +163,8 @@ def heartbeat(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> 
                 peer = _send_empty_append(state, peer, out)
             if peer.tick_match != peer.match_index:
                 peer = replace(peer, tick_match=peer.match_index)
-        elif peer.probe_wait == 1:
-            peer = replace(peer, probe_wait=2)
+        elif peer.probe_wait == PROBE_SENT:
+            peer = replace(peer, probe_wait=PROBE_OVERDUE)
         progress.append(peer)
     return replace(leadership, progress=tuple(progress))
 
@@ -376,7 +377,7 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
         peer = replace(peer, is_paused=True) if reply.is_paused else _resume(state, peer, out)
     # Resend only if a periodic heartbeat has followed the probe. Every ReadIndex round also causes a
     # response, so under read load a slow follower would otherwise get one probe per round.
-    if peer.state == _PROBE and peer.probe_wait == 2 and not peer.is_paused:
+    if peer.state == _PROBE and peer.probe_wait == PROBE_OVERDUE and not peer.is_paused:
         peer = _repeat_probe(state, peer, out)
     state = _with_peer(state, leadership, position, peer)
     if not newer:
@@ -405,7 +406,7 @@ def _repeat_probe(state: RaftState, peer: Progress, out: EffectsBuilder) -> Prog
     # delays its response. Its entries, sent again after each heartbeat, would fill the link for good.
     if not _vote_is_durable(state):
         return peer
-    return _send_empty_append(state, replace(peer, probe_wait=1), out)
+    return _send_empty_append(state, replace(peer, probe_wait=PROBE_SENT), out)
 
 
 def _report_lost_entry(state: RaftState, peer: Progress, reply: HeartbeatReply, out: EffectsBuilder) -> None:

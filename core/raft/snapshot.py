@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from . import membership
 from . import progress as peers
 from .log import empty_log
-from .progress import Progress, ProgressState
+from .progress import PROBE_SENT, Progress, ProgressState
 from .state import EffectsBuilder, RaftState
 from .types import AppendReply, SnapshotInstalled, SnapshotMeta, SnapshotReady, SnapshotRequest, SnapshotSent
 
@@ -54,7 +54,7 @@ def ready(state: RaftState, event: SnapshotReady, out: EffectsBuilder) -> RaftSt
 def send(state: RaftState, peer: Progress, out: EffectsBuilder) -> Progress:
     """Request a snapshot for a follower whose next entry is compacted. An inactive one must respond first."""
     if not peer.active:
-        return replace(peers.rewound(peer, peer.match_index + 1), probe_wait=1)
+        return replace(peers.rewound(peer, peer.match_index + 1), probe_wait=PROBE_SENT)
     meta = state.snapshot
     assert meta is not None and meta.index >= state.log.base_index, (meta, state.log.base_index)
     out.send += (
@@ -148,6 +148,7 @@ def installed(state: RaftState, event: SnapshotInstalled, out: EffectsBuilder) -
 
 
 def _acknowledge(state: RaftState, request: SnapshotRequest, index: int, out: EffectsBuilder) -> None:
+    """Reply that the log matches the leader's up to ``index``, once this step's writes are durable."""
     out.send_after_persist += (
         AppendReply(
             sender=state.config.node_id,

@@ -67,6 +67,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     earlier_promise_ms: int = 0  # the longest promise of an earlier incarnation that may be in force
 
     def __post_init__(self) -> None:
+        """Raise ``ValueError`` if a setting is out of range or contradicts another."""
         if self.node_id <= 0:
             raise ValueError(f"need node_id > 0, got {self.node_id}")
         if not 1 <= self.heartbeat_ticks < self.election_ticks:

@@ -139,6 +139,11 @@ def _effects(before: RaftState, after: RaftState, out: EffectsBuilder) -> Effect
 
 
 def _receive(state: RaftState, event: Receive, out: EffectsBuilder) -> RaftState:
+    """Apply the term rules to a message, and then pass it to the handler of its type.
+
+    Raises:
+        Corruption: The message comes from another leader of this leader's term.
+    """
     message = event.message
     if message.to != state.config.node_id:
         out.reject("message/stranger", f"for {message.to}")

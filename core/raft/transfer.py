@@ -44,6 +44,7 @@ def on_transfer_request(state: RaftState, message: TransferRequest, out: Effects
 
 
 def _start(state: RaftState, leadership: Leadership, target: int, out: EffectsBuilder) -> RaftState:
+    """Start to transfer leadership to ``target``, or to the most up-to-date voter if that is 0."""
     target = target or _most_up_to_date(state, leadership)
     rule = ""
     if target == state.config.node_id:  # thesis 3.10, here and below
