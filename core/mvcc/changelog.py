@@ -81,23 +81,26 @@ class ChangeLog:
         return sum(len(self.keys_at(later)) for later in range(revision, self.end)) > changes
 
     def block_at(self, revision: int) -> tuple[Block | None, int]:
-        """Return the largest complete block with ``revision``, and the number of changes that this sorted.
+        """Return the largest complete block with ``revision``, and how many changes this call had to sort.
 
-        The block is None for the newest few revisions, and for very large ones.
+        The number is 0 for a cached block. The block is None for the newest few revisions, and for very large
+        ones.
         """
         for size in (_BLOCK_REVISIONS * _BLOCK_REVISIONS, _BLOCK_REVISIONS):
-            last = revision - revision % size + size - 1
-            if last >= self.end:
+            last = revision - revision % size + size - 1  # blocks start at multiples of their size
+            if last >= self.end:  # the block is not complete yet
                 continue
             if (last, size) not in self._blocks:
-                entries = [self.keys_at(one) for one in range(max(self.first, last + 1 - size), last + 1)]
+                first = max(self.first, last + 1 - size)
+                entries = [self.keys_at(number) for number in range(first, last + 1)]
                 changes = sum(map(len, entries))
                 if changes <= _BLOCK_CHANGES_MAX:
                     keys = tuple(sorted({key for entry in entries for key in entry}))
                     self._blocks[last, size] = Block(last, keys)
                     return self._blocks[last, size], changes
                 self._blocks[last, size] = None
-            if (block := self._blocks[last, size]) is not None:
+            block = self._blocks[last, size]
+            if block is not None:
                 return block, 0
         return None, 0
 
@@ -106,7 +109,7 @@ class ChangeLog:
         assert revision == self.first
         self._entries[revision - self._base] = ()
         self.first = revision + 1
-        if self._blocks and not self.first % _BLOCK_REVISIONS:
+        if self._blocks and self.first % _BLOCK_REVISIONS == 0:  # ``revision`` was the last of a block
             self._blocks.pop((revision, _BLOCK_REVISIONS), None)
             self._blocks.pop((revision, _BLOCK_REVISIONS * _BLOCK_REVISIONS), None)
 
@@ -127,7 +130,7 @@ class ChangeLog:
             for record in history:
                 position = record.mod_revision - first
                 if position >= 0:
-                    if entries[position]:
+                    if entries[position]:  # the revision has several keys, which a second pass orders
                         multi_key[position] = []
                     entries[position] = key
         if multi_key:
@@ -142,14 +145,19 @@ def _fill_multi_key(
     entries: list[Keys],
     multi_key: dict[int, list[bytes]],
 ) -> None:
-    """Fill in the entries of revisions that changed more than one key."""
+    """Fill in the entries of revisions that changed more than one key, ordered by ``sub``.
+
+    Args:
+        first: The revision of ``entries[0]``.
+        multi_key: An empty list for the position in ``entries`` of each such revision.
+    """
     for key, history in histories:
         for record in history:
-            rows = multi_key.get(record.mod_revision - first)
-            if rows is not None:
-                if record.sub >= len(rows):
-                    rows += [b""] * (record.sub + 1 - len(rows))
-                rows[record.sub] = key
-    for position, rows in multi_key.items():
-        entries[position] = tuple(filter(None, rows))  # etcd omits tombstones of the compacted revision
-        rows.clear()
+            keys = multi_key.get(record.mod_revision - first)
+            if keys is not None:
+                if record.sub >= len(keys):
+                    keys += [b""] * (record.sub + 1 - len(keys))
+                keys[record.sub] = key
+    for position, keys in multi_key.items():
+        entries[position] = tuple(filter(None, keys))  # etcd omits tombstones of the compacted revision
+        keys.clear()

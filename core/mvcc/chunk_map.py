@@ -81,8 +81,10 @@ class ChunkMap:
     def chunk_after(self, position: RecordPosition) -> RecordPosition | None:
         """Return the oldest chunk that starts after ``position``, or None if there is none."""
         number = bisect_right(self._starts, position)
-        if number and position < (block := self._blocks[number - 1])[-1]:
-            return block[bisect_right(block, position)]
+        if number:
+            block = self._blocks[number - 1]
+            if position < block[-1]:
+                return block[bisect_right(block, position)]
         return self._starts[number] if number < len(self._starts) else None
 
     def run_of(self, positions: Sequence[RecordPosition], begin: int) -> tuple[RecordPosition | None, int]:
@@ -105,7 +107,7 @@ class ChunkMap:
         block = self._blocks[number]
         block.insert(bisect_right(block, first), first)
         self._starts[number] = block[0]
-        if len(block) > _BLOCK_CHUNKS:
+        if len(block) > _BLOCK_CHUNKS:  # split the block
             half = len(block) // 2
             self._blocks.insert(number + 1, block[half:])
             self._starts.insert(number + 1, block[half])
@@ -115,7 +117,8 @@ class ChunkMap:
         """Forget a chunk, which must not be dirty."""
         info = self._chunks.pop(first)
         assert not info.dirty
-        self.repacking -= info.repack
+        if info.repack:
+            self.repacking -= 1
         if info.gone:
             self.obsolete_bytes -= len(info.gone) * info.mean_size
         number = bisect_right(self._starts, first) - 1
@@ -124,7 +127,8 @@ class ChunkMap:
         if block:
             self._starts[number] = block[0]
         else:
-            del self._blocks[number], self._starts[number]
+            del self._blocks[number]
+            del self._starts[number]
 
     def drop(self, positions: Iterable[RecordPosition]) -> None:
         """Mark stored records as obsolete, which makes their chunks dirty."""
@@ -171,6 +175,7 @@ class ChunkMap:
             yield
 
     def _repack(self, first: RecordPosition) -> None:
+        """Mark a chunk for rewriting, and make it dirty so that a commit takes it."""
         info = self._chunks[first]
         if not info.repack:
             info.repack = True

@@ -98,7 +98,7 @@ def position_of(record: Record) -> RecordPosition:
 
 def chunk_key(position: RecordPosition) -> bytes:
     """Return the row key, in both buckets, of the chunk that starts at ``position``."""
-    return _KEY.pack(position >> _SUB_BITS, position & (1 << _SUB_BITS) - 1)
+    return _KEY.pack(position >> _SUB_BITS, position & _SUB_MASK)
 
 
 def position_of_key(key: bytes) -> RecordPosition:
@@ -136,7 +136,10 @@ def split_into_chunks(records: Iterable[Record]) -> Iterator[Chunk]:
 
 def encode_index(chunk: Chunk) -> bytes:
     """Encode a chunk's row in ``index``: the records without their values, and the sizes of the values."""
-    records = [(r.key, r.create_revision, r.mod_revision, r.sub, r.version, r.lease) for r in chunk]
+    records = [
+        (record.key, record.create_revision, record.mod_revision, record.sub, record.version, record.lease)
+        for record in chunk
+    ]
     return _encode((records, [len(record.data or b"") for record in chunk]))
 
 
@@ -199,26 +202,27 @@ def data_in(row: bytes | memoryview, mod_revision: int, sub: int) -> bytes | Non
         None if the row lacks the record, or if the record or the table is damaged.
     """
     try:
-        count, revision, found_sub = _HEAD.unpack_from(row)
-        base = _COUNT.size + count * _ROW.size
+        count, stored_revision, stored_sub = _HEAD.unpack_from(row)
+        values_start = _COUNT.size + count * _ROW.size
         # Guess the index: most chunks have one record per revision, or parts of two large transactions.
-        if not sub or mod_revision == revision:
-            index = mod_revision - revision + sub - found_sub
+        if not sub or mod_revision == stored_revision:
+            index = mod_revision - stored_revision + sub - stored_sub  # counted from the first record
         else:
-            index = count - 1 + sub - _KEY.unpack_from(row, base - _ROW.size)[1]
+            _, last_sub = _KEY.unpack_from(row, values_start - _ROW.size)
+            index = count - 1 + sub - last_sub  # counted from the last record
         if not 0 <= index < count:
             index = 0
-        begin, revision, found_sub, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
-        if revision != mod_revision or found_sub != sub:
-            index = _search(bytes(row[_COUNT.size : base]), _KEY.pack(mod_revision, sub))
+        begin, stored_revision, stored_sub, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
+        if stored_revision != mod_revision or stored_sub != sub:  # the guess was wrong
+            index = _search(bytes(row[_COUNT.size : values_start]), _KEY.pack(mod_revision, sub))
             if index < 0:
                 return None
             begin, _, _, checksum, end = _SPAN.unpack_from(row, index * _ROW.size)
     except LayoutError:
         return None
-    if not index:  # the count precedes the first entry
+    if not index:  # the first entry has no predecessor, so ``_SPAN`` has read the count instead
         begin = 0
-    data = bytes(row[base + begin : base + end])
+    data = bytes(row[values_start + begin : values_start + end])
     if google_crc32c.extend((mod_revision + sub * _SUB_FACTOR) & _SUB_MASK, data) != checksum:
         return None
     return data
@@ -229,11 +233,11 @@ def _search(table: bytes, position: bytes) -> int:
     offset = table.find(position)
     while offset > 0 and offset % _ROW.size:  # the bytes matched across two fields
         offset = table.find(position, offset + 1)
-    return offset // _ROW.size
+    return offset // _ROW.size  # -1 stays -1
 
 
-def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found: list[bytes]) -> None:
-    """Append to ``found`` the encoded values at the sorted ``positions`` of a verified row in ``key``.
+def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], values: list[bytes]) -> None:
+    """Append to ``values`` the encoded values at the sorted ``positions`` of a verified row in ``key``.
 
     Raises:
         Corruption: A value is missing.
@@ -243,18 +247,20 @@ def find_all(row: bytes | memoryview, positions: Sequence[RecordPosition], found
             data = data_in(row, position >> _SUB_BITS, position & _SUB_MASK)
             if data is None:
                 raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
-            found.append(data)
+            values.append(data)
         return
     (count,) = _COUNT.unpack_from(row)
-    base = begin = _COUNT.size + count * _ROW.size
+    # Scan the table once, in step with the wanted positions.
+    values_start = _COUNT.size + count * _ROW.size
+    begin = values_start
     wanted = iter(positions)
     position = next(wanted)
-    for revision, sub, _, end in _ROW.iter_unpack(row[_COUNT.size : base]):
-        end += base
-        if revision << _SUB_BITS | sub == position:
-            found.append(bytes(row[begin:end]))
+    for revision, sub, _, end in _ROW.iter_unpack(row[_COUNT.size : values_start]):
+        end += values_start
+        if (revision << _SUB_BITS | sub) == position:
+            values.append(bytes(row[begin:end]))
             position = next(wanted, -1)
-            if position < 0:
+            if position < 0:  # all were found
                 return
         begin = end
     raise missing_value(position >> _SUB_BITS, position & _SUB_MASK)
@@ -284,7 +290,8 @@ def stored_chunks(rows: Rows) -> Iterator[tuple[Chunk, Values, frozenset[RecordP
         values = values_in(row)
         revisions = [record.mod_revision for record in chunk]
         subs = [record.sub for record in chunk]
-        if revisions != list(values[0]) or subs != list(values[1]):
+        stored_revisions, stored_subs, _ = values
+        if revisions != list(stored_revisions) or subs != list(stored_subs):
             raise missing_value(*_KEY.unpack(key))
         yield chunk, values, decode_gone(rows.get(GONE_BUCKET, key) or b"")
 

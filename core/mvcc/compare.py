@@ -55,13 +55,13 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
     for compare in request.compare[:]:
         counters.ranges += 1
         target = compare.target
-        keys = 1
+        visited_keys = 1
         if compare.range_end:
             succeeded = yield from _range_holds(view, compare)
-            keys += span_of(view, compare)
+            visited_keys += span_of(view, compare)
         else:
             succeeded = _key_holds(view, compare, target)
-        if pace.add(keys * _VALUE_COST if target == _VALUE else keys):
+        if pace.add(visited_keys * _VALUE_COST if target == _VALUE else visited_keys):
             yield
         if not succeeded:
             break
@@ -84,6 +84,7 @@ def select_branch(view: Pageable, request: rpc.TxnRequest, counters: Counters, p
 
 
 def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
+    """Return whether a comparison of a single key holds. ``target`` is ``compare.target``."""
     record = view.latest(compare.key)
     if record is None:
         return _missing_holds(compare)
@@ -93,13 +94,14 @@ def _key_holds(view: Pageable, compare: rpc.Compare, target: int) -> bool:
 
 
 def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
+    """Return whether a comparison holds for every key in its range. An empty one is like a missing key."""
     wanted = _number(compare, compare.target)
-    empty = True
+    is_empty = True
     end = range_end_of(compare.key, compare.range_end)
     for position, page in enumerate(select_in_pages(view, compare.key, end, view.revision)):
-        if position:
+        if position:  # one page per step
             yield
-        empty = empty and not page
+        is_empty = is_empty and not page
         if compare.target != _VALUE:
             if not all(_compare(compare, _number(record, compare.target), wanted) for record in page):
                 return False
@@ -109,7 +111,7 @@ def _range_holds(view: Pageable, compare: rpc.Compare) -> Steps[bool]:
                 yield
             if not all(_compare(compare, value_of(encoded), compare.value) for encoded in values):
                 return False
-    return _missing_holds(compare) if empty else True
+    return _missing_holds(compare) if is_empty else True
 
 
 def _missing_holds(compare: rpc.Compare) -> bool:
@@ -132,11 +134,13 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 }
 
 
-def _number(of: Record | rpc.Compare, target: int) -> int:
-    number: int = getattr(of, _NUMBERS[target]) if target in _NUMBERS else 0
+def _number(source: Record | rpc.Compare, target: int) -> int:
+    """Return the field of a record or a comparison that ``target`` selects; 0 if it is not numeric."""
+    number: int = getattr(source, _NUMBERS[target]) if target in _NUMBERS else 0
     return number
 
 
-def _compare(compare: rpc.Compare, have: int | bytes, want: int | bytes) -> bool:
+def _compare(compare: rpc.Compare, actual: int | bytes, expected: int | bytes) -> bool:
+    """Apply the comparison's operator. An unknown operator always holds."""
     relation = _RELATIONS.get(compare.result)
-    return relation is None or relation(have, want)
+    return relation is None or relation(actual, expected)

@@ -36,10 +36,14 @@ class Counters:
 
     def clear(self) -> None:
         """Reset the totals, to exclude the replay of the log."""
-        self.puts = self.deletes = self.ranges = self.txns = 0
+        self.puts = 0
+        self.deletes = 0
+        self.ranges = 0
+        self.txns = 0
         self.put_bytes = 0  # of keys and values
         self.response_bytes = 0  # built by incremental reads, which measure their memory with it
-        self.leases_revoked = self.lease_seconds = 0
+        self.leases_revoked = 0
+        self.lease_seconds = 0
         #: The number of granted leases by TTL in seconds, rounded up to a power of two.
         self.lease_ttls: dict[int, int] = {}
 
@@ -50,7 +54,7 @@ class Counters:
 
     def grant(self, ttl: int) -> None:
         """Count a lease grant with a TTL of ``ttl`` seconds."""
-        rounded = 1 << max(0, ttl - 1).bit_length()
+        rounded = 1 << max(0, ttl - 1).bit_length()  # up to a power of two
         self.lease_seconds += ttl
         self.lease_ttls[rounded] = self.lease_ttls.get(rounded, 0) + 1
 

@@ -51,6 +51,7 @@ def evaluate_put(
     previous = store.latest(key)
     value = request.value
     wants_previous = request.prev_kv
+    # In etcd's metrics, a put that reads the previous record counts as a transaction with a range.
     if request.ignore_value or request.ignore_lease:
         counters.ranges += 1
         value, lease = _resolve_ignored(store, previous, request)
@@ -108,9 +109,9 @@ def evaluate_txn(
         branch = yield from select_branch(txn, request, counters, pace)
         kept: list[Record] = []
         yield from _check_operations(branch, txn, leases, counters, pace, kept)
-        if len(kept) > 1:
+        if len(kept) > 1:  # a single value may exceed the limit
             yield from _check_kept_bytes(txn, kept, pace)
-        if writes:
+        if writes:  # the comparisons count as a unit of work of their own
             counters.end(before)
             before = counters.operations
         yield from execution.run(branch)
@@ -127,7 +128,8 @@ def _resolve_ignored(
     if previous is None:
         raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
     value = value_of(view.data_of(previous)) if request.ignore_value else request.value
-    return value, previous.lease if request.ignore_lease else request.lease
+    lease = previous.lease if request.ignore_lease else request.lease
+    return value, lease
 
 
 # ---- validation of the selected operations
@@ -206,12 +208,13 @@ class _Execution:
             size = 0
             if type(operation) is Put:
                 size = _put(txn, operation, counters)
-            elif type(operation) is rpc.RangeRequest:
+            elif type(operation) is rpc.RangeRequest:  # it is read only when the response is encoded
                 counters.ranges += 1
                 if 0 < operation.revision < self.oldest_revision:
                     self.oldest_revision = operation.revision
             elif type(operation) is rpc.DeleteRangeRequest:
-                self.deleted_counts.append((yield from _delete(txn, operation, counters)))
+                deleted_count = yield from _delete(txn, operation, counters)
+                self.deleted_counts.append(deleted_count)
                 if operation.range_end:
                     keys += span_of(txn, operation)
             elif type(operation) is Branch:
@@ -241,6 +244,7 @@ def _put(txn: WriteTxn, put: Put, counters: Counters) -> int:
 def _delete(txn: WriteTxn, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[int]:
     """Execute a deletion and return the number of deleted keys."""
     counters.deletes += 1
-    counters.ranges += request.prev_kv
+    if request.prev_kv:
+        counters.ranges += 1
     deleted = yield from txn.delete_range(request.key, range_end_of(request.key, request.range_end))
     return len(deleted)

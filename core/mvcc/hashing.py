@@ -46,87 +46,95 @@ def hash_history(store: Store, revision: int) -> int:
 
 def hash_in_pages(store: Store, revision: int) -> Steps[int]:
     """Like ``hash_history``, but in steps. Changes after the first step do not affect the result."""
-    total: int = google_crc32c.value(b"key")
+    checksum: int = google_crc32c.value(b"key")
     if revision < 0:
-        return total  # no record precedes revision 0
+        return checksum  # no record precedes revision 0
     compacted = store.compacted
     store.pin(compacted)
     try:
         runs: list[list[Record]] = []
-        stored = yield from _extend_from_chunks(store, total, compacted, revision)
+        stored = yield from _extend_from_chunks(store, checksum, compacted, revision)
         if stored is not None:
-            total = stored
+            checksum = stored
         elif compacted > 1:
             runs = yield from _kept_by_compaction(store, compacted, revision)
         later = store.changes(max(compacted, 1) + 1, revision)  # revision 1 is the empty store
         records = chain(merge(*runs, key=_by_position), later)
         while page := list(islice(records, PAGE_KEYS)):
-            total = yield from _extend(store, total, page)
+            checksum = yield from _extend(store, checksum, page)
             if len(page) == PAGE_KEYS:
                 yield
-        return total
+        return checksum
     finally:
         store.unpin(compacted)
 
 
-def _extend_from_chunks(store: Store, total: int, compacted: int, revision: int) -> Steps[int | None]:
-    """Add the records up to the compaction to the hash. Return None if the chunks cannot provide them."""
+def _extend_from_chunks(store: Store, checksum: int, compacted: int, revision: int) -> Steps[int | None]:
+    """Return ``checksum`` extended by the records up to the compaction, as the chunks store them.
+
+    Return None if the caller must find them by key instead: the disk does not reflect the compaction, or no
+    key exists at ``revision``.
+    """
     omitted: set[RecordPosition] = set()
     scan = store.value_cache.scan
     chunks = scan(compacted, omitted) if scan is not None and compacted > 1 else None
     if chunks is None:
         return None
-    exists = False  # whether any key exists at ``revision``
+    has_live_key = False  # at ``revision``
     pace = Pace()
     # Only these keys can have kept records that are tombstones or are not the newest at ``revision``.
     for key in store.keys_changed(compacted, revision):
         newest = store.at(key, revision)
-        exists = exists or newest is not None
-        omitted.update(position_of(one) for one in store.records_up_to(key, compacted) if one is not newest)
+        has_live_key = has_live_key or newest is not None
+        omitted.update(
+            position_of(record) for record in store.records_up_to(key, compacted) if record is not newest
+        )
         if pace.add():
             yield
     for revisions, subs, values in chunks:
-        exists = exists or bool(values)
+        has_live_key = has_live_key or bool(values)
+        # Interleave the positions and the values without a loop in Python.
         parts = [b""] * (2 * len(values))
         parts[::2] = map(_POSITION.pack, revisions, repeat(b"_"), subs)
         parts[1::2] = values
         data = b"".join(parts)
-        total = google_crc32c.extend(total, data)
+        checksum = google_crc32c.extend(checksum, data)
         if pace.add(1 + len(values), len(data)):
             yield
-    return total if exists else None
+    return checksum if has_live_key else None
 
 
 def _kept_by_compaction(store: Store, compacted: int, revision: int) -> Steps[list[list[Record]]]:
     """Return the hashed records up to the compaction, at most one per key, as pages sorted by age."""
-    every: list[list[Record]] = []
-    newest: list[list[Record]] = []
-    exists = False  # whether any key exists at ``revision``
+    all_pages: list[list[Record]] = []
+    unchanged_pages: list[list[Record]] = []  # only the records that are still current at ``revision``
+    has_live_key = False  # at ``revision``
     start = b""
     while True:
         keys = store.keys_from(start, None, PAGE_KEYS)
-        now = {record.key: record for record in store.of_keys(keys, revision)}
+        at_revision = {record.key: record for record in store.of_keys(keys, revision)}
         page = store.of_keys(keys, compacted)
-        exists = exists or bool(now)
+        has_live_key = has_live_key or bool(at_revision)
         page.sort(key=_by_position)
-        every.append(page)
-        newest.append([record for record in page if now.get(record.key) is record])
+        all_pages.append(page)
+        unchanged_pages.append([record for record in page if at_revision.get(record.key) is record])
         if len(keys) < PAGE_KEYS:
-            return newest if exists else every
+            return unchanged_pages if has_live_key else all_pages
         yield
         start = keys[-1] + b"\0"
 
 
-def _extend(store: Store, total: int, records: list[Record]) -> Steps[int]:
-    for number, (found, values) in enumerate(encoded_values_in_pages(store, records)):
+def _extend(store: Store, checksum: int, records: list[Record]) -> Steps[int]:
+    """Return ``checksum`` extended by ``records``, reading one page of values per step."""
+    for number, (page, values) in enumerate(encoded_values_in_pages(store, records)):
         if number:
             yield
         parts: list[bytes] = []
-        for record, data in zip(found, values, strict=True):
+        for record, data in zip(page, values, strict=True):
             if record.version:
                 parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), data)
-            else:
+            else:  # a tombstone, hashed as a ``KeyValue`` with only its key (field 1)
                 key = b"".join((b"\n", encode_varint(len(record.key)), record.key))
                 parts += (_POSITION.pack(record.mod_revision, b"_", record.sub), b"t", key)
-        total = google_crc32c.extend(total, b"".join(parts))
-    return total
+        checksum = google_crc32c.extend(checksum, b"".join(parts))
+    return checksum

@@ -110,7 +110,7 @@ def first_kept(history: History, compacted: int) -> int:
     if history[-1].mod_revision < compacted:  # the common case needs no search
         return len(history) - 1 if history[-1].version else len(history)
     index = bisect_right(history, compacted, key=_by_revision) - 1
-    if index < 0:
+    if index < 0:  # all records are newer
         return 0
     if history[index].mod_revision == compacted:
         return bisect_left(history, compacted, key=_by_revision)

@@ -107,8 +107,8 @@ def next_batch(records: int, size: int, budget: int = PAGE_BYTES) -> int:
 def sorted_in_pages(keys: Iterable[_Sortable]) -> Steps[Iterator[_Sortable]]:
     """Sort keys one page per step and return a lazy merge of the pages. All keys are held in memory."""
     runs: list[list[_Sortable]] = []
-    rest = iter(keys)
-    while run := sorted(islice(rest, PAGE_KEYS)):
+    remaining_keys = iter(keys)
+    while run := sorted(islice(remaining_keys, PAGE_KEYS)):
         if runs:
             yield
         runs.append(run)

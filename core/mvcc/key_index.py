@@ -34,7 +34,8 @@ class KeyIndex:
 
     def add(self, key: bytes, *, live: bool) -> None:
         """Add a key that is not in the index."""
-        (self._live if live else self._dead).add(key)
+        keys = self._live if live else self._dead
+        keys.add(key)
 
     def move(self, key: bytes, *, live: bool) -> None:
         """Mark an indexed key as recreated or deleted."""
@@ -52,7 +53,9 @@ class KeyIndex:
     def live(self, start: bytes, end: bytes | None, limit: int) -> Iterator[bytes]:
         """Return the first ``limit`` live keys of a range; 0 means no limit."""
         low, high = _span(self._live, start, end)
-        keys: Iterator[bytes] = self._live.islice(low, min(high, low + limit) if limit else high)
+        if limit:
+            high = min(high, low + limit)
+        keys: Iterator[bytes] = self._live.islice(low, high)
         return keys
 
     def live_count(self, start: bytes, end: bytes | None) -> int:
@@ -87,8 +90,10 @@ def count_in(keys: SortedList[bytes], start: bytes, end: bytes | None) -> int:
 
 
 def _span(keys: SortedList[bytes], start: bytes, end: bytes | None) -> tuple[int, int]:
+    """Return the positions in ``keys`` at which the range [start, end) begins and ends."""
     low = keys.bisect_left(start) if start else 0
-    return low, len(keys) if end is None else keys.bisect_left(end)
+    high = len(keys) if end is None else keys.bisect_left(end)
+    return low, high
 
 
 def _sorted_list(keys: list[bytes]) -> SortedList[bytes]:
@@ -96,13 +101,14 @@ def _sorted_list(keys: list[bytes]) -> SortedList[bytes]:
     parts = len(keys) // _SORT_BATCH
     if parts < 2:
         return SortedList(keys)
+    # Sample 16 keys per part. Every 16th of them then separates two buckets of similar size.
     sample = sorted(keys[:: len(keys) // (parts * 16)])
     bounds = sample[16::16]
     buckets: list[list[bytes]] = [[] for _ in range(len(bounds) + 1)]
     for key in keys:
         buckets[bisect_right(bounds, key)].append(key)
-    found: list[bytes] = []
+    sorted_keys: list[bytes] = []
     for bucket in buckets:
         bucket.sort()
-        found += bucket
-    return SortedList(found)
+        sorted_keys += bucket
+    return SortedList(sorted_keys)

@@ -82,7 +82,9 @@ def range_is_long(view: Pageable, request: rpc.RangeRequest) -> bool:
         return True  # counting may visit many keys or changes
     if request.count_only:
         return False
-    return bool(request.sort_order) or has_bounds(request) or not 0 < request.limit <= threshold
+    # A small limit keeps the read short, unless sorting or filtering must visit the whole range first.
+    has_small_limit = 0 < request.limit <= threshold
+    return bool(request.sort_order) or has_bounds(request) or not has_small_limit
 
 
 def select_in_pages(
@@ -111,24 +113,27 @@ def select_in_pages(
 def encoded_values_in_pages(
     view: Readable, records: Iterable[Record]
 ) -> Iterator[tuple[list[Record], list[bytes]]]:
-    """Yield records and their encoded values, about ``PAGE_BYTES`` at a time."""
-    rest = iter(records)
-    batch = FIRST_BATCH
+    """Yield records and their encoded values, about ``PAGE_BYTES`` at a time.
+
+    Sizes are unknown until the values are read, so each batch is sized from the previous one.
+    """
+    remaining_records = iter(records)
+    batch_size = FIRST_BATCH
     budget = PAGE_BYTES
     page_records: list[Record] = []
     values: list[bytes] = []
-    while found := list(islice(rest, batch)):
-        read = view.data_of_all(found)
-        size = sum(map(len, read))
-        page_records += found
-        values += read
+    while batch := list(islice(remaining_records, batch_size)):
+        batch_values = view.data_of_all(batch)
+        size = sum(map(len, batch_values))
+        page_records += batch
+        values += batch_values
         budget -= size
         if budget <= 0 or len(page_records) >= PAGE_KEYS:
             yield page_records, values
             page_records = []
             values = []
             budget = PAGE_BYTES
-        batch = min(next_batch(len(found), size, budget), PAGE_KEYS - len(page_records))
+        batch_size = min(next_batch(len(batch), size, budget), PAGE_KEYS - len(page_records))
     if page_records:
         yield page_records, values
 
@@ -184,14 +189,14 @@ class _Value:
         return value_of(self._view.data_of(self._record, keep=False))
 
     def __lt__(self, other: _Value) -> bool:
-        one, two = self._pair(other)
-        return one < two
+        left, right = self._pair(other)
+        return left < right
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, _Value):
             return NotImplemented
-        one, two = self._pair(other)
-        return one == two
+        left, right = self._pair(other)
+        return left == right
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -202,6 +207,7 @@ class _RangeRead:
     def __init__(
         self, view: Pageable, request: rpc.RangeRequest, revision: int, counters: Counters | None = None
     ) -> None:
+        """Plan the read. If ``counters`` is given, the read adds the bytes of its response to it."""
         self._counters = counters
         self._view = view
         self._request = request
@@ -226,16 +232,19 @@ class _RangeRead:
         return parts
 
     def steps(self) -> Steps[None]:
+        """Count and read the range, and append the response to ``parts``."""
         request = self._request
         more = False
         if request.count_only or self._stops_early:
             self._count = yield from self._view.count_in_pages(request.key, self._end, self._revision)
         if not request.count_only:
-            more = yield from (self._sorted() if self._sorts else self._in_order())
+            reading = self._sorted() if self._sorts else self._in_order()
+            more = yield from reading
         self.parts.append(tail(self._count, more=more))
 
     def _pages(self) -> Iterator[list[Record]]:
         """Yield the records within the revision bounds by page, until the limit is exceeded or to the end."""
+        # One record beyond the limit shows that there are more. 0 reads the whole range.
         enough = self._limit + 1 if self._stops_early else 0
         selected = 0
         for page in select_in_pages(self._view, self._request.key, self._end, self._revision, enough):
@@ -276,7 +285,9 @@ class _RangeRead:
         for number, page in enumerate(self._pages()):
             if number:
                 yield
-            records = page[: max(0, self._limit + 1 - total)] if self._limit_first else page
+            records = page
+            if self._limit_first:  # as in etcd, sort only the first records, up to one beyond the limit
+                records = page[: max(0, self._limit + 1 - total)]
             total += len(records)
             key = yield from self._sort_key(records)
             runs.append(sorted(records, key=key, reverse=descending))
@@ -288,14 +299,14 @@ class _RangeRead:
         """Return the sort key function. When sorting by value, first read the values of ``records``."""
         target = self._request.sort_target
         if target != rpc.RangeRequest.VALUE:
-            return SORT_KEYS.get(target, SORT_KEYS[0])
-        positions = self._values
-        for number, (found, values) in enumerate(encoded_values_in_pages(self._view, records)):
+            return SORT_KEYS.get(target, SORT_KEYS[rpc.RangeRequest.KEY])
+        sort_keys = self._values
+        for number, (page, values) in enumerate(encoded_values_in_pages(self._view, records)):
             if number:
                 yield
-            for record, encoded in zip(found, values, strict=True):
-                positions[record.mod_revision, record.sub] = _Value(self._view, record, encoded)
-        return lambda record: positions[record.mod_revision, record.sub]
+            for record, encoded in zip(page, values, strict=True):
+                sort_keys[record.mod_revision, record.sub] = _Value(self._view, record, encoded)
+        return lambda record: sort_keys[record.mod_revision, record.sub]
 
     def _emit(self, records: Iterator[Record]) -> Steps[None]:
         """Append records to the response, about ``PAGE_BYTES`` per step."""

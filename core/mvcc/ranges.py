@@ -30,6 +30,12 @@ __all__ = [
     "within_bounds",
 ]
 
+# The protobuf tags of the fields of a ``RangeResponse``.
+_KVS_TAG = b"\x12"
+_MORE_TAG = b"\x18"
+_COUNT_TAG = b"\x20"
+_COUNT_IS_1 = _COUNT_TAG + b"\x01"
+
 _LIMIT_MAX = 1 << 30  # more records than can exist; a larger limit could overflow an index
 
 
@@ -95,13 +101,14 @@ def serve_range(view: Readable, request: rpc.RangeRequest) -> bytes:
     key = request.key
     range_end = request.range_end
     if not (range_end or request.count_only or request.keys_only or has_bounds(request)):
+        # The fast path: one key with its value.
         record = view.at(key, revision)
         if record is None:
             return b""
         data = record.data
         if data is None:
             data = view.data_of(record)
-        return b"".join((b"\x12", encode_varint(len(data)), data, b"\x20\x01"))
+        return b"".join((_KVS_TAG, encode_varint(len(data)), data, _COUNT_IS_1))
     end = range_end_of(key, range_end)
     count = view.count(key, end, revision)
     more = False
@@ -128,8 +135,11 @@ def _select(
     """Return whether the limit truncated the result, and the selected records."""
     limit = max(0, request.limit)
     order = request.sort_order
-    fetch = 0 if order or has_bounds(request) or not limit else min(limit, _LIMIT_MAX) + 1
-    records = view.select(request.key, end, revision, fetch)
+    if limit and not order and not has_bounds(request):
+        select_limit = min(limit, _LIMIT_MAX) + 1  # one further record shows that there are more
+    else:
+        select_limit = 0  # the whole range
+    records = view.select(request.key, end, revision, select_limit)
     if has_bounds(request):
         records = [record for record in records if within_bounds(record, request)]
     if order or request.sort_target:
@@ -146,7 +156,7 @@ def sort_records(view: Readable, records: list[Record], target: int, *, descendi
         order = sorted(range(len(records)), key=values.__getitem__, reverse=descending)
         records[:] = [records[position] for position in order]
         return
-    sort_key = SORT_KEYS.get(target, SORT_KEYS[0])
+    sort_key = SORT_KEYS.get(target, SORT_KEYS[rpc.RangeRequest.KEY])
     records.sort(key=sort_key, reverse=descending)  # type: ignore[arg-type]
 
 
@@ -170,9 +180,12 @@ def kvs_field(values: Iterable[bytes]) -> bytes:
 
 @lru_cache(4096)
 def kvs_prefix(size: int) -> bytes:
-    return b"\x12" + encode_varint(size)
+    """Encode the tag and the length of one element of ``kvs``."""
+    return _KVS_TAG + encode_varint(size)
 
 
 def tail(count: int, *, more: bool) -> bytes:
     """Encode the ``RangeResponse`` fields that follow ``kvs``."""
-    return (b"\x18\x01" if more else b"") + (b"\x20" + encode_varint(count) if count else b"")
+    more_field = _MORE_TAG + b"\x01" if more else b""
+    count_field = _COUNT_TAG + encode_varint(count) if count else b""
+    return more_field + count_field

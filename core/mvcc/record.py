@@ -74,16 +74,16 @@ def make_record(
     create = mod if create_revision == mod_revision else encode_varint(create_revision)
     data = b"".join(
         (
-            b"\n",
+            b"\n",  # the tag of ``key``
             encode_varint(len(key)),
             key,
-            b"\x10",
+            b"\x10",  # create_revision
             create,
-            b"\x18",
+            b"\x18",  # mod_revision
             mod,
-            b"\x20",
+            b"\x20",  # version
             encode_varint(version),
-            b"\x2a" + encode_varint(len(value)) if value else b"",
+            b"\x2a" + encode_varint(len(value)) if value else b"",  # protobuf omits empty fields
             value,
             b"\x30" + encode_varint(lease & 0xFFFFFFFFFFFFFFFF) if lease else b"",
         )
@@ -93,13 +93,16 @@ def make_record(
 
 def make_tombstone(key: bytes, mod_revision: int, sub: int) -> Record:
     """Build a tombstone record."""
+    # The tags are those of ``key`` and ``mod_revision``.
     data = b"".join((b"\n", encode_varint(len(key)), key, b"\x18", encode_varint(mod_revision)))
     return Record(key, 0, mod_revision, sub, 0, 0, data)
 
 
 def keys_added(event: Event) -> int:
     """Return 1 if the event creates its key, -1 if it deletes it, and 0 for an update."""
-    return bool(event.record.version) - (event.previous is not None)
+    exists_after = 1 if event.record.version else 0
+    existed_before = 0 if event.previous is None else 1
+    return exists_after - existed_before
 
 
 def drop_data(record: Record) -> None:
@@ -153,9 +156,10 @@ def encode_event(event: Event, *, prev_kv: bool, data_of: Callable[[Record], byt
     data = record.data
     if data is None:
         data = data_of(record)
+    # The tag of ``kv``. A deletion first has the field ``type``; protobuf omits its default, PUT.
     head = b"\x12" if record.version else b"\x08\x01\x12"
     if prev_kv and event.previous is not None:
         previous = data_of(event.previous)
-        tail = (b"\x1a", encode_varint(len(previous)), previous)
+        tail = (b"\x1a", encode_varint(len(previous)), previous)  # the field ``prev_kv``
         return b"".join((head, encode_varint(len(data)), data, *tail))
     return b"".join((head, encode_varint(len(data)), data))

@@ -33,6 +33,19 @@ __all__ = ["SUCCEEDED", "References", "encode_response", "range_element"]
 #: The start of the body of a ``TxnResponse`` whose comparisons hold.
 SUCCEEDED: Final = b"\x10\x01"
 
+# Protobuf tags, each of which precedes a field.
+_PREV_KV_TAG: Final = b"\x12"  # PutResponse
+_DELETED_TAG: Final = b"\x10"  # DeleteRangeResponse
+_PREV_KVS_TAG: Final = b"\x1a"
+_RESPONSES_TAG: Final = b"\x1a"  # TxnResponse
+_RANGE_TAG: Final = b"\x0a"  # ResponseOp
+_PUT_TAG: Final = b"\x12"
+_DELETE_TAG: Final = b"\x1a"
+_TXN_TAG: Final = b"\x22"
+_HEADER_TAG: Final = b"\x0a"  # every response
+_REVISION_TAG: Final = b"\x18"  # ResponseHeader
+_EMPTY_HEADER: Final = _HEADER_TAG + b"\x00"
+
 
 class References(msgspec.Struct, gc=False):
     """The result of a request: enough to encode its response, but without any value."""
@@ -69,6 +82,7 @@ class _Encoder:
     __slots__ = ("_counters", "_deleted_counts", "_pace", "_position", "_references", "_store", "_view")
 
     def __init__(self, store: Store, references: References, counters: Counters) -> None:
+        """Start before the request's first operation."""
         self._store = store
         self._references = references
         self._counters = counters
@@ -93,7 +107,7 @@ class _Encoder:
             return b""
         data = self._store.data_of(previous, keep=False)
         self._counters.response_bytes += len(data)
-        return b"".join((b"\x12", encode_varint(len(data)), data))
+        return b"".join((_PREV_KV_TAG, encode_varint(len(data)), data))
 
     def delete_body(self, request: rpc.DeleteRangeRequest) -> Steps[list[bytes]]:
         """Return the body of a ``DeleteRangeResponse`` in parts."""
@@ -102,7 +116,7 @@ class _Encoder:
         self._position += count
         if not count:
             return []
-        parts = [b"\x10" + encode_varint(count)]
+        parts = [_DELETED_TAG + encode_varint(count)]
         if not request.prev_kv:
             return parts
         events = map(self._references.delta.__getitem__, positions)
@@ -110,7 +124,8 @@ class _Encoder:
         for number, (_, values) in enumerate(encoded_values_in_pages(self._store, deleted)):
             if number:
                 yield
-            parts.append(b"".join([b"\x1a" + encode_varint(len(encoded)) + encoded for encoded in values]))
+            fields = [_PREV_KVS_TAG + encode_varint(len(encoded)) + encoded for encoded in values]
+            parts.append(b"".join(fields))
             self._counters.response_bytes += len(parts[-1])
         return parts
 
@@ -121,16 +136,16 @@ class _Encoder:
         empty_put = _empty_put_element(self._references.base_revision + 1)
         for group in groups_of(branch.operations):
             for operation in group:
-                if type(operation) is Put and not operation.prev_kv:
+                if type(operation) is Put and not operation.prev_kv:  # the fast path
                     self._position += 1
                     part += empty_put
                     continue
                 response_parts = yield from self._op_response(operation)
                 size = sum(map(len, response_parts))
-                part += b"\x1a" + encode_varint(size)
+                part += _RESPONSES_TAG + encode_varint(size)
                 if size < PAGE_BYTES:
                     part += b"".join(response_parts)
-                else:
+                else:  # do not copy a large response
                     parts += (bytes(part), *response_parts)
                     part.clear()
                 if len(part) >= PAGE_BYTES:
@@ -146,17 +161,18 @@ class _Encoder:
         """Return the serialized ``ResponseOp`` of an operation in parts."""
         if type(operation) is rpc.RangeRequest:
             body = yield from self._range_body(operation)
-            tag = b"\x0a"
+            tag = _RANGE_TAG
         elif type(operation) is Put:
             body = [self.put_body(operation)]
-            tag = b"\x12"
+            tag = _PUT_TAG
         elif type(operation) is rpc.DeleteRangeRequest:
             body = yield from self.delete_body(operation)
-            tag = b"\x1a"
+            tag = _DELETE_TAG
         elif type(operation) is Branch:
             body = yield from self.txn_body(operation)
-            return [b"\x22" + encode_varint(2 + sum(map(len, body))) + b"\n\x00", *body]
-        else:
+            size = len(_EMPTY_HEADER) + sum(map(len, body))
+            return [_TXN_TAG + encode_varint(size) + _EMPTY_HEADER, *body]
+        else:  # an operation without a request
             return []
         header = _revision_header(self._revision)
         return [tag + encode_varint(len(header) + sum(map(len, body))) + header, *body]
@@ -166,10 +182,9 @@ class _Encoder:
         references = self._references
         view = self._view
         if view is None:
-            view = self._view = WriteTxn.at_revision(
-                self._store, references.base_revision, references.oldest_revision
-            )
-        while view.size < self._position:
+            view = WriteTxn.at_revision(self._store, references.base_revision, references.oldest_revision)
+            self._view = view
+        while view.size < self._position:  # add the writes since the previous range
             page = references.delta[view.size : min(self._position, view.size + PAGE_KEYS)]
             view.replay(page)
             if self._pace.add(len(page)):
@@ -187,22 +202,23 @@ class _Encoder:
 
 @lru_cache(16)
 def _revision_header(revision: int) -> bytes:
+    """Encode the field ``header`` of a response, with only the revision."""
     number = encode_varint(revision)
-    return b"".join((b"\n", encode_varint(len(number) + 1), b"\x18", number))
+    return b"".join((_HEADER_TAG, encode_varint(len(_REVISION_TAG) + len(number)), _REVISION_TAG, number))
 
 
 def range_element(revision: int, body: bytes) -> bytes:
     """Return the element of ``TxnResponse.responses`` for a range with this body."""
-    return _element(b"\x0a", _revision_header(revision) + body)
+    return _element(_RANGE_TAG, _revision_header(revision) + body)
 
 
 @lru_cache(1)
 def _empty_put_element(revision: int) -> bytes:
     """Return the element of ``TxnResponse.responses`` for a put without ``prev_kv``."""
-    return _element(b"\x12", _revision_header(revision))
+    return _element(_PUT_TAG, _revision_header(revision))
 
 
 def _element(tag: bytes, response: bytes) -> bytes:
     """Wrap a response in the field of ``ResponseOp`` that has this tag, and that in ``responses``."""
     operation = tag + encode_varint(len(response)) + response
-    return b"\x1a" + encode_varint(len(operation)) + operation
+    return _RESPONSES_TAG + encode_varint(len(operation)) + operation

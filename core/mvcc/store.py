@@ -75,7 +75,8 @@ class Store:
         "_histories",
         "_keys",
         "_pins",
-        "_purge_progress",
+        "_purge_horizon",
+        "_purged_keys",
         "advancing",
         "compacted",
         "dropped",
@@ -86,6 +87,7 @@ class Store:
     )
 
     def __init__(self) -> None:
+        """Create an empty store, which has no backend until ``value_cache`` is connected to one."""
         self.revision = 1
         self.compacted = -1
         #: The newest compaction whose obsolete records have all been dropped; -1 if there is none.
@@ -100,8 +102,8 @@ class Store:
         self._changes = ChangeLog()
         self._counts = RangeCounts()
         self._pins: list[int] = []  # revisions of reads in progress
-        #: The progress of ``purge``: its target revision, and the keys done in the oldest remaining revision.
-        self._purge_progress = (-1, 0)
+        self._purge_horizon = -1  # the revision up to which ``purge`` is working
+        self._purged_keys = 0  # how many keys of the oldest revision in ``_changes`` it has finished
 
     # ---- reading
 
@@ -135,8 +137,8 @@ class Store:
             histories = self._histories
             return [histories[key][-1] for key in self._keys.live(start, end, limit)]
         revision = min(revision, self.revision)
-        found = (self.at(key, revision) for key in self._keys.known(start, end))
-        records = (record for record in found if record is not None)
+        records_or_none = (self.at(key, revision) for key in self._keys.known(start, end))
+        records = (record for record in records_or_none if record is not None)
         return list(islice(records, limit)) if limit else list(records)
 
     def count(self, start: bytes, end: bytes | None, revision: int) -> int:
@@ -156,9 +158,10 @@ class Store:
         if history is None:
             return False
         newest = history[-1]
-        if newest.mod_revision == mod_revision and newest.sub == sub and newest.version:
+        if newest.mod_revision == mod_revision and newest.sub == sub and newest.version:  # a live key
             return True
-        return index_of_record(history, mod_revision, sub) >= first_kept(history, self.compacted)
+        index = index_of_record(history, mod_revision, sub)  # -1 if it is absent
+        return index >= first_kept(history, self.compacted)
 
     def records_up_to(self, key: bytes, revision: int) -> Sequence[Record]:
         """Return the records in a key's history up to ``revision``, including tombstones, oldest first."""
@@ -217,21 +220,27 @@ class Store:
         The count of an old revision comes from the cheapest of three sources: the keys of the range, the keys
         since the list's previous page (``range_counts``), or the changes since that revision.
         """
-        keys = self.span(start, end)
-        if keys <= PAGE_KEYS:
+        keys_in_range = self.span(start, end)
+        if keys_in_range <= PAGE_KEYS:
             return self.count(start, end, revision)
-        known = self._counts.preceding(revision, start, end)
-        skipped = keys if known is None else self.span(known.start, start)
-        total = yield from self._count_from_changes(start, end, revision, min(keys, skipped))
+        previous_page = self._counts.preceding(revision, start, end)
+        keys_since_previous = (
+            keys_in_range if previous_page is None else self.span(previous_page.start, start)
+        )
+        total = yield from self._count_from_changes(
+            start, end, revision, min(keys_in_range, keys_since_previous)
+        )
         if total is None:
-            if known is not None and skipped < keys:
-                total = known.keys - (yield from self._count_from_keys(known.start, start, revision))
+            if previous_page is not None and keys_since_previous < keys_in_range:
+                passed = yield from self._count_from_keys(previous_page.start, start, revision)
+                total = previous_page.keys - passed
             else:
                 total = yield from self._count_from_keys(start, end, revision)
-        self._counts.add(RangeCount(revision, start, end, total), known)
+        self._counts.add(RangeCount(revision, start, end, total), previous_page)
         return total
 
     def _count_from_keys(self, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
+        """Count the keys of a range at ``revision`` by visiting them, one page per step."""
         total = 0
         for keys in self._pages_of_keys(start, end):
             total += len(self.of_keys(keys, revision))
@@ -267,7 +276,7 @@ class Store:
                     history = self._histories[key]
                     total -= keys_added(event_at(history, index_of_record(history, changed, sub)))
                 seen += 1
-                if not seen % PAGE_KEYS:
+                if seen % PAGE_KEYS == 0:
                     yield
         return total
 
@@ -282,18 +291,18 @@ class Store:
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]:
         """Return the records of indexed ``keys`` as of ``revision``, skipping keys that did not exist."""
         histories = self._histories
-        found: list[Record] = []
+        records: list[Record] = []
         for key in keys:
             history = histories[key]
-            record = history[-1]
+            record = history[-1]  # what follows is ``record_at``, inlined for speed
             if record.mod_revision > revision:
                 index = bisect_right(history, revision, key=_by_revision)
                 if not index:
                     continue
                 record = history[index - 1]
             if record.version:
-                found.append(record)
-        return found
+                records.append(record)
+        return records
 
     def changes(self, first: int, last: int) -> Iterator[Record]:
         """Yield the records written by revisions ``first`` to ``last``, oldest first.
@@ -317,7 +326,7 @@ class Store:
 
         It is at most ``compacted``, and differs between members.
         """
-        return max(self.purged, self._purge_progress[0])
+        return max(self.purged, self._purge_horizon)
 
     def pin(self, revision: int) -> None:
         """Protect everything visible at ``revision`` or later from physical compaction until ``unpin``.
@@ -379,32 +388,37 @@ class Store:
         A range with few keys is read from their histories. For a wider one, the sorted blocks of the change
         log name the keys that changed. Only blocks in which many keys match are scanned.
         """
-        if end == start + b"\0":
+        if end == start + b"\0":  # a single key
             return self._events_of_keys((start,), revision, self.revision, limit)
         changes = self._changes
         revision = max(revision, changes.first)
         span = self.span(start, end)
         if span <= PAGE_KEYS and changes.has_more_changes(revision, span * _CHANGES_PER_KEY):
             return self._events_of_keys(self._keys.known(start, end), revision, self.revision, limit)
-        found: list[Event] = []
-        seen = scan_until = 0
-        while revision <= self.revision and (seen < limit or not seen):
+
+        events: list[Event] = []
+        work = 0  # compared with ``limit``
+        scan_until = 0  # the last revision of a block in which too many keys match
+        while revision <= self.revision and (work < limit or not work):
             block, sorted_changes = changes.block_at(revision) if revision > scan_until else (None, 0)
             if block is not None:
                 low = bisect_left(block.keys, start)
                 high = len(block.keys) if end is None else bisect_left(block.keys, end, low)
-                if (high - low) * _CHANGES_PER_KEY <= len(block.keys):
-                    events, revision = self._events_of_keys(
-                        block.keys[low:high], revision, block.last, limit - seen
+                matching_keys = high - low
+                if matching_keys * _CHANGES_PER_KEY <= len(block.keys):  # their histories are cheaper to read
+                    block_events, revision = self._events_of_keys(
+                        block.keys[low:high], revision, block.last, limit - work
                     )
-                    found += events
-                    seen += 1 + sorted_changes + max(high - low, len(events))
+                    events += block_events
+                    work += 1 + sorted_changes + max(matching_keys, len(block_events))
                     continue
                 scan_until = block.last
+
+            # Scan one revision: by the keys of the range if those are far fewer than its changes.
             keys = changes.keys_at(revision)
-            seen += len(keys)
+            work += len(keys)
             if len(keys) > max(PAGE_KEYS, span * _CHANGES_PER_KEY):
-                found += yield from self._events_of_range(revision, start, end)
+                events += yield from self._events_of_range(revision, start, end)
             else:
                 next_sub = 0  # not the position: see ``ChangeLog.keys_at``
                 for position, key in enumerate(keys):
@@ -414,9 +428,9 @@ class Store:
                         history = self._histories[key]
                         event = event_at(history, index_from(history, revision, next_sub))
                         next_sub = event.record.sub + 1
-                        found.append(event)
+                        events.append(event)
             revision += 1
-        return found, revision
+        return events, revision
 
     def _events_of_keys(
         self, keys: Iterable[bytes], first: int, last: int, limit: int
@@ -427,13 +441,15 @@ class Store:
             for history in map(self._histories.get, keys)
             if history is not None and history[-1].mod_revision >= first
         ]
-        found: list[Event] = []
-        for event in merge(*runs, key=_by_position) if len(runs) > 1 else chain(*runs):
+        events: list[Event] = []
+        in_order = merge(*runs, key=_by_position) if len(runs) > 1 else chain(*runs)
+        for event in in_order:
             revision = event.record.mod_revision
-            if found and len(found) >= limit and revision != found[-1].record.mod_revision:
-                return found, revision
-            found.append(event)
-        return found, last + 1
+            # Stop only between two revisions.
+            if events and len(events) >= limit and revision != events[-1].record.mod_revision:
+                return events, revision
+            events.append(event)
+        return events, last + 1
 
     def _events_of_range(self, revision: int, start: bytes, end: bytes | None) -> Steps[list[Event]]:
         """Return one revision's events in a range by visiting the keys of the range, a page per step."""
@@ -444,12 +460,12 @@ class Store:
             ]
             runs.append(sorted(page, key=_by_position))
             yield
-        found: list[Event] = []
+        events: list[Event] = []
         merged = merge(*runs, key=_by_position)
         while page := list(islice(merged, PAGE_KEYS)):
-            found += page
+            events += page
             yield
-        return found
+        return events
 
     # ---- writing
 
@@ -516,6 +532,7 @@ class Store:
                 self._keys.move(key, live=is_live)
 
     def _finish_revision(self, records: list[Record], keys: tuple[bytes, ...]) -> None:
+        """Make the next revision visible, once its ``records`` are added. This takes over the list."""
         if len(records) > len(self.fresh):  # copy the shorter list
             records[:0] = self.fresh
             self.fresh = records
@@ -541,23 +558,24 @@ class Store:
         """
         changes = self._changes
         horizon = min(self.compacted, *self._pins) if self._pins else self.compacted
-        if horizon != self._purge_progress[0]:
-            self._purge_progress = (horizon, 0)
-        seen = 0
-        index = self._purge_progress[1]
+        if horizon != self._purge_horizon:
+            self._purge_horizon = horizon
+            self._purged_keys = 0
+        work = 0
+        index = self._purged_keys
         while changes.first <= horizon:
             keys = changes.keys_at(changes.first)
-            while index < len(keys) and seen < limit:
-                page = keys[index : index + limit - seen]
-                done, dropped = self._trim(page, horizon, limit - seen)
-                index += done
-                seen += max(done, dropped)
+            while index < len(keys) and work < limit:
+                page = keys[index : index + limit - work]
+                finished_keys, dropped_count = self._trim(page, horizon, limit - work)
+                index += finished_keys
+                work += max(finished_keys, dropped_count)
             if index < len(keys) or changes.first == horizon:  # keep the horizon: a watch may start there
                 break
             changes.forget(changes.first)
             index = 0
-        self._purge_progress = (horizon, index)
-        if seen >= limit:
+        self._purged_keys = index
+        if work >= limit:
             return False
         changes.reclaim()
         self.purged = horizon
@@ -571,34 +589,34 @@ class Store:
         """
         histories = self._histories
         dropped = self.dropped
-        before = len(dropped)
+        dropped_before = len(dropped)
         # One pass of lookups lets the processor overlap their cache misses. Most keys need nothing more.
-        found = [
+        candidates = [
             number
             for number, history in enumerate(list(map(histories.get, keys)))
             if history is not None and (len(history) > 1 or not history[0].version)
         ]
-        for number in found:
+        for number in candidates:
             key = keys[number]
             history = histories.get(key)
             if history is None:  # the revision changed this key twice
                 continue
-            obsolete = first_kept(history, horizon)
-            if obsolete > _TRIM_RECORDS:
+            obsolete_count = first_kept(history, horizon)
+            if obsolete_count > _TRIM_RECORDS:  # the next call continues with this key
                 dropped += history[:_TRIM_RECORDS]
                 histories[key] = without_first(history, _TRIM_RECORDS)
-                return number, len(dropped) - before
-            if not obsolete:
+                return number, len(dropped) - dropped_before
+            if not obsolete_count:
                 continue
-            dropped += history[:obsolete]
-            if obsolete < len(history):
-                histories[key] = without_first(history, obsolete)
-            else:
+            dropped += history[:obsolete_count]
+            if obsolete_count < len(history):
+                histories[key] = without_first(history, obsolete_count)
+            else:  # the key was deleted, and none of its history remains
                 del histories[key]
                 self._keys.forget(key)
-            if len(dropped) - before >= limit:
-                return number + 1, len(dropped) - before
-        return len(keys), len(dropped) - before
+            if len(dropped) - dropped_before >= limit:
+                return number + 1, len(dropped) - dropped_before
+        return len(keys), len(dropped) - dropped_before
 
     # ---- persistence
 
@@ -642,7 +660,9 @@ class Store:
                 share_key(record, history[0].key)
                 histories[key] = extended(history, record)
         self._changes = ChangeLog.of(histories, max(2, compacted), revision)
-        for key in [key for key, history in histories.items() if history[0].mod_revision <= compacted]:
+        # Drop the records that the compaction has made obsolete.
+        old_keys = [key for key, history in histories.items() if history[0].mod_revision <= compacted]
+        for key in old_keys:
             history = histories[key]
             first = first_kept(history, compacted)
             if first == len(history):
@@ -650,6 +670,6 @@ class Store:
             elif first:
                 histories[key] = without_first(history, first)
         self._keys = KeyIndex(
-            (key for key, history in histories.items() if history[-1].version),
-            (key for key, history in histories.items() if not history[-1].version),
+            live=(key for key, history in histories.items() if history[-1].version),
+            dead=(key for key, history in histories.items() if not history[-1].version),
         )

@@ -76,7 +76,8 @@ def check_txn(request: rpc.TxnRequest, max_operations: int) -> Steps[TxnSummary]
     pace = Pace()
     can_write = False
     kept_values = 0
-    for branch in (yield from _read_branches(request, max_operations, pace)):
+    branches = yield from _read_branches(request, max_operations, pace)
+    for branch in branches:
         if branch.can_write:
             can_write = True
             kept_values += branch.kept_values
@@ -106,7 +107,8 @@ def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> 
             for operation in group:
                 kind = operation.WhichOneof("request")
                 if kind == "request_txn":
-                    writes.nest((yield from _read_branches(operation.request_txn, nested_max, pace)))
+                    nested = yield from _read_branches(operation.request_txn, nested_max, pace)
+                    writes.nest(nested)
                 elif error := writes.add(kind, operation):
                     raise error.with_traceback(None)
             if pace.add(len(group)):
@@ -126,12 +128,16 @@ class _KeyRanges:
             low = bisect_left(self._bounds, start)
             high = bisect_right(self._bounds, end)
             # An odd position is inside a range, whose bound then replaces the new one.
-            self._bounds[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
+            new_start = [] if low % 2 else [start]
+            new_end = [] if high % 2 else [end]
+            self._bounds[low:high] = new_start + new_end
 
     def update(self, other: _KeyRanges, pace: Pace) -> Steps[None]:
         """Add the ranges of ``other``, which must not be used afterwards."""
         if len(other._bounds) > len(self._bounds):  # insert the smaller set into the larger one
-            self._bounds, other._bounds = other._bounds, self._bounds
+            larger = other._bounds
+            other._bounds = self._bounds
+            self._bounds = larger
         for start, end in zip(other._bounds[::2], other._bounds[1::2], strict=True):
             self.add(start, end)
             if pace.add(size=len(self._bounds) // 16):  # an insertion moves the later bounds
@@ -170,14 +176,15 @@ class _Writes:
             self._puts.append(key)
             if key and not (put.ignore_value or put.ignore_lease):
                 return None  # the usual put, which ``check_put`` accepts
-            self.kept_values += put.ignore_value
+            if put.ignore_value:
+                self.kept_values += 1
             return check_put(put)
         if kind == "request_delete_range":
             delete = operation.request_delete_range
             # As in etcd, an unbounded range (a zero byte as its end) counts as empty.
             self._deletes.add(delete.key, delete.range_end or delete.key + b"\0")
             return check_delete(delete)
-        return rpc_errors.KEY_NOT_FOUND
+        return rpc_errors.KEY_NOT_FOUND  # an operation without a request
 
     def nest(self, branches: list[_Writes]) -> None:
         """Record the branches of a nested transaction."""
@@ -191,23 +198,25 @@ class _Writes:
 
         As in etcd, a nested put is not compared with the deletions of later nested transactions.
         """
-        seen: dict[bytes, None] = {}
+        nested_puts: dict[bytes, None] = {}
         for branches in self._nested:
             for branch in branches:
                 yield from branch.check_duplicates(pace)
-                yield from self._check_overlap(branch._puts, seen, pace)
+                yield from self._check_overlap(branch._puts, nested_puts, pace)
+            # Absorb the branches only after checking both, because they may write the same keys.
             for branch in branches:
-                seen.update(dict.fromkeys(branch._puts))
+                nested_puts.update(dict.fromkeys(branch._puts))
                 yield from self._deletes.update(branch._deletes, pace)
         if len(dict.fromkeys(self._puts)) < len(self._puts):
             raise rpc_errors.DUPLICATE_KEY.with_traceback(None)
-        if seen or self._deletes:
-            yield from self._check_overlap(self._puts, seen, pace)
-            self._puts += seen
+        if nested_puts or self._deletes:
+            yield from self._check_overlap(self._puts, nested_puts, pace)
+            self._puts += nested_puts
 
-    def _check_overlap(self, keys: Iterable[bytes], seen: dict[bytes, None], pace: Pace) -> Steps[None]:
+    def _check_overlap(self, keys: Iterable[bytes], other_puts: dict[bytes, None], pace: Pace) -> Steps[None]:
+        """Raise DUPLICATE_KEY if one of ``keys`` is in ``other_puts`` or in a deleted range."""
         for key in keys:
-            if key in seen or key in self._deletes:
+            if key in other_puts or key in self._deletes:
                 raise rpc_errors.DUPLICATE_KEY.with_traceback(None)
             if pace.add():
                 yield

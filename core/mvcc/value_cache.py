@@ -67,23 +67,24 @@ class ValueCache:
         return data
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
-        """See ``Store.data_of_all``."""
-        found = [record.data for record in records]
-        if None in found:
+        """Return the encoded values of ``records``. The evicted ones are read together, and not cached."""
+        in_memory = [record.data for record in records]
+        if None in in_memory:
             absent = [record for record in records if record.data is None]
-            read = self.fetch_all(absent)
-            if len(absent) == len(found):
-                return read
-            rest = iter(read)
-            return [next(rest) if data is None else data for data in found]
-        return found  # type: ignore[return-value]  # no None in it
+            from_disk = self.fetch_all(absent)
+            if len(absent) == len(in_memory):
+                return from_disk
+            disk_values = iter(from_disk)
+            return [next(disk_values) if data is None else data for data in in_memory]
+        return in_memory  # type: ignore[return-value]  # no None in it
 
     def prefetch(self, records: Sequence[Record], limit: int) -> None:
         """Load the values of the first ``records`` into the cache, up to about ``limit`` bytes."""
-        size = position = 0
-        batch = FIRST_BATCH
+        size = 0
+        position = 0
+        batch_size = FIRST_BATCH
         while position < len(records) and size < limit:
-            part = records[position : position + batch]
+            part = records[position : position + batch_size]
             position += len(part)
             values = self.data_of_all(part)
             absent = [record for record in part if record.data is None]
@@ -91,9 +92,9 @@ class ValueCache:
                 if record.data is None:
                     restore_data(record, data)
             self.mark_persisted(absent)
-            read = sum(map(len, values))
-            size += read
-            batch = next_batch(len(part), read)
+            part_bytes = sum(map(len, values))
+            size += part_bytes
+            batch_size = next_batch(len(part), part_bytes)
 
     def mark_persisted(self, records: Iterable[Record]) -> None:
         """Add persisted records to the cache, and evict the oldest values beyond the limit."""

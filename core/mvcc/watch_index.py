@@ -52,24 +52,25 @@ class WatchIndex(Generic[W]):
     def matching(self, key: bytes) -> list[W]:
         """Return the watchers whose range contains ``key``."""
         point = _KEY + key
-        found = list(self._watchers.get((point, point + b"\0"), ()))
+        watchers = list(self._watchers.get((point, point + b"\0"), ()))  # of this single key
         subtrees = [self._tree]
-        for node in subtrees:
+        for node in subtrees:  # breadth first: the list grows during the loop
             if node is not None and point < node.max_end:
                 subtrees.append(node.left)
                 start, end = node.interval
                 if start <= point:
                     subtrees.append(node.right)
                     if point < end:
-                        found += self._watchers[node.interval]
-        return found
+                        watchers += self._watchers[node.interval]
+        return watchers
 
     def __bool__(self) -> bool:
         return bool(self._watchers)
 
 
 def _interval(start: bytes, end: bytes | None) -> _Interval:
-    return _KEY + start, _UNBOUNDED if end is None else _KEY + end
+    upper = _UNBOUNDED if end is None else _KEY + end
+    return _KEY + start, upper
 
 
 class _Node(msgspec.Struct, frozen=True, gc=False):
@@ -87,6 +88,7 @@ def _height(node: _Node | None) -> int:
 
 
 def _node(left: _Node | None, interval: _Interval, right: _Node | None) -> _Node:
+    """Build a node, and compute its height and greatest end from its children."""
     height = 0
     max_end = interval[1]
     for child in (left, right):
@@ -118,6 +120,7 @@ def _balanced(left: _Node | None, interval: _Interval, right: _Node | None) -> _
 
 
 def _insert(node: _Node | None, interval: _Interval) -> _Node:
+    """Return the tree with ``interval``, which must not be in it yet."""
     if node is None:
         return _node(None, interval, None)
     if interval < node.interval:

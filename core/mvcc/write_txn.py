@@ -136,19 +136,20 @@ class WriteTxn:
         """Like ``Store.count_in_pages``. The newest revision includes pending writes."""
         if revision <= self._base:
             return (yield from self.store.count_in_pages(start, end, revision))
-        if self.span(start, end) < len(self._events):
+        if self.span(start, end) < len(self._events):  # visiting the keys is cheaper than the events
             total = 0
             while keys := self.keys_from(start, end, PAGE_KEYS):
                 total += len(self.of_keys(keys, revision))
                 start = keys[-1] + b"\0"
                 yield
             return total
+        # Count before the transaction, and add its creations and deletions.
         total = yield from self.store.count_in_pages(start, end, self._base)
         for number, event in enumerate(self._events, 1):
             key = event.record.key
             if start <= key and (end is None or key < end):
                 total += keys_added(event)
-            if not number % PAGE_KEYS:
+            if number % PAGE_KEYS == 0:
                 yield
         return total
 
@@ -158,7 +159,8 @@ class WriteTxn:
         new_keys = self._new_keys()
         if not new_keys:
             return keys
-        return sorted({*keys, *islice(new_keys.irange(start, end, (True, False)), limit)})[:limit]
+        first_new_keys = islice(new_keys.irange(start, end, inclusive=(True, False)), limit)
+        return sorted({*keys, *first_new_keys})[:limit]
 
     def of_keys(self, keys: Iterable[bytes], revision: int) -> list[Record]:
         """Like ``Store.of_keys``. The newest revision includes pending writes."""
@@ -169,8 +171,8 @@ class WriteTxn:
         changed = self._changed
         at = self.store.at
         base = self._base
-        found = (changed.get(key) or at(key, base) for key in keys)
-        return [record for record in found if record is not None and record.version]
+        records = (changed.get(key) or at(key, base) for key in keys)
+        return [record for record in records if record is not None and record.version]
 
     def pin(self, revision: int) -> None:
         """Do nothing. If compaction can run during the transaction, the caller already holds a pin."""
@@ -179,6 +181,7 @@ class WriteTxn:
         """Do nothing; see ``pin``."""
 
     def _new_keys(self) -> SortedList[bytes] | None:
+        """Return the keys that the transaction has created, sorted on demand; None if there are none."""
         if self._unsorted_new_keys:
             self._sorted_new_keys = self._sorted_new_keys or SortedList()
             self._sorted_new_keys.update(self._unsorted_new_keys)

@@ -40,7 +40,7 @@ LOCAL: Final[dict[type, tuple[str, ...]]] = {
         "_handlers",  # code
     ),
     Store: (
-        "fresh", "dropped", "purged", "_purge_progress",  # work for the committer
+        "fresh", "dropped", "purged", "_purge_horizon", "_purged_keys",  # work for the committer
         "_pins", "_counts",  # of this member's reads
         "value_cache",  # the view of ``_histories`` reads through it
     ),
