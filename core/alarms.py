@@ -40,7 +40,10 @@ class Alarm(msgspec.Struct, frozen=True, array_like=True, order=True):
     @property
     def name(self) -> str:
         """etcd's name for the alarm type, or its number if the type is unknown."""
-        return next((name for name, number in rpc.AlarmType.items() if number == self.kind), str(self.kind))
+        for name, number in rpc.AlarmType.items():
+            if number == self.kind:
+                return name
+        return str(self.kind)
 
 
 class Alarms:
@@ -59,11 +62,11 @@ class Alarms:
         self.raised = tuple(sorted((*self.raised, Alarm(*_KEY.unpack(key)))))
 
     def handle(self, payload: bytes) -> tuple[bytes, Delta]:
-        """Apply an ``AlarmRequest``."""
+        """Apply an ``AlarmRequest``. The response lists the alarms that it has read, raised or disarmed."""
         request = rpc.AlarmRequest.FromString(payload)
         requested = Alarm(request.memberID, request.alarm)
         reported: tuple[Alarm, ...] = ()
-        if request.action == rpc.AlarmRequest.GET:
+        if request.action == rpc.AlarmRequest.GET:  # the type NONE selects all alarms
             reported = tuple(alarm for alarm in self.raised if request.alarm in (rpc.NONE, alarm.kind))
         elif request.action == rpc.AlarmRequest.DEACTIVATE:
             reported = (requested,) if requested in self.raised else ()
@@ -90,6 +93,7 @@ class Alarms:
 
 
 def _has_puts(request: rpc.TxnRequest) -> bool:
+    """Return whether either branch of a transaction, or of a nested one, has a put."""
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
         if kind == "request_put" or (kind == "request_txn" and _has_puts(operation.request_txn)):

@@ -124,26 +124,30 @@ def load_machine(rows: Rows) -> LoadedState:
         for key, value in rows.scan(bucket):
             load(key, value)
     machine.changes.clear()
-    gone = {key: decode_gone(row) for key, row in rows.scan(GONE_BUCKET)}
-    old: list[Chunk] = []  # with records that may be obsolete
+    dropped_by_chunk = {key: decode_gone(row) for key, row in rows.scan(GONE_BUCKET)}
+    compacted_chunks: list[Chunk] = []  # with records that may be obsolete
 
     def records() -> Iterator[Record]:
+        """Yield the stored records in order, and register their chunks on the way."""
         for key, index in rows.scan(INDEX_BUCKET):
             chunk, sizes = decode_index_with_sizes(index)
-            dropped = gone.get(key, ())
+            dropped = dropped_by_chunk.get(key, ())
             chunks.add(position_of_key(key), sizes, dropped)
             if dropped:
                 chunk = [record for record in chunk if position_of(record) not in dropped]
             share_revisions(chunk)
             yield from chunk
             if chunk and chunk[0].mod_revision <= meta.compacted:
-                old.append(chunk)
+                compacted_chunks.append(chunk)
 
     machine.load_records(meta.revision, meta.compacted, records())
     machine.applied_index = meta.index
     machine.applied_term = meta.term
+    # The member may have stopped before it had removed what the last compaction made obsolete.
     holds = machine.store.holds
-    for chunk in old:
-        chunks.drop(position_of(one) for one in chunk if not holds(one.key, one.mod_revision, one.sub))
+    for chunk in compacted_chunks:
+        chunks.drop(
+            position_of(record) for record in chunk if not holds(record.key, record.mod_revision, record.sub)
+        )
     chunks.purged = meta.compacted
     return LoadedState(machine, chunks, meta)

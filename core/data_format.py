@@ -33,9 +33,9 @@ def check_format(version: int | bytes | None, source: str) -> None:
     remedy = "use the build of Tercet that wrote it"
     if version is None:
         raise UnsupportedFormat(f"{source} has no format version: {remedy}")
-    found = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
-    if found != str(DATA_FORMAT):
-        shown = found if found.isdigit() else repr(found)
+    digits = str(version) if isinstance(version, int) else version.strip()[:20].decode("ascii", "replace")
+    if digits != str(DATA_FORMAT):
+        shown = digits if digits.isdigit() else repr(digits)
         raise UnsupportedFormat(
             f"{source} has format version {shown}, but this build supports only {DATA_FORMAT}: {remedy}"
         )

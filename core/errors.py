@@ -21,12 +21,13 @@ class TercetError(Exception):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support ``pickle`` and ``copy`` without ``__init__``, whose parameters need not match ``args``."""
-        state = object.__getstate__(self)  # a pair if the class has slots
+        state = object.__getstate__(self)  # a pair of dicts if the class has slots; each may be None
         attributes, slots = state if isinstance(state, tuple) else (state, None)
         return _restore, (type(self), self.args, {**(attributes or {}), **(slots or {})})
 
 
 def _restore(kind: type[TercetError], args: tuple[object, ...], attributes: dict[str, object]) -> TercetError:
+    """Rebuild a pickled error without calling its ``__init__``."""
     error = kind.__new__(kind)
     for name, value in {"args": args, **attributes}.items():
         object.__setattr__(error, name, value)  # a subclass may be a frozen dataclass

@@ -11,7 +11,6 @@ knowledge. etcd differs: it drops the entries that the member does not know to b
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from struct import Struct as Layout
 
 from .errors import Rejected
@@ -62,28 +61,29 @@ def force_new_cluster(
     voters, learners, applied = _configuration(configuration)
     for entry in entries:
         if entry.kind == EntryKind.CONF_CHANGE and entry.index > applied:
-            _change(voters, learners, entry)
-    last = entries[-1] if entries else None
-    end = last.index if last is not None else applied
+            _apply_conf_change(voters, learners, entry)
+    last_index = entries[-1].index if entries else applied
     member_ids = sorted({**voters, **learners})
     if member_ids and own_id not in member_ids:
         raise ForceNewClusterError(
             f"member {own_id:x} is not a member according to its own log: it was removed or never added"
         )
     commands: list[tuple[MemberCommand, rpc.Member]] = []
-    if own_id not in voters:
-        command = MemberCommand.PROMOTE if member_ids else MemberCommand.ADD
-        commands.append((command, rpc.Member(ID=own_id, peerURLs=() if member_ids else own_urls)))
+    if not member_ids:
+        commands.append((MemberCommand.ADD, rpc.Member(ID=own_id, peerURLs=own_urls)))
+    elif own_id not in voters:  # it is a learner
+        commands.append((MemberCommand.PROMOTE, rpc.Member(ID=own_id)))
     commands += [(MemberCommand.REMOVE, rpc.Member(ID=other)) for other in member_ids if other != own_id]
     term = hard_state.current_term + 1
     added = tuple(
-        Entry(term, end + number, _command(command, member), EntryKind.CONF_CHANGE)
+        Entry(term, last_index + number, _command(command, member), EntryKind.CONF_CHANGE)
         for number, (command, member) in enumerate(commands, 1)
     )
-    return HardState(term, 0, end + len(added)), added
+    return HardState(term, 0, last_index + len(added)), added
 
 
 def _configuration(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int, None], int]:
+    """Return the voters, the learners and the index of a configuration, which must not be joint."""
     if meta is None or not meta.index:
         return {}, {}, 0
     if meta.outgoing:
@@ -93,21 +93,20 @@ def _configuration(meta: SnapshotMeta | None) -> tuple[dict[int, None], dict[int
     return dict.fromkeys(meta.voters), dict.fromkeys(meta.learners), meta.index
 
 
-def _change(voters: dict[int, None], learners: dict[int, None], entry: Entry) -> None:
-    changes: Iterable[tuple[ChangeKind, int]] = (
-        (one.kind, one.node_id) for one in decode_conf_change(entry.data).changes
-    )
-    for kind, member_id in changes:
-        voters.pop(member_id, None)
-        learners.pop(member_id, None)
-        if kind == ChangeKind.ADD_VOTER:
-            voters[member_id] = None
-        elif kind == ChangeKind.ADD_LEARNER:
-            learners[member_id] = None
+def _apply_conf_change(voters: dict[int, None], learners: dict[int, None], entry: Entry) -> None:
+    """Update ``voters`` and ``learners`` in place with the changes of a CONF_CHANGE entry."""
+    for change in decode_conf_change(entry.data).changes:
+        voters.pop(change.node_id, None)
+        learners.pop(change.node_id, None)
+        if change.kind == ChangeKind.ADD_VOTER:
+            voters[change.node_id] = None
+        elif change.kind == ChangeKind.ADD_LEARNER:
+            learners[change.node_id] = None
 
 
 def _command(command: MemberCommand, member: rpc.Member) -> bytes:
-    """Encode a membership change. Promote and remove requests share their first field, the id, with
-    ``Member``.
+    """Encode a membership change.
+
+    ``Member`` also serves as a request to promote or remove one: all three have the ID as their first field.
     """
     return encode_conf_change(conf_change(command, member.SerializeToString(), _HEADER.pack(command, 0, 0)))

@@ -100,13 +100,14 @@ class Group(MutableMapping[bytes, bytes]):
         for leaf in _leaves(self._root, start, stop, reverse):
             keys = sorted(leaf)
             first = 0 if start is None else bisect_left(keys, start)
-            keys = keys[first : None if stop is None else bisect_left(keys, stop)]
+            end = None if stop is None else bisect_left(keys, stop)
+            keys = keys[first:end]
             if reverse:
                 keys.reverse()
             yield from zip(keys, map(leaf.__getitem__, keys), strict=True)
 
     def __iter__(self) -> Iterator[bytes]:
-        return chain.from_iterable(map(sorted, _leaves(self._root, None, None, False)))
+        return chain.from_iterable(map(sorted, _leaves(self._root, start=None, stop=None, reverse=False)))
 
     def __reversed__(self) -> Iterator[bytes]:
         return map(itemgetter(0), self.scan(reverse=True))
@@ -129,6 +130,7 @@ class Group(MutableMapping[bytes, bytes]):
     # ---- writing
 
     def _own(self, node: Any) -> Any:
+        """Record that no other group shares a new node, so that it can change in place, and return it."""
         self._owned.add(id(node))
         return node
 
@@ -137,14 +139,16 @@ class Group(MutableMapping[bytes, bytes]):
         node = self._root
         owned = self._owned
         if id(node) not in owned:
-            node = self._root = self._own(node.copy())
+            node = self._own(node.copy())
+            self._root = node
         while type(node) is _Branch:
             children = node.children
             index = bisect_right(node.bounds, key)
             path.append((node, index))
             node = children[index]
             if id(node) not in owned:
-                node = children[index] = self._own(node.copy())
+                node = self._own(node.copy())
+                children[index] = node
         return node  # type: ignore[no-any-return]
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -165,10 +169,11 @@ class Group(MutableMapping[bytes, bytes]):
 
     __setitem__ = put
 
-    def _split(self, leaf: _Leaf, added: bytes, path: list[tuple[_Branch, int]]) -> None:
+    def _split(self, leaf: _Leaf, added_key: bytes, path: list[tuple[_Branch, int]]) -> None:
+        """Split a leaf that ``added_key`` has overfilled, and then each branch on ``path`` that overflows."""
         keys = sorted(leaf)
         # Rows that arrive in order, as from a backend, would otherwise leave each leaf half empty.
-        is_appended = added == keys[-1] and all(index == len(one.bounds) for one, index in path)
+        is_appended = added_key == keys[-1] and all(index == len(parent.bounds) for parent, index in path)
         moved = keys[-1:] if is_appended else keys[len(keys) // 2 :]
         bound = moved[0]
         right = self._own({key: leaf.pop(key) for key in moved})
@@ -182,7 +187,9 @@ class Group(MutableMapping[bytes, bytes]):
             half = len(children) // 2
             bound = bounds[half - 1]
             right = self._own(_Branch(bounds[half:], children[half:]))
-            del bounds[half - 1 :], children[half:]
+            del bounds[half - 1 :]
+            del children[half:]
+        # The root itself was split.
         self._root = self._own(_Branch([bound], [self._root, right]))
 
     def discard(self, key: bytes) -> bool:
@@ -194,12 +201,14 @@ class Group(MutableMapping[bytes, bytes]):
         self.size -= len(key) + len(leaf.pop(key))
         self._count -= 1
         if not leaf:
+            # Remove the leaf, and each ancestor that this leaves without children.
             for branch, index in reversed(path):
-                self._owned.discard(id(branch.children.pop(index)))
+                removed = branch.children.pop(index)
+                self._owned.discard(id(removed))
                 if branch.children:
                     del branch.bounds[max(index - 1, 0)]
                     break
-            while type(self._root) is _Branch and not self._root.bounds:
+            while type(self._root) is _Branch and not self._root.bounds:  # the root has a single child
                 self._owned.discard(id(self._root))
                 self._root = self._root.children[0]
         return True
@@ -215,12 +224,14 @@ def _leaves(node: Any, start: bytes | None, stop: bytes | None, reverse: bool) -
         yield node
         return
     first = 0 if start is None else bisect_right(node.bounds, start)
-    children = node.children[first : None if stop is None else bisect_left(node.bounds, stop) + 1]
+    end = None if stop is None else bisect_left(node.bounds, stop) + 1
+    children = node.children[first:end]
     for child in reversed(children) if reverse else children:
         yield from _leaves(child, start, stop, reverse)
 
 
 def _release(waiting: list[Any]) -> Iterator[bytes]:
+    """Yield the keys below the nodes on the stack ``waiting``, and drop each node after visiting it."""
     while waiting:
         node = waiting.pop()
         if type(node) is _Branch:

@@ -75,6 +75,7 @@ class Machine:
     """One member's copy of the replicated state. Only ``apply`` and ``restore`` modify it."""
 
     def __init__(self) -> None:
+        """Create the state before the first entry, and register the handler of each command."""
         self.store = Store()
         self.lessor = Lessor()
         self.counters = Counters()  # local to this member, for metrics
@@ -174,7 +175,8 @@ class Machine:
         """Like ``range``, but read one page per step at the initial revision and return the body in parts."""
         self.counters.ranges += 1
         revision = self.store.revision
-        return revision, (yield from serve_range_in_pages(self.store, request, self.counters))
+        parts = yield from serve_range_in_pages(self.store, request, self.counters)
+        return revision, parts
 
     def range_in_slices(self, request: rpc.RangeRequest) -> Generator[list[bytes], None, None]:
         """Like ``range_in_pages``, but yield the parts of the body as they are produced."""
@@ -194,7 +196,8 @@ class Machine:
         try:
             references = yield from evaluate_txn(store, request, self.lessor, counters, writes=False)
             assert not references.delta
-            return references.base_revision, (yield from encode_response(store, references, counters))
+            parts = yield from encode_response(store, references, counters)
+            return references.base_revision, parts
         finally:
             store.unpin(pinned)
 
@@ -303,7 +306,7 @@ class Machine:
         self.applied_term = entry.term
         if isinstance(parts, References):
             return ApplyResult(member, sequence, self.store.revision, events=delta, references=parts)
-        body = parts.pop() if len(parts) == 1 else b""
+        body = parts.pop() if len(parts) == 1 else b""  # a single part is returned as the plain body
         return ApplyResult(member, sequence, self.store.revision, body, error, delta, tuple(parts))
 
     def _authorize(self, kind: int, payload: bytes) -> Handled:
@@ -322,9 +325,10 @@ class Machine:
     def _execute_after(
         self, check: Steps[None], kind: int, payload: bytes
     ) -> Steps[tuple[list[bytes] | References, Delta]]:
+        """Run the remaining steps of a long authorization ``check``, and then execute the command."""
         yield from check
         handled = self._execute(kind, payload)
-        if not isinstance(handled, tuple):
+        if not isinstance(handled, tuple):  # the command needs steps too
             return (yield from handled)
         body, delta = handled
         self._advance(delta)
@@ -333,6 +337,7 @@ class Machine:
         return [body], delta
 
     def _advance(self, delta: Delta) -> None:
+        """Apply a delta to the store and to the keys of its leases."""
         self.store.advance(delta)
         self._update_lease_keys(delta)
 
@@ -373,6 +378,7 @@ class Machine:
         return self._apply_in_steps(result)
 
     def _apply_in_steps(self, evaluation: References | Steps[References]) -> Steps[tuple[References, Delta]]:
+        """Finish an evaluation if it has steps left, and then apply its delta one page per step."""
         references = evaluation if isinstance(evaluation, References) else (yield from evaluation)
         yield from self._advance_in_pages(references.delta)
         return references, references.delta
@@ -412,7 +418,8 @@ class Machine:
 
     def change(self, bucket: str, key: bytes, value: bytes | None) -> None:
         """Record a changed backend row (None deletes it). It is committed together with this entry."""
-        (self.changes if self._staged is None else self._staged)[bucket, key] = value
+        changes = self.changes if self._staged is None else self._staged
+        changes[bucket, key] = value
 
     def delete_rows(self, bucket: str, keys: Iterator[bytes]) -> None:
         """Record the deletion of any number of rows in constant time. Call this in the last step of an entry.
@@ -464,7 +471,8 @@ class Machine:
 
         The logical state does not change, so members need not do this at the same index.
         """
-        self.purging = not self.store.purge(limit)
+        is_finished = self.store.purge(limit)
+        self.purging = not is_finished
 
     # ---- snapshots
 
@@ -516,5 +524,6 @@ def _rows_of(changes: dict[tuple[str, bytes], bytes | None]) -> Iterator[tuple[s
 
 
 def _without_result(steps: Steps[None]) -> Steps[tuple[list[bytes], Delta]]:
+    """Run the steps of a command that has neither a response body nor events."""
     yield from steps
     return [], ()

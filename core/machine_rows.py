@@ -68,10 +68,9 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def holds(self, latest: Callable[[bytes], Record | None]) -> bool:
         """Return whether the lock is held. ``latest`` is ``Store.latest``."""
         record = latest(self.key)
-        return record is not None and (record.create_revision, record.lease) == (
-            self.create_revision,
-            self.lease,
-        )
+        if record is None:
+            return False
+        return record.create_revision == self.create_revision and record.lease == self.lease
 
 
 class Writes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -112,7 +111,7 @@ class MachineRows:
         change: Callable[[str, bytes, bytes | None], None],
         delete: Callable[[str, Iterator[bytes]], None],
     ) -> None:
-        #: None is empty. Each entry replaces this dict, so a reference to it is a snapshot of all rows.
+        #: No group is empty. Each entry replaces this dict, so a reference to it is a snapshot of all rows.
         self.groups: dict[str, Group] = {}
         self.last: Position = (0, 0)  # of the last entry that took effect
         self._change = change
@@ -136,24 +135,26 @@ class MachineRows:
         writes = decode_writes(payload)
         if not self.follows(writes, term) or writes.auth_revision != auth_revision:
             raise STALE_WRITES.with_traceback(None)
-        if writes.fences and not all(one.holds(latest) for one in writes.fences):
+        if writes.fences and not all(fence.holds(latest) for fence in writes.fences):
             raise STALE_WRITES.with_traceback(None)
         writes.groups[_LAST] = GroupWrites(put={b"": msgspec.msgpack.encode(writes.position)})
         steps = self._apply(writes)
         # In steps, the rows of the entry are recorded after the deletions of ``clear``, which they override.
-        if len(payload) > _ONE_STEP_BYTES or any(one.clear for one in writes.groups.values()):
+        if len(payload) > _ONE_STEP_BYTES or any(group.clear for group in writes.groups.values()):
             return steps
         finish(steps)
         return b"", ()
 
     def _apply(self, writes: Writes) -> Steps[tuple[list[bytes], Delta]]:
+        """Write to copies of the changed groups, and publish them in the last step."""
         pace = Pace()
         change = self._change
         groups = self.groups.copy()
         for name, group in writes.groups.items():
             prefix = name.encode() + b"\0"
             old = groups.get(name)
-            rows = groups[name] = Group() if old is None or group.clear else old.copy()
+            rows = Group() if old is None or group.clear else old.copy()
+            groups[name] = rows
             for key in group.delete:
                 rows.discard(key)
                 change(BUCKET, prefix + key, None)
@@ -168,7 +169,9 @@ class MachineRows:
                 del groups[name]
         for name, group in writes.groups.items():
             if group.clear and name in self.groups:
-                self._delete(BUCKET, map((name.encode() + b"\0").__add__, self.groups[name].releasing_keys()))
+                # The keys are produced lazily, so clearing a group takes constant time here.
+                add_prefix = (name.encode() + b"\0").__add__
+                self._delete(BUCKET, map(add_prefix, self.groups[name].releasing_keys()))
         self.groups = groups
         self.last = writes.position
         return [], ()

@@ -95,8 +95,9 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _view_of(message: rpc.Member) -> MemberView:
-    urls = tuple(message.peerURLs), tuple(message.clientURLs)
-    return MemberView(message.ID, message.name, *urls, message.isLearner)
+    peer_urls = tuple(message.peerURLs)
+    client_urls = tuple(message.clientURLs)
+    return MemberView(message.ID, message.name, peer_urls, client_urls, message.isLearner)
 
 
 class Members:
@@ -166,6 +167,7 @@ class Members:
         }
 
     def _set(self, member_id: int, member: MemberView | None) -> None:
+        """Add or replace a member and record its row. None removes it, and its ID can never return."""
         key = member_id.to_bytes(8, "big")
         if member is None:
             del self._members[member_id]
@@ -178,6 +180,7 @@ class Members:
         self.version += 1
 
     def _add(self, payload: bytes) -> tuple[bytes, Delta]:
+        """Add a member, unless its ID or a peer URL is taken, or it would exceed the limit on learners."""
         request = rpc.Member.FromString(payload)
         if request.ID in self.removed:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
@@ -227,7 +230,13 @@ class Members:
         return member
 
     def _check_urls_unused(self, urls: Iterable[str], *, except_of: int) -> None:
-        taken = {url: None for m in self._members.values() if m.id != except_of for url in m.peer_urls}
+        """Raise PEER_URL_EXISTS if a member other than ``except_of`` has one of the peer URLs."""
+        taken = {
+            url: None
+            for member in self._members.values()
+            if member.id != except_of
+            for url in member.peer_urls
+        }
         if any(url in taken for url in urls):
             raise rpc_errors.PEER_URL_EXISTS.with_traceback(None)
 
@@ -305,12 +314,12 @@ def initial_voters(entries: Iterable[Entry]) -> tuple[int, ...]:
 
     A restarting member reads them from its own disk, regardless of its current flags.
     """
-    found: list[int] = []
+    voters: list[int] = []
     for index, entry in enumerate(entries, 1):
         if entry.index != index or entry.term != _BOOTSTRAP_TERM or entry.kind != EntryKind.CONF_CHANGE:
             break
         change = decode_conf_change(entry.data)
         if change.context[: _HEADER.size] != _HEADER.pack(MemberCommand.ADD, 0, 0):
             break
-        found += [one.node_id for one in change.changes]
-    return tuple(found)
+        voters += [added.node_id for added in change.changes]
+    return tuple(voters)

@@ -72,9 +72,13 @@ class Captures:
     def handle(self, machine: Serializable, payload: bytes) -> Handled:
         """Apply a ``CAPTURE_STATE`` entry. The response is its log index in 8 bytes, big-endian."""
         result = run_first_step(self._capture(machine, machine.applied_index))
-        return (result[0][0], ()) if isinstance(result, tuple) else result
+        if not isinstance(result, tuple):  # a large state needs further steps
+            return result
+        (body,), delta = result
+        return body, delta
 
     def _capture(self, machine: Serializable, index: int) -> Steps[tuple[list[bytes], Delta]]:
+        """Copy the rows into ``pending[index]`` in steps, and return the response with no events."""
         capture = Capture()
         copied = 0
         for source in _sources(machine):
@@ -98,7 +102,8 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
     One step hashes at most ``PAGE_KEYS`` rows and about ``PAGE_BYTES`` bytes, or one larger row.
     """
     sums = dict.fromkeys(capture.layouts, 0)
-    rows = size = 0
+    rows = 0
+    size = 0
     while capture.pages:
         encode, page = capture.pages.pop()
         for key, value in page.items():
@@ -107,7 +112,8 @@ def hash_capture(capture: Capture) -> Steps[dict[str, ComponentHash]]:
             size += len(data)
             rows += 1
             if rows >= PAGE_KEYS or size >= PAGE_BYTES:
-                rows = size = 0
+                rows = 0
+                size = 0
                 yield
     return {name: ComponentHash(total % 2**64, capture.layouts[name]) for name, total in sums.items()}
 
@@ -120,7 +126,9 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     custom = machine.custom
     yield _component("revision", enumerate((store.revision, store.compacted)))
     # The record of a key names its lease, so the hash of the keys covers which keys are attached.
-    yield _component("leases", ((one.id, (one.ttl, one.remaining, len(one.keys))) for one in machine.lessor))
+    yield _component(
+        "leases", ((lease.id, (lease.ttl, lease.remaining, len(lease.keys))) for lease in machine.lessor)
+    )
     yield _component("alarms", enumerate(machine.alarms))
     yield _component("versions", enumerate((machine.versions.cluster, machine.versions.downgrade)))
     yield _component("apply version", enumerate((machine.apply_version.active,)))
@@ -156,6 +164,8 @@ def _without_password(user: User) -> User:
 def _component(
     name: str, rows: Iterable[tuple[Any, Any]], convert: Callable[[Any], Any] | None = None, layout: str = ""
 ) -> _Source:
+    """Describe one component. ``convert`` turns each value into the part that members must share."""
+
     def encode(key: Any, value: Any) -> tuple[str, bytes]:
         return name, _pack((key, value if convert is None else convert(value)))
 

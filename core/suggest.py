@@ -10,9 +10,9 @@ __all__ = ["closest_match", "unknown_name_message"]
 
 def closest_match(name: str, known: Iterable[str]) -> str:
     """Return the closest match for ``name`` in ``known``, or "" if none is close."""
-    names = {one.casefold(): one for one in known}
-    found = get_close_matches(name.casefold(), names, 1, 0.7)
-    return names[found[0]] if found else ""
+    names = {candidate.casefold(): candidate for candidate in known}
+    matches = get_close_matches(name.casefold(), names, n=1, cutoff=0.7)
+    return names[matches[0]] if matches else ""
 
 
 def unknown_name_message(kind: str, name: str, known: Iterable[str]) -> str:

@@ -216,7 +216,8 @@ class TraceEncoder:
         if event is None:
             self._sequences[node] = 0
             return self.encode(start_of(state, time_ns))
-        self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
+        sequence = self._sequences.get(node, 0) + 1
+        self._sequences[node] = sequence
         return self.encode(step_of(node, sequence, time_ns, event, effects, state_digest(state)))
 
     def encode(self, record: Record) -> bytes:
@@ -251,9 +252,9 @@ class Trace(msgspec.Struct, frozen=True):
     @property
     def nodes(self) -> tuple[int, ...]:
         """The ids of all members and of all nodes that have records, sorted."""
-        found = {member: None for member, _ in self.header.members}
-        found.update((record.node, None) for record in self.records if not isinstance(record, Note))
-        return tuple(sorted(found))
+        node_ids = {member: None for member, _ in self.header.members}
+        node_ids.update((record.node, None) for record in self.records if not isinstance(record, Note))
+        return tuple(sorted(node_ids))
 
 
 def read_trace(data: bytes) -> Trace:
@@ -266,11 +267,11 @@ def read_trace(data: bytes) -> Trace:
         raise BadTrace("not a trace file: bad magic bytes")
     frames = _frames(data)
     try:
-        first = next(frames)
+        end, header_frame = next(frames)
     except StopIteration:
         raise BadTrace("the trace is truncated inside its header") from None
     try:
-        header = _header_decoder.decode(first[1])
+        header = _header_decoder.decode(header_frame)
     except msgspec.DecodeError as problem:
         raise BadTrace(f"the header cannot be decoded: {problem}") from None
     if header.format_version != FORMAT_VERSION:
@@ -279,8 +280,8 @@ def read_trace(data: bytes) -> Trace:
             f"read it with the program that wrote it: {header.program or 'unknown'}"
         )
     records: list[Record] = []
-    end = first[0]
-    for end, frame in frames:  # noqa: B007
+    for frame_end, frame in frames:
+        end = frame_end
         try:
             records.append(_decoder.decode(frame))
         except msgspec.DecodeError as problem:
@@ -319,13 +320,15 @@ def merge(traces: Iterable[Trace]) -> Trace:
     for trace in trace_list:
         members.update((node, name) for node, name in trace.header.members if name or node not in members)
     end = max((record.time_ns for trace in trace_list for record in trace.records), default=0)
-    keyed: list[tuple[int, int, int, Record]] = []
+    keyed: list[tuple[int, int, int, Record]] = []  # time, position of the trace, position in the trace
     for position, trace in enumerate(trace_list):
         latest = 0
         for number, record in enumerate(trace.records):
-            latest = max(latest, record.time_ns)
+            latest = max(latest, record.time_ns)  # keeps the file's order if its clock goes back
             keyed.append((latest, position, number, record))
-        keyed += [(latest, position, len(trace.records), note) for note in _silence(trace, latest, end)]
+        keyed += [
+            (latest, position, len(trace.records), note) for note in _crash_note_if_silent(trace, latest, end)
+        ]
     keyed.sort(key=lambda row: row[:3])
     header = msgspec.structs.replace(trace_list[0].header, members=tuple(sorted(members.items())))
     return Trace(header, mark_down(row[3] for row in keyed), any(trace.truncated for trace in trace_list))
@@ -340,8 +343,10 @@ def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
     marked: list[Record] = []
     for record in records:
         if isinstance(record, Note) and record.kind == "crash" and record.conditions is None:
-            now = msgspec.structs.replace(conditions, down=tuple(sorted({*conditions.down, record.node})))
-            marked.append(msgspec.structs.replace(record, conditions=now))
+            with_node_down = msgspec.structs.replace(
+                conditions, down=tuple(sorted({*conditions.down, record.node}))
+            )
+            marked.append(msgspec.structs.replace(record, conditions=with_node_down))
         else:
             marked.append(record)
         conditions = conditions.after(marked[-1])
@@ -352,7 +357,8 @@ def mark_down(records: Iterable[Record]) -> tuple[Record, ...]:
 _SILENCE_NS = 2_000_000_000
 
 
-def _silence(trace: Trace, latest: int, end: int) -> Iterator[Note]:
+def _crash_note_if_silent(trace: Trace, latest: int, end: int) -> Iterator[Note]:
+    """Yield a crash note if the trace of a single node ends at ``latest``, long before ``end`` (in ns)."""
     nodes = {record.node: None for record in trace.records if not isinstance(record, Note)}
     if end - latest > _SILENCE_NS and len(nodes) == 1:
         for node in nodes:
@@ -397,14 +403,15 @@ class Replay:
         """Replay one record. A mismatch removes the node from ``states``."""
         if isinstance(record, Note):
             return None
-        found = self._start(record) if isinstance(record, Start) else self._step(record)
-        if found is None:
+        difference = self._start(record) if isinstance(record, Start) else self._step(record)
+        if difference is None:
             return None
         self.states.pop(record.node, None)
         sequence = record.sequence if isinstance(record, Step) else 0
-        return Mismatch(position, record.node, sequence, *found)
+        return Mismatch(position, record.node, sequence, *difference)
 
     def _start(self, record: Start) -> tuple[str, str] | None:
+        """Rebuild a node's state. Return ``what`` and ``text`` of a ``Mismatch``, or None if it matches."""
         try:
             state = record.state()
         except ValueError as problem:
@@ -416,8 +423,9 @@ class Replay:
         return None
 
     def _step(self, record: Step) -> tuple[str, str] | None:
+        """Replay one step. Return ``what`` and ``text`` of a ``Mismatch``, or None if there is none."""
         state = self.states.get(record.node)
-        if state is None:
+        if state is None:  # the node has no ``Start`` record, or has diverged since
             return None
         self._sequences[record.node] += 1
         if record.sequence != self._sequences[record.node]:
@@ -439,6 +447,7 @@ class Replay:
 
 
 def _difference(replayed: Effects, recorded: Effects) -> str:
+    """Describe the first field in which two ``Effects`` differ."""
     for name in Effects.__struct_fields__:
         if getattr(replayed, name) != getattr(recorded, name):
             return f"{name}: replayed {getattr(replayed, name)!r}, recorded {getattr(recorded, name)!r}"
@@ -448,18 +457,21 @@ def _difference(replayed: Effects, recorded: Effects) -> str:
 def verify(records: Iterable[Record], *, truncated: bool = False) -> Verification:
     """Replay ``records`` through the unmodified core and compare all effects and digests."""
     replay = Replay()
-    steps = skipped = 0
+    steps = 0
+    skipped = 0
     nodes: dict[int, None] = {}
     mismatches: list[Mismatch] = []
     for position, record in enumerate(records):
         if isinstance(record, Note):
             continue
         nodes[record.node] = None
-        known = record.node in replay.states
+        is_replayed = record.node in replay.states
         mismatch = replay.apply(position, record)
         if mismatch is not None:
             mismatches.append(mismatch)
         elif isinstance(record, Step):
-            steps += known
-            skipped += not known
+            if is_replayed:
+                steps += 1
+            else:
+                skipped += 1
     return Verification(steps, skipped, tuple(sorted(nodes)), tuple(mismatches), truncated)

@@ -27,13 +27,14 @@ _NUMBERS: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.\d{1,9})?(?:[-+].*)?")
 
 def minor_version(text: str) -> tuple[int, int] | None:
     """Return (major, minor) of a version such as ``3.7.4`` or ``3.7``, or None if it is malformed."""
-    found = _NUMBERS.fullmatch(text)
-    return None if found is None else (int(found[1]), int(found[2]))
+    match = _NUMBERS.fullmatch(text)
+    return None if match is None else (int(match[1]), int(match[2]))
 
 
 def storage_version(cluster: str) -> str:
     """Return the version that etcd records in the database of such a cluster; "" before etcd 3.6."""
-    return cluster if (minor_version(cluster) or (0, 0)) >= (3, 6) else ""
+    version = minor_version(cluster)
+    return cluster if version is not None and version >= (3, 6) else ""
 
 
 class _StoredDowngrade(msgspec.Struct, frozen=True):
@@ -45,10 +46,10 @@ class _StoredDowngrade(msgspec.Struct, frozen=True):
 
 def version_rows(cluster: str, downgrade: str) -> list[tuple[bytes, bytes]]:
     """Return the rows in etcd's format, sorted by key. An empty string produces no row."""
-    found = [(_VERSION, cluster.encode())] if cluster else []
+    rows = [(_VERSION, cluster.encode())] if cluster else []
     if downgrade:
-        found.append((_DOWNGRADE, msgspec.json.encode(_StoredDowngrade(downgrade, True))))
-    return found
+        rows.append((_DOWNGRADE, msgspec.json.encode(_StoredDowngrade(downgrade, enabled=True))))
+    return rows
 
 
 def read_version_rows(rows: Iterable[tuple[bytes, bytes]]) -> tuple[str, str]:
@@ -57,11 +58,11 @@ def read_version_rows(rows: Iterable[tuple[bytes, bytes]]) -> tuple[str, str]:
     Raises:
         msgspec.MsgspecError, UnicodeDecodeError: A row is malformed.
     """
-    found = dict(rows)
-    stored = found.get(_DOWNGRADE)
+    values = dict(rows)
+    stored = values.get(_DOWNGRADE)
     downgrade = None if stored is None else msgspec.json.decode(stored, type=_StoredDowngrade)
     target = downgrade.target if downgrade is not None and downgrade.enabled else ""
-    return found.get(_VERSION, b"").decode(), target
+    return values.get(_VERSION, b"").decode(), target
 
 
 class Versions:
@@ -83,7 +84,8 @@ class Versions:
     def load(self, key: bytes, value: bytes) -> None:
         """Load one backend row."""
         cluster, downgrade = read_version_rows([(key, value)])
-        self.cluster, self.downgrade = cluster or self.cluster, downgrade or self.downgrade
+        self.cluster = cluster or self.cluster  # a row sets only one of the two
+        self.downgrade = downgrade or self.downgrade
 
     def _set_cluster(self, payload: bytes) -> tuple[bytes, Delta]:
         self.cluster = internal.ClusterVersion.FromString(payload).version
@@ -92,5 +94,6 @@ class Versions:
 
     def _set_downgrade(self, payload: bytes) -> tuple[bytes, Delta]:
         self.downgrade = internal.Downgrade.FromString(payload).target
-        self._change(_BUCKET, _DOWNGRADE, dict(version_rows("", self.downgrade)).get(_DOWNGRADE))
+        rows = dict(version_rows(cluster="", downgrade=self.downgrade))
+        self._change(_BUCKET, _DOWNGRADE, rows.get(_DOWNGRADE))  # an empty target deletes the row
         return b"", ()

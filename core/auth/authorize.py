@@ -64,9 +64,10 @@ def check_range(auth: AuthStore, identity: Identity, request: rpc.RangeRequest) 
 
 def check_put(auth: AuthStore, identity: Identity, request: rpc.PutRequest) -> RpcError | None:
     """Require write access to the key, and read access for ``prev_kv``. See also ``require_leases``."""
-    return check_keys(auth, identity, request.key, b"", WRITE) or (
-        check_keys(auth, identity, request.key, b"", READ) if request.prev_kv else None
-    )
+    error = check_keys(auth, identity, request.key, b"", WRITE)
+    if error is None and request.prev_kv:
+        return check_keys(auth, identity, request.key, b"", READ)
+    return error
 
 
 def check_call(auth: AuthStore, identity: Identity, machine: str, method: str, kind: int) -> RpcError | None:
@@ -80,21 +81,24 @@ def check_call(auth: AuthStore, identity: Identity, machine: str, method: str, k
 def check_machine_state(auth: AuthStore, identity: Identity, machine: str) -> RpcError | None:
     """Require READ on the prefix ``machine/NAME/``, for stored values and for errors that may quote them."""
     prefix = f"machine/{machine}".encode()
-    return check_keys(auth, identity, prefix + b"/", prefix + b"0", READ)
+    return check_keys(auth, identity, prefix + b"/", prefix + b"0", READ)  # "0" follows "/" in ASCII
 
 
 def check_delete(auth: AuthStore, identity: Identity, request: rpc.DeleteRangeRequest) -> RpcError | None:
     """Require write access to the range, and read access for ``prev_kv``."""
-    return check_keys(auth, identity, request.key, request.range_end, WRITE) or (
-        check_keys(auth, identity, request.key, request.range_end, READ) if request.prev_kv else None
-    )
+    error = check_keys(auth, identity, request.key, request.range_end, WRITE)
+    if error is None and request.prev_kv:
+        return check_keys(auth, identity, request.key, request.range_end, READ)
+    return error
 
 
 def require_keys(auth: AuthStore, identity: Identity, keys: Iterable[bytes], kind: int) -> Steps[None]:
     """Require READ or WRITE access to each of ``keys``, one page per step."""
-    rest = iter(keys)
-    while page := list(islice(rest, PAGE_KEYS)):
-        if check_keys(auth, identity, min(page), max(page) + b"\0", kind):  # one grant usually suffices
+    remaining_keys = iter(keys)
+    while page := list(islice(remaining_keys, PAGE_KEYS)):
+        # One grant usually covers the whole page. Check each key only if none does.
+        range_error = check_keys(auth, identity, min(page), max(page) + b"\0", kind)
+        if range_error is not None:
             for key in page:
                 if error := check_keys(auth, identity, key, b"", kind):
                     raise error.with_traceback(None)
@@ -104,8 +108,9 @@ def require_keys(auth: AuthStore, identity: Identity, keys: Iterable[bytes], kin
 
 def require_leases(auth: AuthStore, identity: Identity, ids: Iterable[int], lessor: Lessor) -> Steps[None]:
     """Require write access to all keys of these leases. A lease may change between steps."""
-    leases = filter(None, map(lessor.get, ids))
-    return require_keys(auth, identity, chain.from_iterable(list(lease.keys) for lease in leases), WRITE)
+    leases = filter(None, map(lessor.get, ids))  # unknown leases have no keys
+    keys = chain.from_iterable(list(lease.keys) for lease in leases)  # copied, because they may change
+    return require_keys(auth, identity, keys, WRITE)
 
 
 def require_txn(auth: AuthStore, identity: Identity, request: rpc.TxnRequest, lessor: Lessor) -> Steps[None]:
@@ -149,7 +154,8 @@ def end_to_check(key: bytes, range_end: bytes) -> bytes:
     etcd requires access to the start key of such a range. Applying an entry does not, and cannot without a
     new apply version, so a member makes this check before it serves or proposes the request.
     """
-    return b"" if b"\0" < range_end <= key else range_end
+    is_bounded = range_end > b"\0"  # an empty end selects one key, and a zero byte all keys from ``key`` on
+    return b"" if is_bounded and range_end <= key else range_end
 
 
 def narrow_empty_ranges(request: rpc.TxnRequest, pace: Pace) -> Steps[bool]:
@@ -161,9 +167,10 @@ def narrow_empty_ranges(request: rpc.TxnRequest, pace: Pace) -> Steps[bool]:
         if isinstance(part, rpc.TxnRequest):
             parts += [*part.compare[:], *part.success[:], *part.failure[:]]
         elif isinstance(part, rpc.RequestOp):
-            if (kind := part.WhichOneof("request")) not in (None, "request_put"):
-                parts.append(getattr(part, str(kind)))
-        elif end_to_check(part.key, part.range_end) != part.range_end:
+            kind = part.WhichOneof("request")
+            if kind is not None and kind != "request_put":  # a put has no range
+                parts.append(getattr(part, kind))
+        elif end_to_check(part.key, part.range_end) != part.range_end:  # a comparison, range or deletion
             part.range_end = b""
             changed = True
         if pace.add():
@@ -173,11 +180,13 @@ def narrow_empty_ranges(request: rpc.TxnRequest, pace: Pace) -> Steps[bool]:
 
 def check_user_get(auth: AuthStore, identity: Identity, name: str) -> RpcError | None:
     """Require the root role, unless the user requests their own record."""
-    error = check_admin(auth, identity)
-    return None if error is not None and identity.name and identity.name == name else error
+    if identity.name and identity.name == name:
+        return None
+    return check_admin(auth, identity)
 
 
 def check_role_get(auth: AuthStore, identity: Identity, role: str) -> RpcError | None:
     """Require the root role, unless the user has the requested role."""
-    error = check_admin(auth, identity)
-    return None if error is not None and auth.has_role(identity.name, role) else error
+    if auth.has_role(identity.name, role):
+        return None
+    return check_admin(auth, identity)

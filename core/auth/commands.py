@@ -89,15 +89,14 @@ def wrap(identity: Identity, kind: int, payload: bytes) -> bytes:
 
 
 def unwrap(payload: bytes) -> tuple[Identity, int, bytes]:
-    """Return the identity, command and payload of an ``AS_USER`` command. Raises ``RpcError`` if
-    malformed.
-    """
+    """Return the identity, command and payload in an ``AS_USER`` payload, or raise ``RpcError``."""
     try:
-        kind, revision, size = _ENVELOPE.unpack_from(payload)
-        start = _ENVELOPE.size + size
-        if len(payload) < start:
+        kind, revision, name_bytes = _ENVELOPE.unpack_from(payload)
+        payload_start = _ENVELOPE.size + name_bytes
+        if len(payload) < payload_start:
             raise ValueError("truncated envelope")
-        return Identity(payload[_ENVELOPE.size : start].decode(), revision), kind, payload[start:]
+        name = payload[_ENVELOPE.size : payload_start].decode()
+        return Identity(name, revision), kind, payload[payload_start:]
     except (LayoutError, ValueError):
         raise rpc_errors.undecodable("an identity") from None
 
@@ -137,9 +136,10 @@ def authorize_command(
 
 
 def _check_command(auth: AuthStore, identity: Identity, kind: int, payload: bytes) -> RpcError | None:
+    """Authorize a command that involves no lease. Return the error, or None if it is allowed."""
     if kind == _DELETE_RANGE:
         return authorize.check_delete(auth, identity, rpc.DeleteRangeRequest.FromString(payload))
-    if not ENABLE <= kind <= ROLE_REVOKE:
+    if not ENABLE <= kind <= ROLE_REVOKE:  # not an auth command
         return None
     if kind == USER_GET:
         return authorize.check_user_get(auth, identity, rpc.AuthUserGetRequest.FromString(payload).name)
@@ -193,13 +193,13 @@ class AuthCommands:
     def _authenticate(self, payload: bytes) -> HandlerResult:
         """Issue a token. The response has only the index; the proposing member adds the secret."""
         try:
-            revision, size = _AUTHENTICATE.unpack_from(payload)
-            rest = payload[_AUTHENTICATE.size :]
-            name = rest[size:].decode()
+            revision, digest_bytes = _AUTHENTICATE.unpack_from(payload)
+            digest_and_name = payload[_AUTHENTICATE.size :]
+            name = digest_and_name[digest_bytes:].decode()
         except (LayoutError, ValueError):
             raise rpc_errors.undecodable("AuthenticateRequest") from None
         index = self._index()
-        self._auth.authenticate(name, revision, rest[:size], index)
+        self._auth.authenticate(name, revision, digest_and_name[:digest_bytes], index)
         return rpc.AuthenticateResponse(token=str(index)).SerializeToString(), ()
 
     def _user_add(self, payload: bytes) -> HandlerResult:

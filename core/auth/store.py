@@ -69,9 +69,8 @@ class AuthStore:
         self.roles: dict[str, Role] = {}
         self._record_change = record_change
         self._coverage: dict[str, tuple[IntervalSet, IntervalSet]] = {}  # user -> (readable, writable)
-        self._token_events: list[TokenEvent] = [
-            CLEAR
-        ]  # this store may replace another: invalidate all tokens
+        # This store may replace another one, so it starts by invalidating all tokens.
+        self._token_events: list[TokenEvent] = [CLEAR]
 
     # ---- queries
 
@@ -117,23 +116,31 @@ class AuthStore:
             user = self.users.get(name)
             if user is None:
                 return False
-            coverage = self._coverage[name] = self._merge(user)
-        return coverage[kind].covers(*interval(key, range_end))
+            coverage = self._permitted_keys(user)
+            self._coverage[name] = coverage
+        return coverage[kind].covers(*interval(key, range_end))  # READ is 0, and WRITE is 1
 
     def readable(self, name: str) -> list[tuple[bytes, bytes | None]]:
         """Return the sorted, disjoint intervals that the user may read. An end of None is unbounded."""
         if not self.enabled or self.is_root(name):
             return [(b"", None)]
         user = self.users.get(name)
-        return [] if user is None else self._merge(user)[READ].intervals()
+        return [] if user is None else self._permitted_keys(user)[READ].intervals()
 
-    def _merge(self, user: User) -> tuple[IntervalSet, IntervalSet]:
-        granted = [p for role in user.roles if role in self.roles for p in self.roles[role].permissions]
-        read, write = (
-            IntervalSet(interval(p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
-            for kind in (READ, WRITE)
-        )
-        return read, write
+    def _permitted_keys(self, user: User) -> tuple[IntervalSet, IntervalSet]:
+        """Return the keys that the user's roles may read, and those that they may write."""
+        readable = []
+        writable = []
+        for role in user.roles:
+            if role not in self.roles:  # the root role need not exist
+                continue
+            for permission in self.roles[role].permissions:
+                keys = interval(permission.key, permission.range_end)
+                if permission.kind in (READ, READWRITE):
+                    readable.append(keys)
+                if permission.kind in (WRITE, READWRITE):
+                    writable.append(keys)
+        return IntervalSet(readable), IntervalSet(writable)
 
     # ---- enabling and disabling
 
@@ -154,8 +161,8 @@ class AuthStore:
             return
         self.enabled = False
         self._record_enabled()
-        self._commit()
-        self._emit(CLEAR)
+        self._increment_revision()
+        self._emit_token_event(CLEAR)
 
     def authenticate(self, name: str, revision: int, digest: bytes, index: int) -> None:
         """Issue a token. The proposing member has verified the password at ``revision``.
@@ -172,7 +179,7 @@ class AuthStore:
         if user is None or user.no_password:
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         if digest:
-            self._emit(TokenEvent(name, digest, index))
+            self._emit_token_event(TokenEvent(name, digest, index))
 
     # ---- users
 
@@ -183,18 +190,18 @@ class AuthStore:
         if name in self.users:
             raise rpc_errors.USER_EXISTS.with_traceback(None)
         self._put_user(User(name, b"" if no_password else password, (), no_password))
-        self._commit()
+        self._increment_revision()
 
     def delete_user(self, name: str) -> None:
         """Delete a user and invalidate their tokens. Root cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
-        self.user(name)
+        self.user(name)  # raises if the user does not exist
         del self.users[name]
         self._coverage.pop(name, None)
         self._record_change(USERS, row_key(name), None)
-        self._commit()
-        self._emit(TokenEvent(name))
+        self._increment_revision()
+        self._emit_token_event(TokenEvent(name))
 
     def change_password(self, name: str, password: bytes) -> None:
         """Set the password hash, unless the user has ``no_password``, and invalidate the user's tokens."""
@@ -202,18 +209,18 @@ class AuthStore:
         if not user.no_password:
             user = msgspec.structs.replace(user, password=password)
         self._put_user(user)
-        self._commit()
-        self._emit(TokenEvent(name))
+        self._increment_revision()
+        self._emit_token_event(TokenEvent(name))
 
     def grant_role(self, name: str, role: str) -> None:
         """Grant a role. This is idempotent. The root role need not exist."""
         user = self.user(name)
         if role != ROOT:
-            self.role(role)
+            self.role(role)  # raises if the role does not exist
         if role in user.roles:
             return
         self._put_user(msgspec.structs.replace(user, roles=tuple(sorted((*user.roles, role)))))
-        self._commit()
+        self._increment_revision()
 
     def revoke_role(self, name: str, role: str) -> None:
         """Revoke a role. The root user cannot lose the root role while auth is enabled."""
@@ -222,48 +229,49 @@ class AuthStore:
         user = self.user(name)
         if role not in user.roles:
             raise rpc_errors.ROLE_NOT_GRANTED.with_traceback(None)
-        self._put_user(_without(user, role))
-        self._commit()
+        self._put_user(_without_role(user, role))
+        self._increment_revision()
 
     # ---- roles
 
     def add_role(self, name: str) -> None:
+        """Add a role without permissions."""
         if not name:
             raise rpc_errors.ROLE_EMPTY.with_traceback(None)
         if name in self.roles:
             raise rpc_errors.ROLE_EXISTS.with_traceback(None)
         self._put_role(Role(name))
-        self._commit()
+        self._increment_revision()
 
     def delete_role(self, name: str) -> None:
         """Delete a role and revoke it from all users. Root cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
-        self.role(name)
+        self.role(name)  # raises if the role does not exist
         del self.roles[name]
         self._coverage.clear()
         self._record_change(ROLES, row_key(name), None)
         for user in list(self.users.values()):
             if name in user.roles:
-                self._put_user(_without(user, name))
-        self._commit()
+                self._put_user(_without_role(user, name))
+        self._increment_revision()
 
     def grant_permission(self, name: str, permission: Permission) -> None:
         """Grant a permission, replacing an existing one for the same range."""
         role = self.role(name)
-        rest = [p for p in role.permissions if (p.key, p.range_end) != (permission.key, permission.range_end)]
-        permissions = tuple(sorted((*rest, permission), key=lambda p: p.key))
+        others = _other_permissions(role, permission.key, permission.range_end)
+        permissions = tuple(sorted((*others, permission), key=lambda grant: grant.key))
         self._put_role(Role(name, permissions))
-        self._commit()
+        self._increment_revision()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
         """Revoke a permission. The range must match a granted one exactly."""
         role = self.role(name)
-        rest = tuple(p for p in role.permissions if (p.key, p.range_end) != (key, range_end))
-        if len(rest) == len(role.permissions):
+        others = _other_permissions(role, key, range_end)
+        if len(others) == len(role.permissions):
             raise rpc_errors.PERMISSION_NOT_GRANTED.with_traceback(None)
-        self._put_role(Role(name, rest))
-        self._commit()
+        self._put_role(Role(name, others))
+        self._increment_revision()
 
     # ---- token events and persistence
 
@@ -295,6 +303,7 @@ class AuthStore:
         return {bucket: partial(self._load, bucket) for bucket in (AUTH, ROLES, USERS)}
 
     def _load(self, bucket: str, key: bytes, value: bytes) -> None:
+        """Load one backend row: a user, a role, or a setting in ``AUTH``. Unknown settings are ignored."""
         try:
             if bucket == USERS:
                 user = decode_user(value)
@@ -324,20 +333,25 @@ class AuthStore:
     def _record_enabled(self) -> None:
         self._record_change(AUTH, _ENABLED, b"\1" if self.enabled else b"\0")
 
-    def _commit(self) -> None:
+    def _increment_revision(self) -> None:
         self.revision += 1
         self._record_change(AUTH, _REVISION, _NUMBER.pack(self.revision))
 
-    def _emit(self, event: TokenEvent) -> None:
-        if (
-            len(self._token_events) >= _MAX_TOKEN_EVENTS
-        ):  # no consumer: invalidating all tokens is always safe
+    def _emit_token_event(self, event: TokenEvent) -> None:
+        """Queue an event for ``take_token_events``."""
+        if len(self._token_events) >= _MAX_TOKEN_EVENTS:
+            # No consumer takes the events. Invalidating all tokens is always a safe substitute for them.
             self._token_events = [CLEAR]
         self._token_events.append(event)
 
 
-def _without(user: User, role: str) -> User:
-    return msgspec.structs.replace(user, roles=tuple(one for one in user.roles if one != role))
+def _other_permissions(role: Role, key: bytes, range_end: bytes) -> tuple[Permission, ...]:
+    """Return the role's permissions, except those for exactly this range."""
+    return tuple(grant for grant in role.permissions if (grant.key, grant.range_end) != (key, range_end))
+
+
+def _without_role(user: User, role: str) -> User:
+    return msgspec.structs.replace(user, roles=tuple(name for name in user.roles if name != role))
 
 
 # The set of keys that a list of permissions covers.
@@ -362,9 +376,10 @@ class IntervalSet:
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, intervals: Iterable[Interval]) -> None:
+        """Merge the intervals that overlap or touch, and drop the empty ones."""
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        for start, end in sorted(intervals, key=lambda one: one[0]):
+        for start, end in sorted(intervals, key=lambda bounds: bounds[0]):
             if end is not None and end <= start:
                 continue
             if self._starts and _reaches(self._ends[-1], start):
@@ -387,8 +402,10 @@ class IntervalSet:
 
 
 def _reaches(end: bytes | None, start: bytes) -> bool:
+    """Return whether an interval with this ``end`` (None: unbounded) overlaps or touches ``start``."""
     return end is None or start <= end
 
 
-def _later(one: bytes | None, other: bytes | None) -> bytes | None:
-    return None if one is None or other is None else max(one, other)
+def _later(end: bytes | None, other_end: bytes | None) -> bytes | None:
+    """Return the greater of two interval ends. None is unbounded."""
+    return None if end is None or other_end is None else max(end, other_end)

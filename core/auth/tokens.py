@@ -59,13 +59,13 @@ class SimpleTokens:
     def apply_events(self, events: Iterable[TokenEvent], now: float) -> None:
         """Apply token events from the auth store."""
         for event in events:
-            if not event.name:
+            if not event.name:  # all tokens are invalid
                 self._tokens.clear()
                 self._of_user.clear()
-            elif not event.digest:
+            elif not event.digest:  # the user's tokens are invalid
                 for key in self._of_user.pop(event.name, {}):
                     del self._tokens[key]
-            else:
+            else:  # a token was issued
                 key = (event.digest, event.index)
                 self._tokens[key] = (event.name, now + self._lifetime)
                 self._of_user.setdefault(event.name, {})[key] = None
@@ -73,11 +73,11 @@ class SimpleTokens:
     def use(self, secret: str, index: int, now: float) -> str | None:
         """Return the token's user and reset its TTL, or return None if it is unknown or expired."""
         key = (digest_of(secret), index)
-        found = self._tokens.get(key)
-        if found is None:
+        entry = self._tokens.get(key)
+        if entry is None:
             return None
-        name, end = found
-        if end <= now:
+        name, expires_at = entry
+        if expires_at <= now:
             self._drop(key)
             return None
         self._tokens[key] = (name, now + self._lifetime)
@@ -90,7 +90,8 @@ class SimpleTokens:
 
     def sweep(self, now: float) -> None:
         """Remove expired tokens."""
-        for key in [key for key, (_, end) in self._tokens.items() if end <= now]:
+        expired = [key for key, (_, expires_at) in self._tokens.items() if expires_at <= now]
+        for key in expired:
             self._drop(key)
 
     def _drop(self, key: tuple[bytes, int]) -> None:

@@ -17,7 +17,10 @@ __all__ = [
 #: The name of the superuser and of its role.
 ROOT = "root"
 
-READ, WRITE, READWRITE = 0, 1, 2  # authpb.Permission.Type
+# The values of authpb.Permission.Type.
+READ = 0
+WRITE = 1
+READWRITE = 2
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -73,8 +76,8 @@ def decode_user(data: bytes) -> User:
 def encode_role(role: Role) -> bytes:
     """Serialize the role as ``authpb.Role``."""
     permissions = [
-        authpb.Permission(permType=p.kind, key=p.key, range_end=p.range_end)  # type: ignore[arg-type]
-        for p in role.permissions
+        authpb.Permission(permType=grant.kind, key=grant.key, range_end=grant.range_end)  # type: ignore[arg-type]
+        for grant in role.permissions
     ]
     return authpb.Role(name=role.name.encode(), keyPermission=permissions).SerializeToString(
         deterministic=True
@@ -84,5 +87,7 @@ def encode_role(role: Role) -> bytes:
 def decode_role(data: bytes) -> Role:
     """Decode a serialized ``authpb.Role``. Raises the same errors as ``decode_user``."""
     message = authpb.Role.FromString(data)
-    permissions = tuple(Permission(int(p.permType), p.key, p.range_end) for p in message.keyPermission)
+    permissions = tuple(
+        Permission(int(grant.permType), grant.key, grant.range_end) for grant in message.keyPermission
+    )
     return Role(message.name.decode(), permissions)

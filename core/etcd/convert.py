@@ -112,16 +112,19 @@ class StoredState:
     """
 
     def __init__(self, rows: Rows, meta: Meta, keys: Entries) -> None:
+        """Load the small components from ``rows``, whose meta row is ``meta``."""
         machine = Machine()
         large = {LEASE_BUCKET, USERS, ROLES, MACHINE_BUCKET, *machine.v2.loaders()}
         for bucket, load in machine.loaders().items():
-            for key, value in rows.scan(bucket) if bucket not in large else ():
-                load(key, value)
+            if bucket not in large:
+                for key, value in rows.scan(bucket):
+                    load(key, value)
+        has_machines = any(rows.scan(MACHINE_BUCKET))
         state = msgspec.structs.replace(
             state_of(machine),
             applied_index=meta.index,
             compacted=meta.compacted,
-            machines=(lambda: rows.scan(MACHINE_BUCKET)) if any(rows.scan(MACHINE_BUCKET)) else None,
+            machines=partial(rows.scan, MACHINE_BUCKET) if has_machines else None,
             v2=saved_v2(rows.scan),
         )
         streamed: dict[bytes, Entries] = {
@@ -182,6 +185,7 @@ class StoredKeys(BatchedEntries):
         return self._first_pass() if self._kinds is None else self._later_pass(self._kinds)
 
     def _first_pass(self) -> Iterator[Batch]:
+        """Yield the batches, and remember the kind of each record."""
         all_kinds = bytearray()
         for chunk, values, gone in stored_chunks(self._rows):
             kinds = self._kinds_of(chunk, gone)
@@ -190,6 +194,10 @@ class StoredKeys(BatchedEntries):
         self._kinds = all_kinds
 
     def _kinds_of(self, chunk: Chunk, gone: frozenset[RecordPosition]) -> bytearray:
+        """Return one byte per record: ``_PUT``, ``_TOMBSTONE``, or ``_SKIPPED`` if it is compacted.
+
+        ``gone`` has the positions that the backend already lists as compacted.
+        """
         kinds = bytearray([_PUT if record.version else _TOMBSTONE for record in chunk])
         if gone:
             for number, record in enumerate(chunk):
@@ -207,6 +215,7 @@ class StoredKeys(BatchedEntries):
         return kinds
 
     def _later_pass(self, all_kinds: bytearray) -> Iterator[Batch]:
+        """Yield the same batches as the first pass, which has recorded ``all_kinds``."""
         end = 0
         for _, row in self._rows.scan(DATA_BUCKET):
             values = values_in(row)
@@ -220,13 +229,14 @@ def _batch_of(chunk: Values, kinds: bytearray) -> Batch:
     revisions, subs, stored = chunk
     keys = encode_revisions(revisions, subs)
     values = list(stored)
-    number = -1
-    while (number := kinds.find(_TOMBSTONE, number + 1)) >= 0:
+    number = kinds.find(_TOMBSTONE)
+    while number >= 0:
         try:
-            deleted = kv_pb2.KeyValue.FromString(values[number]).key
+            deleted_key = kv_pb2.KeyValue.FromString(values[number]).key
         except DecodeError:  # only a restore that ignores checksums reads a damaged row
             raise missing_value(revisions[number], subs[number]) from None
-        keys[number], values[number] = tombstone_entry(keys[number], deleted)
+        keys[number], values[number] = tombstone_entry(keys[number], deleted_key)
+        number = kinds.find(_TOMBSTONE, number + 1)
     if _SKIPPED in kinds:
         return list(compress(keys, kinds)), list(compress(values, kinds))
     return keys, values

@@ -26,7 +26,7 @@ from ..v2.store import V2Store
 from ..v2.tree import Tree, parent_of
 from ..wire.proto import stored_pb2 as stored
 from ..wire.varint import encode_varint
-from .schema import V2_STORE, Entries, StoredMember, encode_revision
+from .schema import V2_STORE, Entries, StoredMember, encode_revision, no_entries
 from .snapshot import Import
 from .wal import records
 
@@ -69,27 +69,41 @@ def restored_buckets(
     revisions newer than the snapshot. Like etcdutl, it writes an empty tombstone at the last skipped
     revision.
     """
-    old = dict(source.buckets())
-    meta = {key: value for key, value in old[b"meta"].items() if key in _KEPT_META} if b"meta" in old else {}
-    meta[b"consistent_index"], meta[b"term"] = _INDEX.pack(len(members)), _INDEX.pack(TERM)
-    meta[b"confState"] = msgspec.json.encode(dict(zip(("voters", "learners"), _roles(members), strict=True)))
-    found: dict[bytes, Entries] = {name: bucket.items for name, bucket in old.items() if name != V2_STORE}
+    source_buckets = dict(source.buckets())
+    meta = {}
+    if b"meta" in source_buckets:
+        meta = {key: value for key, value in source_buckets[b"meta"].items() if key in _KEPT_META}
+    meta[b"consistent_index"] = _INDEX.pack(len(members))
+    meta[b"term"] = _INDEX.pack(TERM)
+    voters, learners = _voters_and_learners(members)
+    meta[b"confState"] = msgspec.json.encode({"voters": voters, "learners": learners})
+
+    buckets: dict[bytes, Entries] = {
+        name: bucket.items for name, bucket in source_buckets.items() if name != V2_STORE
+    }
     if bump:
-        skipped = meta[b"scheduledCompactRev"] = encode_revision(source.last_revision() + bump, 0)
-        found[b"key"] = partial(_followed_by, found.get(b"key", tuple), (skipped + b"t", b""))
-    found[b"cluster"] = found[b"members_removed"] = tuple
-    found[b"members"] = partial(sorted, [(b"%x" % member.id, _context(member)) for member in members])
-    found[b"meta"] = partial(sorted, meta.items())
-    return sorted(found.items())
+        last_skipped = encode_revision(source.last_revision() + bump, 0)
+        meta[b"scheduledCompactRev"] = last_skipped
+        empty_tombstone = (last_skipped + b"t", b"")
+        buckets[b"key"] = partial(_followed_by, buckets.get(b"key", no_entries), empty_tombstone)
+    buckets[b"cluster"] = no_entries
+    buckets[b"members_removed"] = no_entries
+    buckets[b"members"] = partial(sorted, [(b"%x" % member.id, _member_json(member)) for member in members])
+    buckets[b"meta"] = partial(sorted, meta.items())
+    return sorted(buckets.items())
 
 
-def _roles(members: Sequence[MemberView]) -> tuple[list[int], list[int]]:
+def _voters_and_learners(members: Sequence[MemberView]) -> tuple[list[int], list[int]]:
     """Return the IDs of the voters and of the learners."""
-    return [one.id for one in members if not one.is_learner], [one.id for one in members if one.is_learner]
+    voters = [member.id for member in members if not member.is_learner]
+    learners = [member.id for member in members if member.is_learner]
+    return voters, learners
 
 
 def _conf_state(members: Sequence[MemberView]) -> bytes:
-    return _message(dict(enumerate(_roles(members), 1)))
+    """Encode etcd's ``raftpb.ConfState``."""
+    voters, learners = _voters_and_learners(members)
+    return _message({1: voters, 2: learners})
 
 
 def _followed_by(entries: Entries, entry: tuple[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
@@ -108,16 +122,17 @@ def log_file(member_id: int, cluster_id: int, members: Sequence[MemberView]) -> 
         cluster_id: the ID of the new cluster.
         members: all members, by ascending ID.
     """
-    last = len(members)
+    last_index = len(members)
     log = _Log()
+    # The keys below are the field numbers of etcd's protobuf messages.
     log.add(_METADATA, _message({1: member_id, 2: cluster_id}))
-    log.add(_SNAPSHOT, _message({1: 0, 2: 0}))
+    log.add(_SNAPSHOT, _message({1: 0, 2: 0}))  # index and term
     for index, member in enumerate(members, 1):
         kind = _ADD_LEARNER if member.is_learner else _ADD
-        change = _message({1: 0, 2: kind, 3: member.id, 4: _context(member)})
+        change = _message({1: 0, 2: kind, 3: member.id, 4: _member_json(member)})
         log.add(_ENTRY, _message({1: _CONF_CHANGE, 2: TERM, 3: index, 4: change}))
-    log.add(_STATE, _message({1: TERM, 2: members[0].id, 3: last}))
-    log.add(_SNAPSHOT, _message({1: last, 2: TERM, 3: _conf_state(members)}))
+    log.add(_STATE, _message({1: TERM, 2: members[0].id, 3: last_index}))  # term, vote and commit index
+    log.add(_SNAPSHOT, _message({1: last_index, 2: TERM, 3: _conf_state(members)}))
     return log.data
 
 
@@ -127,34 +142,32 @@ def log_with_cluster_id(files: Iterable[tuple[str, bytes]], cluster_id: int) -> 
     Raises:
         Corruption: a record is corrupt.
     """
-    total = 0
-    for name, found in groupby(records(files), key=itemgetter(0)):
-        log = _Log(total)
-        for _, record in found:
+    checksum = 0
+    for name, segment_records in groupby(records(files), key=itemgetter(0)):
+        log = _Log(checksum)
+        for _, record in segment_records:
             data = record.data
             if record.type == _METADATA:
                 data = _message({1: stored.WalMetadata.FromString(data).member_id, 2: cluster_id})
             log.add(record.type, data)
-        total = log.total
+        checksum = log.checksum
         yield name, log.data
 
 
 def store_name(members: int) -> str:
-    """Return the name of the ``.snap`` file."""
+    """Return the name of the ``.snap`` file of a cluster with this many members."""
     return f"{TERM:016x}-{members:016x}.snap"
 
 
 def store_file(members: Sequence[MemberView], v2: V2Store | None = None) -> bytes:
-    """Return the content of the ``.snap`` file: ``members`` as in ``log_file``, and the v2 keys, users and
-    roles.
-    """
+    """Return the content of the ``.snap`` file: ``members`` as in ``log_file``, and the v2 store."""
     metadata = _message({1: _conf_state(members), 2: len(members), 3: TERM})
     store = json.dumps(_store(members, v2 or V2Store()), separators=(",", ":")).encode()
     snapshot = _message({1: store, 2: metadata})
     return _message({1: google_crc32c.value(snapshot), 2: snapshot})
 
 
-def _context(member: MemberView) -> bytes:
+def _member_json(member: MemberView) -> bytes:
     return msgspec.json.encode(
         StoredMember(id=member.id, peer_urls=member.peer_urls, is_learner=member.is_learner, name=member.name)
     )
@@ -176,22 +189,26 @@ def _store(members: Sequence[MemberView], v2: V2Store) -> dict[str, Any]:
 
 def _subtree(tree: Tree, top: str, prefix: str) -> dict[str, Any]:
     """Convert the subtree at ``top``, prefixing each path with ``prefix``."""
-    found: dict[str, dict[str, Any]] = {}
+    converted: dict[str, dict[str, Any]] = {}  # by path in ``tree``
     for path in (top, *tree.descendants(top)):
         node = tree.nodes[path]
-        whole = (prefix + path).rstrip("/")
-        made = _node(whole, node.created, {} if node.dir else None, node.value or "")
-        found[path] = made | {"ModifiedIndex": node.modified, "ExpireTime": node.expiration or _NO_TIME}
+        children: dict[str, Any] | None = {} if node.dir else None
+        etcd_node = _node((prefix + path).rstrip("/"), node.created, children, node.value or "")
+        etcd_node["ModifiedIndex"] = node.modified
+        etcd_node["ExpireTime"] = node.expiration or _NO_TIME
+        converted[path] = etcd_node
         if path != top:
-            found[parent_of(path)]["Children"][path.rpartition("/")[2]] = found[path]
-    return found[top]
+            name = path.rpartition("/")[2]
+            converted[parent_of(path)]["Children"][name] = etcd_node
+    return converted[top]
 
 
 def _attributes(member: MemberView) -> str:
-    found: dict[str, Any] = {"peerURLs": list(member.peer_urls)}
+    """Return the JSON that etcd stores as a member's ``raftAttributes``."""
+    attributes: dict[str, Any] = {"peerURLs": list(member.peer_urls)}
     if member.is_learner:
-        found["isLearner"] = True
-    return json.dumps(found, separators=(",", ":"))
+        attributes["isLearner"] = True
+    return json.dumps(attributes, separators=(",", ":"))
 
 
 def _node(path: str, index: int, children: dict[str, Any] | None, value: str = "") -> dict[str, Any]:
@@ -205,21 +222,24 @@ def _node(path: str, index: int, children: dict[str, Any] | None, value: str = "
 class _Log:
     """Builds a WAL segment: framed records, each with a running checksum over all data so far.
 
-    ``total`` is the checksum at the end of the previous segment.
+    ``checksum`` starts as that at the end of the previous segment.
     """
 
-    def __init__(self, total: int = 0) -> None:
-        self.total = total
+    def __init__(self, checksum: int = 0) -> None:
+        self.checksum = checksum
         self._frames: list[bytes] = []
-        self._frame(_message({1: _CRC, 2: total}))
+        self._frame(_message({1: _CRC, 2: checksum}))
 
     def add(self, kind: int, data: bytes) -> None:
-        self.total = google_crc32c.extend(self.total, data)
-        self._frame(_message({1: kind, 2: self.total, 3: data}))
+        self.checksum = google_crc32c.extend(self.checksum, data)
+        self._frame(_message({1: kind, 2: self.checksum, 3: data}))
 
     def _frame(self, record: bytes) -> None:
+        """Append a record with its length, padded to a multiple of 8 bytes."""
         padding = -len(record) % 8
-        length = len(record) | ((0x80 | padding) << 56 if padding else 0)
+        length = len(record)
+        if padding:
+            length |= (0x80 | padding) << 56  # the top byte has a flag and the size of the padding
         self._frames.append(_LENGTH.pack(length) + record + bytes(padding))
 
     @property
@@ -231,9 +251,11 @@ def _message(fields: dict[int, int | bytes | list[int]]) -> bytes:
     """Encode a protobuf message including its zero-valued fields, as etcd's encoder does."""
     parts = []
     for number, value in fields.items():
+        # A tag is the field number and a 3-bit wire type: 2 for bytes, and 0 for an integer.
         if isinstance(value, bytes):
             parts.append(encode_varint(number << 3 | 2) + encode_varint(len(value)) + value)
         else:
-            for one in value if isinstance(value, list) else [value]:
-                parts.append(encode_varint(number << 3) + encode_varint(one))
+            integers = value if isinstance(value, list) else [value]
+            for integer in integers:
+                parts.append(encode_varint(number << 3) + encode_varint(integer))
     return b"".join(parts)

@@ -55,6 +55,7 @@ class RestoreJob:
     def __init__(
         self, source: Import, members: Sequence[MemberView], index: int, term: int, v2: V2Store | None = None
     ) -> None:
+        """Read everything except the keys and the rows of user state machines, which ``changes`` streams."""
         state = source.state()
         self._source = source
         self._machine = _machine_of(state, members)
@@ -85,6 +86,7 @@ class RestoreJob:
         yield META_BUCKET, META_KEY, encode_meta(meta)
 
     def _records(self) -> Iterator[Record]:
+        """Yield the source's records, and keep ``revision`` at that of the latest one."""
         for record in self._source.records():
             self.revision = record.mod_revision
             yield record
@@ -117,6 +119,7 @@ def _member_add_entry(member: MemberView) -> bytes:
 
 
 def _requests(state: EtcdState) -> Iterator[tuple[Command, bytes]]:
+    """Yield the commands and payloads that recreate the leases, versions and alarms of ``state``."""
     for lease in state.leases:
         yield Command.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease.id, TTL=lease.ttl).SerializeToString()
         if lease.remaining:
@@ -134,6 +137,7 @@ def _requests(state: EtcdState) -> Iterator[tuple[Command, bytes]]:
 
 
 def _auth_rows(state: EtcdState) -> Iterator[tuple[str, bytes, bytes]]:
+    """Yield the auth state as the backend's rows: bucket, key and value."""
     yield AUTH, b"authEnabled", b"\1" if state.auth.enabled else b"\0"
     yield AUTH, b"authRevision", state.auth.revision.to_bytes(8, "big")
     for name, role in state.auth.roles.items():

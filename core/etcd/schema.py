@@ -50,6 +50,7 @@ __all__ = [
     "encode_revisions",
     "encode_state",
     "key_entries",
+    "no_entries",
     "read_versions",
     "tombstone_entry",
 ]
@@ -63,7 +64,7 @@ BUCKETS = (
 #: The prefix of an empty bucket whose name holds Tercet's versions, such as ``tercet:format=2:apply=1``.
 #: A file without it is read as etcd's.
 VERSIONS = b"tercet:"
-_VERSIONS = re.compile(rb"tercet:format=(\d{1,9})(?::apply=(\d{1,9})$)?")
+_VERSIONS = re.compile(rb"tercet:format=(?P<format>\d{1,9})(?::apply=(?P<apply>\d{1,9})$)?")
 
 #: The rows of user state machines (``core.machine_rows``); omitted if empty.
 MACHINES = b"tercetMachines"
@@ -170,14 +171,15 @@ def decode_record(name: bytes, value: bytes) -> tuple[int, int, bool, kv_pb2.Key
     Raises:
         DamagedDatabase: the entry is invalid.
     """
-    if len(name) not in (17, 18) or name[8:9] != b"_" or (len(name) == 18 and name[17:] != b"t"):
+    suffix = name[_REVISION_KEY.size :]
+    if len(name) < _REVISION_KEY.size or name[8:9] != b"_" or suffix not in (b"", b"t"):
         raise DamagedDatabase(f"{name[:32].hex()} is not a valid revision key")
     revision, _, sub = _REVISION_KEY.unpack_from(name)
     try:
         content = kv_pb2.KeyValue.FromString(value)
     except DecodeError as error:
         raise DamagedDatabase(f"the record {revision}_{sub} cannot be decoded") from error
-    deleted = len(name) == 18
+    deleted = suffix == b"t"
     valid = bool(content.key) and revision >= 1 and sub >= 0
     if not deleted:
         valid &= content.mod_revision == revision and 1 <= content.create_revision <= revision
@@ -202,7 +204,7 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         meta += [(b"finishedCompactRev", revision_key), (b"scheduledCompactRev", revision_key)]
     if version := storage_version(state.cluster_version):
         meta.append((b"storageVersion", version.encode()))
-    small: dict[bytes, Iterable[tuple[bytes, bytes]]] = {
+    small_buckets: dict[bytes, Iterable[tuple[bytes, bytes]]] = {
         b"alarm": [
             (rpc.AlarmMember(memberID=member, alarm=kind).SerializeToString(), b"")  # type: ignore[arg-type]
             for member, kind in state.alarms
@@ -216,10 +218,15 @@ def encode_state(state: EtcdState, keys: Entries) -> list[tuple[bytes, Entries]]
         b"members_removed": [(b"%x" % member, b"removed") for member in state.removed],
         b"meta": meta,
     }
-    buckets = [(name, keys if name == b"key" else _fixed(sorted(small[name]))) for name in BUCKETS]
+    buckets = [(name, keys if name == b"key" else _fixed(sorted(small_buckets[name]))) for name in BUCKETS]
     versions = VERSIONS + b"format=%d:apply=%d" % (DATA_FORMAT, state.apply_version)
-    ours = ((versions, tuple), (MACHINES, state.machines), (V2_STORE, state.v2))
-    return buckets + [(name, entries) for name, entries in ours if entries is not None]
+    tercet_buckets = ((versions, no_entries), (MACHINES, state.machines), (V2_STORE, state.v2))
+    return buckets + [(name, entries) for name, entries in tercet_buckets if entries is not None]
+
+
+def no_entries() -> Iterable[tuple[bytes, bytes]]:
+    """Serve as the ``Entries`` of an empty bucket."""
+    return ()
 
 
 def _fixed(entries: list[tuple[bytes, bytes]]) -> Entries:
@@ -244,12 +251,12 @@ def read_versions(bucket_names: Collection[bytes]) -> int:
         if MACHINES in bucket_names:  # not a file of etcd, and the layout of these rows is unknown
             check_format(None, "the snapshot")
         return INITIAL
-    found = _VERSIONS.match(name)
-    if found is not None:
-        check_format(int(found[1]), "the snapshot")
-    if found is None or found[2] is None:
+    match = _VERSIONS.match(name)
+    if match is not None:  # check the format first, because another one may have other fields
+        check_format(int(match["format"]), "the snapshot")
+    if match is None or match["apply"] is None:
         raise DamagedDatabase(f"the snapshot's versions are malformed: {name[:60]!r}")
-    return int(found[2])
+    return int(match["apply"])
 
 
 def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
@@ -265,6 +272,8 @@ def decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etcd
 
 
 def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> EtcdState:
+    """Like ``decode_state``, but raise the decoders' own errors."""
+
     def entries(name: bytes) -> Iterator[tuple[bytes, bytes]]:
         return iter(buckets.get(name, ()))
 
@@ -274,6 +283,7 @@ def _decode_state(buckets: Mapping[bytes, Iterable[tuple[bytes, bytes]]]) -> Etc
     alarms = [rpc.AlarmMember.FromString(key) for key, _ in entries(b"alarm")]
     users = dict(entries(b"authUsers"))
     roles = dict(entries(b"authRoles"))
+    # Users and roles stay serialized, so decode them only to validate them.
     for value in users.values():
         auth_pb2.User.FromString(value)
     for value in roles.values():
@@ -306,6 +316,7 @@ def _decode_lease(key: bytes, value: bytes) -> StoredLease:
 
 
 def _number(value: bytes | None) -> int:
+    """Decode an unsigned 8-byte integer; 0 for a missing entry."""
     if value is None:
         return 0
     if len(value) != _NUMBER.size:
@@ -315,6 +326,7 @@ def _number(value: bytes | None) -> int:
 
 
 def _revision(value: bytes | None) -> int:
+    """Decode the main revision of a revision key; -1 for a missing entry."""
     if value is None:
         return -1
     if len(value) != _REVISION_KEY.size:

@@ -66,8 +66,7 @@ class Export:
     def measure(self) -> Steps[None]:
         """Run the first pass, a bounded number of entries per step. The caller must exhaust the generator."""
         writer = DatabaseWriter(None)
-        for _ in self._feed(writer):
-            yield
+        yield from self._feed(writer)
         self._plan = writer.finish()
 
     @property
@@ -77,8 +76,7 @@ class Export:
         return self._plan.page_count * self._plan.page_bytes
 
     def chunks(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Run the second pass: yield the database in chunks of up to ``chunk_bytes``, then the hash
-        separately.
+        """Run the second pass: yield the database in chunks of up to ``chunk_bytes``, then the hash.
 
         Raises:
             DamagedDatabase: the entries differ from those of the first pass.
@@ -90,25 +88,33 @@ class Export:
         assert self._plan is not None, "measure first"
         writer = DatabaseWriter(self._plan)
         digest = hashlib.sha256()
-        rest = b""
-        for last in chain(self._feed(writer), (True,)):
-            if last:
-                writer.finish()
+        unsent = b""
+        for _ in self._feed(writer):
             data = writer.take()
             digest.update(data)
-            rest += data
-            end = len(rest) if last else len(rest) - len(rest) % chunk_bytes
-            yield [rest[begin : begin + chunk_bytes] for begin in range(0, end, chunk_bytes)]
-            rest = rest[end:]
+            unsent += data
+            whole_chunks_end = len(unsent) - len(unsent) % chunk_bytes
+            yield _split(unsent, whole_chunks_end, chunk_bytes)
+            unsent = unsent[whole_chunks_end:]
+        writer.finish()
+        data = writer.take()
+        digest.update(data)
+        unsent += data
+        yield _split(unsent, len(unsent), chunk_bytes)
         yield [digest.digest()]
 
-    def _feed(self, writer: DatabaseWriter) -> Iterator[bool]:
-        """Add all entries to the writer, and yield False after each batch."""
+    def _feed(self, writer: DatabaseWriter) -> Steps[None]:
+        """Add all entries to the writer, one batch per step."""
         for name, entries in self._buckets:
             bucket = writer.bucket(name)
             for keys, values in _batches(entries):
                 bucket.add_all(keys, values)
-                yield False
+                yield
+
+
+def _split(data: bytes, end: int, chunk_bytes: int) -> list[bytes]:
+    """Return the chunks of ``data`` that start before ``end``."""
+    return [data[begin : begin + chunk_bytes] for begin in range(0, end, chunk_bytes)]
 
 
 def _batches(entries: Entries) -> Iterator[Batch]:
@@ -161,7 +167,8 @@ class Import:
     def machines(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the entries of user state machines."""
         bucket = self._buckets.get(MACHINES)
-        yield from bucket.items() if bucket is not None else ()
+        if bucket is not None:
+            yield from bucket.items()
 
     def v2_store(self) -> V2Store | None:
         """Return the v2 store, or None if there is none, as in etcd's snapshots. May raise ``Corruption``."""
@@ -178,7 +185,9 @@ class Import:
     def records(self) -> Iterator[Record]:
         """Yield all records in revision order, in constant memory."""
         bucket = self._buckets.get(b"key")
-        for name, value in bucket.items() if bucket is not None else ():
+        if bucket is None:
+            return
+        for name, value in bucket.items():
             if not value:
                 continue  # a revision bump (``data_dir.restored_buckets``)
             revision, sub, deleted, content = decode_record(name, value)
@@ -204,13 +213,14 @@ class SnapshotStatus(NamedTuple):
 def snapshot_status(read: Read, size: int) -> SnapshotStatus:
     """Scan a whole file as etcdutl 3.7 does. Raises ``DamagedDatabase``."""
     database = Database(read, size)
-    total = revision = 0
+    checksum = 0
+    revision = 0
     version = b""
     exists: dict[bytes, bool] = {}
     for name, bucket in database.buckets():
-        total = google_crc32c.extend(total, name)
+        checksum = google_crc32c.extend(checksum, name)
         for key, value in bucket.items():
-            total = google_crc32c.extend(google_crc32c.extend(total, key), value)
+            checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
             if name == b"key":
                 revision = int.from_bytes(key[:8], "big", signed=True)
                 if value:  # not a revision bump
@@ -219,7 +229,7 @@ def snapshot_status(read: Read, size: int) -> SnapshotStatus:
             elif (name, key) == (b"meta", b"storageVersion"):
                 version = value
     return SnapshotStatus(
-        total, revision, sum(exists.values()), database.size, version.decode(errors="replace")
+        checksum, revision, sum(exists.values()), database.size, version.decode(errors="replace")
     )
 
 
@@ -247,15 +257,15 @@ class DatabaseHash:
 
     def compute(self) -> Steps[None]:
         """Compute the hash, a bounded number of entries per step."""
-        total = 0
+        checksum = 0
         for name, entries in self._buckets:
-            total = google_crc32c.extend(total, name)
+            checksum = google_crc32c.extend(checksum, name)
             for keys, values in _batches(entries):
                 for key, value in zip(keys, values, strict=True):
                     if name != b"meta" or key not in (b"consistent_index", b"term", b"storageVersion"):
-                        total = google_crc32c.extend(google_crc32c.extend(total, key), value)
+                        checksum = google_crc32c.extend(google_crc32c.extend(checksum, key), value)
                 yield
-        self.value = total
+        self.value = checksum
 
 
 def has_hash(size: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from operator import itemgetter
 from typing import Final
 
 import google_crc32c
@@ -56,32 +57,38 @@ def read_store(data: bytes) -> tuple[int, V2Store]:
         if google_crc32c.value(file.data) != file.crc:
             raise Corruption("checksum mismatch in etcd's snapshot")
         snapshot = stored.SnapData.FromString(file.data)
-        found = msgspec.json.decode(snapshot.data, type=_Store)
+        etcd_store = msgspec.json.decode(snapshot.data, type=_Store)
     except (DecodeError, msgspec.MsgspecError) as problem:
         raise Corruption(f"etcd's snapshot cannot be read: {problem}") from problem
     store = V2Store()
-    for name, tree, cut in (("1", store.tree, len(_KEYS)), ("2", store.secrets, 0)):
-        top = (found.Root.Children or {}).get(name)
-        for node in _subtree_nodes(top, cut) if top is not None else ():
+    # Keys lose their prefix "/1". Users and roles keep theirs, "/2".
+    for name, tree, prefix_length in (("1", store.tree, len(_KEYS)), ("2", store.secrets, 0)):
+        top = (etcd_store.Root.Children or {}).get(name)
+        if top is None:
+            continue
+        for node in _subtree_nodes(top, prefix_length):
             tree.load(node)
             tree.touched[node.key] = None
-    store.count(found.CurrentIndex)
-    store.known_from = found.CurrentIndex + 1
+    store.count(etcd_store.CurrentIndex)
+    store.known_from = etcd_store.CurrentIndex + 1
     return snapshot.metadata.index, store
 
 
-def _subtree_nodes(top: _Node, cut: int) -> Iterator[Node]:
-    """Yield the nodes of a subtree, with the first ``cut`` characters removed from their paths."""
+def _subtree_nodes(top: _Node, prefix_length: int) -> Iterator[Node]:
+    """Yield the nodes of a subtree, with the first ``prefix_length`` characters of each path removed."""
     waiting = [top]
     while waiting:
         node = waiting.pop()
-        end = parse_timestamp(node.ExpireTime) if node.ExpireTime else 0
+        expires_at = parse_timestamp(node.ExpireTime) if node.ExpireTime else 0
         is_dir = node.Children is not None
         yield Node(
-            key=node.Path[cut:], value=None if is_dir else node.Value, dir=is_dir,
-            expiration=format_timestamp(end) if end > 0 else None,
-            modified=node.ModifiedIndex, created=node.CreatedIndex,
-        )  # fmt: skip
+            key=node.Path[prefix_length:],
+            value=None if is_dir else node.Value,
+            dir=is_dir,
+            expiration=format_timestamp(expires_at) if expires_at > 0 else None,
+            modified=node.ModifiedIndex,
+            created=node.CreatedIndex,
+        )
         waiting += (node.Children or {}).values()
 
 
@@ -90,14 +97,15 @@ def apply_v2(store: V2Store, data: bytes) -> None:
     request = _request(data)
     if request is None:
         return
-    if request.method == "SYNC":
+    if request.method == "SYNC":  # expires the nodes whose TTL has ended by ``request.time``
         due = [(path, end) for path, end in store.tree.expirations.items() if end <= request.time]
-        due.sort(key=lambda one: (one[1], one[0]))
+        due.sort(key=itemgetter(1, 0))  # by expiration time, then by path
         store.expire(msgspec.msgpack.encode(Expiry(request.time, tuple(due))))
         return
     write = _write(request)
     if write is None:
-        store.count(request.method == "PUT")  # a member publishes its attributes
+        if request.method == "PUT":  # a member publishes its attributes
+            store.count(1)
         return
     with suppress(V2Error):  # etcd rejected it too
         store.write(msgspec.msgpack.encode(write))
@@ -128,7 +136,17 @@ def _write(request: stored.V2Request) -> Write | None:
     if not secret and path != _KEYS and not path.startswith(f"{_KEYS}/"):
         return None
     return Write(
-        request.method, path if secret else path[len(_KEYS) :] or "/", request.expiration or 0, request.val,
-        request.dir, request.recursive, request.prev_exist if request.HasField("prev_exist") else None,
-        request.prev_value, request.prev_index, 0 if request.expiration else None, request.refresh, secret,
-    )  # fmt: skip
+        method=request.method,
+        path=path if secret else (path[len(_KEYS) :] or "/"),
+        # etcd logs the expiration time itself, so express it as a TTL of 0 at that time.
+        now=request.expiration or 0,
+        ttl=0 if request.expiration else None,
+        value=request.val,
+        dir=request.dir,
+        recursive=request.recursive,
+        prev_exist=request.prev_exist if request.HasField("prev_exist") else None,
+        prev_value=request.prev_value,
+        prev_index=request.prev_index,
+        refresh=request.refresh,
+        secret=secret,
+    )

@@ -130,40 +130,43 @@ def records(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, stored.Wa
     Raises:
         Corruption: a record is corrupt.
     """
-    total = 0
+    checksum = 0
     for name, data in files:
         offset = 0
         while offset + _LENGTH.size <= len(data):
             (length,) = _LENGTH.unpack_from(data, offset)
-            if not length:
+            if not length:  # zeros end the log
                 break
-            size = length & (1 << 56) - 1
-            padding = length >> 56 & 7 if length >> 63 else 0
+            top_byte, size = divmod(length, 1 << 56)
+            padding = top_byte & 7 if top_byte & 0x80 else 0
             start = offset + _LENGTH.size
             if start + size > len(data):
                 raise Corruption(f"etcd's log {name} is truncated in the record at offset {offset}")
-            record = _intact_record(data[start : start + size], total)
+            record = _intact_record(data[start : start + size], checksum)
             if record is None:
                 last_sector = (start + size - 1) // _SECTOR * _SECTOR
+                # The write was torn if the segment has only zeros from the record's last sector on.
                 if last_sector >= start and data.count(0, last_sector) == len(data) - last_sector:
                     break
                 raise Corruption(f"etcd's log {name} is damaged at offset {offset}")
             if record.type == _CRC:
-                if total and record.crc != total:
+                if checksum and record.crc != checksum:
                     raise Corruption(f"etcd's log {name} does not continue the previous segment")
             else:
                 yield name, record
-            total = record.crc
+            checksum = record.crc
             offset = start + size + padding
 
 
-def _intact_record(data: bytes, total: int) -> stored.WalRecord | None:
-    """Decode a record. Return None if it is malformed or does not continue the checksum ``total``."""
+def _intact_record(data: bytes, checksum: int) -> stored.WalRecord | None:
+    """Decode a record. Return None if it is malformed or does not continue ``checksum``."""
     try:
         record = stored.WalRecord.FromString(data)
     except DecodeError:
         return None
-    return record if record.type == _CRC or google_crc32c.extend(total, record.data) == record.crc else None
+    if record.type == _CRC or google_crc32c.extend(checksum, record.data) == record.crc:
+        return record
+    return None
 
 
 def _apply_record(log: EtcdLog, record: stored.WalRecord) -> None:
@@ -174,6 +177,7 @@ def _apply_record(log: EtcdLog, record: stored.WalRecord) -> None:
 
 
 def _apply_record_data(log: EtcdLog, record: stored.WalRecord) -> None:
+    """Update ``log`` with one record. Other record types are ignored. May raise ``DecodeError``."""
     if record.type == _METADATA:
         metadata = stored.WalMetadata.FromString(record.data)
         log.member_id = metadata.member_id
@@ -200,7 +204,7 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
     """
     if 1 not in log.entries:
         return [_view(member) for member in known]
-    found: dict[int, MemberView] = {}
+    members: dict[int, MemberView] = {}
     for index in range(1, applied + 1):
         entry = log.entries.get(index)
         if entry is None:
@@ -210,16 +214,18 @@ def members_at(log: EtcdLog, applied: int, known: Iterable[StoredMember]) -> lis
         change = stored.ConfChange.FromString(entry.data)
         member_id = change.member_id
         if change.type == _REMOVE:
-            found.pop(member_id, None)
+            members.pop(member_id, None)
             continue
         context = msgspec.json.decode(change.context, type=_ChangedMember)
-        if member_id in found and context.promoted:  # a promotion carries no other attributes
-            found[member_id] = msgspec.structs.replace(found[member_id], is_learner=False)
-        elif member_id in found and change.type == _UPDATE:
-            found[member_id] = msgspec.structs.replace(found[member_id], peer_urls=_view(context).peer_urls)
+        if member_id in members and context.promoted:  # a promotion carries no other attributes
+            members[member_id] = msgspec.structs.replace(members[member_id], is_learner=False)
+        elif member_id in members and change.type == _UPDATE:
+            members[member_id] = msgspec.structs.replace(
+                members[member_id], peer_urls=_view(context).peer_urls
+            )
         else:
-            found[member_id] = _view(context)
-    return [found[member_id] for member_id in sorted(found)]
+            members[member_id] = _view(context)
+    return [members[member_id] for member_id in sorted(members)]
 
 
 def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store | None:
@@ -254,7 +260,9 @@ def v2_store_at(log: EtcdLog, applied: int, files: Iterable[bytes]) -> V2Store |
         if entry.type == _NORMAL:
             apply_v2(store, entry.data)
         else:
-            store.count(1 + (stored.ConfChange.FromString(entry.data).type == _REMOVE))
+            # A removal changes two nodes: it deletes the member, and lists it as removed.
+            is_removal = stored.ConfChange.FromString(entry.data).type == _REMOVE
+            store.count(2 if is_removal else 1)
     store.unpublished.clear()
     return store
 
@@ -267,9 +275,9 @@ def newest_version(log: EtcdLog) -> tuple[int, int]:
         if entry.index > start and entry.type == _NORMAL:
             with suppress(DecodeError):  # a v2 request
                 data = stored.RaftRequest.FromString(entry.data).cluster_version
-                newest = max(
-                    newest, minor_version(internal.ClusterVersion.FromString(data).version) or newest
-                )
+                version = minor_version(internal.ClusterVersion.FromString(data).version)
+                if version is not None:
+                    newest = max(newest, version)
     return newest
 
 
@@ -291,8 +299,9 @@ def is_new(log: EtcdLog, applied: int) -> bool:
 
 
 def _view(member: StoredMember) -> MemberView:
-    urls = tuple(member.peer_urls or ()), tuple(member.client_urls or ())
-    return MemberView(member.id, member.name, *urls, member.is_learner)
+    peer_urls = tuple(member.peer_urls or ())
+    client_urls = tuple(member.client_urls or ())
+    return MemberView(member.id, member.name, peer_urls, client_urls, member.is_learner)
 
 
 def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
@@ -301,20 +310,20 @@ def convert(log: EtcdLog, applied: int) -> tuple[Entry, ...]:
     Raises:
         MigrationError: an entry cannot be converted.
     """
-    found: list[Entry] = []
+    entries: list[Entry] = []
     index = applied + 1
     while index in log.entries:
         entry = log.entries[index]
         if entry.type == _CONF_CHANGE:
-            found.append(_convert_conf_change(entry))
+            entries.append(_convert_conf_change(entry))
         else:
-            found.append(Entry(entry.term, index, _command(entry) if entry.data else b""))
+            entries.append(Entry(entry.term, index, _command(entry) if entry.data else b""))
         index += 1
-    return tuple(found)
+    return tuple(entries)
 
 
 def _convert_conf_change(entry: stored.RaftEntry) -> Entry:
-    """Convert a configuration change."""
+    """Convert a configuration change. An update of peer URLs becomes a normal entry."""
     change = stored.ConfChange.FromString(entry.data)
     if change.type == _REMOVE:
         command = MemberCommand.REMOVE
@@ -338,9 +347,10 @@ def _conf_change(entry: stored.RaftEntry, command: MemberCommand, payload: bytes
 
 
 def _command(entry: stored.RaftEntry) -> bytes:
+    """Convert a normal entry to a Tercet command; b"" if it has no effect. May raise ``MigrationError``."""
     try:
         request = stored.RaftRequest.FromString(entry.data)
-    except DecodeError:
+    except DecodeError:  # a bare v2 request
         return v2_command(entry.data)
     if request.HasField("v2"):
         return v2_command(entry.data)
@@ -351,7 +361,8 @@ def _command(entry: stored.RaftEntry) -> bytes:
         if kind is not None and not _has_plain_password(kind, payload):
             user = Identity(request.header.username, request.header.auth_revision)
             if user.name:
-                kind, payload = Command.AS_USER, wrap(user, kind, payload)
+                payload = wrap(user, kind, payload)
+                kind = Command.AS_USER
             return HEADER.pack(kind, 0, 0) + bytes(payload)
     raise MigrationError(
         f"entry {entry.index}, which etcd has not applied to its database yet, has an unhashed password or "

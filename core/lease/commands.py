@@ -81,7 +81,7 @@ class LeaseCommands:
         if error is not None:
             raise error.with_traceback(None)
         self._counters.grant(request.TTL)
-        self._changed(request.ID)
+        self._record_row(request.ID)
         return rpc.LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString(), ()
 
     def _revoke(self, payload: bytes) -> Handled:
@@ -97,10 +97,11 @@ class LeaseCommands:
     def _checkpoint(self, payload: bytes) -> tuple[bytes, Delta]:
         for checkpoint in rpc.LeaseCheckpointRequest.FromString(payload).checkpoints:
             self._lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
-            self._changed(checkpoint.ID)
+            self._record_row(checkpoint.ID)
         return b"", ()
 
     def _revoke_lease(self, lease_id: int) -> Handled:
+        """Delete a lease and its keys, in steps if it has more than a page of them."""
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
@@ -128,16 +129,18 @@ class LeaseCommands:
                 yield
         return (yield from txn.close())
 
-    def _remove(self, lease: Lease, deleted: int) -> None:
+    def _remove(self, lease: Lease, deleted_count: int) -> None:
+        """Remove a lease whose keys have been deleted, and count that in the metrics."""
         self._lessor.remove(lease.id)
-        self._changed(lease.id)
+        self._record_row(lease.id)
         counters = self._counters
         counters.leases_revoked += 1
         before = counters.operations
-        counters.deletes += deleted
+        counters.deletes += deleted_count
         counters.end(before)
 
-    def _changed(self, lease_id: int) -> None:
+    def _record_row(self, lease_id: int) -> None:
+        """Record the lease's backend row as changed, or as deleted if the lease no longer exists."""
         lease = self._lessor.get(lease_id)
         value = None if lease is None else msgspec.msgpack.encode((lease.ttl, lease.remaining))
         self._change(LEASE_BUCKET, _KEY.pack(lease_id), value)

@@ -35,7 +35,7 @@ class Deadlines(Generic[_Id]):
         """Set or replace the lease's deadline."""
         self._ends[lease_id] = end
         heappush(self._heap, (end, lease_id))
-        if len(self._heap) > 64 and len(self._heap) > 4 * len(self._ends):
+        if len(self._heap) > 64 and len(self._heap) > 4 * len(self._ends):  # mostly stale entries
             self._heap = [(deadline, key) for key, deadline in self._ends.items()]
             heapify(self._heap)
 
@@ -54,18 +54,19 @@ class Deadlines(Generic[_Id]):
 
     def due(self, now: float, limit: int) -> list[_Id]:
         """Return up to ``limit`` leases with a deadline <= ``now``, earliest first. They remain tracked."""
-        found: dict[_Id, float] = {}  # setting the same deadline twice leaves duplicate heap entries
-        while len(found) < limit:
+        due_ends: dict[_Id, float] = {}  # setting the same deadline twice leaves duplicate heap entries
+        while len(due_ends) < limit:
             self._drop_stale()
             if not self._heap or self._heap[0][0] > now:
                 break
             end, lease_id = heappop(self._heap)
-            found[lease_id] = end
-        for lease_id, end in found.items():
+            due_ends[lease_id] = end
+        for lease_id, end in due_ends.items():  # put them back
             heappush(self._heap, (end, lease_id))
-        return list(found)
+        return list(due_ends)
 
     def _drop_stale(self) -> None:
+        """Pop heap entries until the top one is the current deadline of its lease."""
         heap = self._heap
         ends = self._ends
         while heap and ends.get(heap[0][1]) != heap[0][0]:

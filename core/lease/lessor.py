@@ -28,7 +28,7 @@ def minimum_ttl(election_timeout_ms: int) -> int:
 
     A shorter lease could expire during an election, when no leader can renew it.
     """
-    return -(-3 * election_timeout_ms // 2000)
+    return (3 * election_timeout_ms + 1999) // 2000
 
 
 class Lease(msgspec.Struct):
@@ -90,7 +90,7 @@ class Lessor:
         """
         granted = self._granted
         self._granted = {}
-        # Nobody takes a follower's grants, so a new leader has many of earlier terms. Terms ascend.
+        # Only a leader takes grants, so a new leader has many of earlier terms. Terms ascend.
         newest_first = list(takewhile(lambda lease_id: granted[lease_id] >= term, reversed(granted)))
         return [self._leases[lease_id] for lease_id in reversed(newest_first)]
 
@@ -102,7 +102,8 @@ class Lessor:
 
     def remove(self, lease_id: int) -> Lease | None:
         """Remove and return a lease, or None if it is unknown. The caller must delete its keys."""
-        if self._granted.pop(lease_id, None) is None and lease_id in self._leases:
+        was_taken = self._granted.pop(lease_id, None) is None  # by ``take_granted``
+        if was_taken and lease_id in self._leases:
             self._removed.append(lease_id)
         return self._leases.pop(lease_id, None)
 

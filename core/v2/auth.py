@@ -95,7 +95,7 @@ _EVERYTHING: Final = Permissions(KeyRanges(["/*"], ["/*"]))
 _ROOT_ROLE: Final = Role(ROOT, _EVERYTHING)
 GUEST_ROLE: Final = Role(GUEST, _EVERYTHING)
 
-_Found = TypeVar("_Found", User, Role)
+_UserOrRole = TypeVar("_UserOrRole", User, Role)
 
 
 def enabled(tree: Tree) -> bool:
@@ -112,7 +112,8 @@ def find_role(tree: Tree, name: str) -> Role | None:
     return _ROOT_ROLE if name == ROOT else _find(tree, f"{ROLES}/{name}", Role)
 
 
-def _find(tree: Tree, path: str, kind: type[_Found]) -> _Found | None:
+def _find(tree: Tree, path: str, kind: type[_UserOrRole]) -> _UserOrRole | None:
+    """Decode the user or role stored at ``path``; None if there is none."""
     node = tree.nodes.get(path)
     return None if node is None or node.value is None else msgspec.json.decode(node.value, type=kind)
 
@@ -136,10 +137,12 @@ def merged_user(old: User, request: User, password: str) -> User:
     ``password`` is the new hash, or "" to keep the old one.
     """
     roles = _merged(
-        old.roles, request.grant or (), request.revoke or (),
+        old.roles,
+        request.grant or (),
+        request.revoke or (),
         lambda role: PermissionDenied(409, f"Granting duplicate role {role} for user {request.user}"),
         lambda role: PermissionDenied(409, f"Revoking ungranted role {role} for user {request.user}"),
-    )  # fmt: skip
+    )
     merged = User(old.user, password or old.password, roles)
     if (merged.password, merged.roles) == (old.password, old.roles):
         raise PermissionDenied(400, "User not updated. Use grant/revoke/password to update the user.")
@@ -166,20 +169,26 @@ def _merged(
     old: Iterable[str] | None,
     grant: Iterable[str],
     revoke: Iterable[str],
-    duplicate: Callable[[str], PermissionDenied],
-    absent: Callable[[str], PermissionDenied] | None = None,
+    duplicate_error: Callable[[str], PermissionDenied],
+    absent_error: Callable[[str], PermissionDenied] | None = None,
 ) -> list[str]:
-    found = dict.fromkeys(old or ())
-    for one in grant:
-        if one in found:
-            raise duplicate(one)
-        found[one] = None
-    for one in revoke:
-        if one in found:
-            del found[one]
-        elif absent is not None:
-            raise absent(one)
-    return sorted(found)
+    """Return ``old`` plus ``grant`` minus ``revoke``, sorted.
+
+    Args:
+        duplicate_error: Builds the error for granting an item that is already there.
+        absent_error: Builds the error for revoking an item that is not there; None ignores such an item.
+    """
+    items = dict.fromkeys(old or ())
+    for item in grant:
+        if item in items:
+            raise duplicate_error(item)
+        items[item] = None
+    for item in revoke:
+        if item in items:
+            del items[item]
+        elif absent_error is not None:
+            raise absent_error(item)
+    return sorted(items)
 
 
 def role_allows(role: Role, key: str, *, write: bool, recursive: bool = False) -> bool:
@@ -191,6 +200,7 @@ def role_allows(role: Role, key: str, *, write: bool, recursive: bool = False) -
 
 
 def _covers(pattern: str, key: str, *, recursive: bool) -> bool:
+    """Return whether a permission matches ``key``; with ``recursive``, all keys with that prefix."""
     if pattern.endswith("*"):
         return key.startswith(pattern[:-1])
     return not recursive and pattern == key

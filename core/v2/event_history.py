@@ -41,7 +41,8 @@ class EventRows:
     def drop(self, known_from: int) -> Iterator[bytes]:
         """Forget the rows whose events are all older than ``known_from``, and yield their keys."""
         while self._rows and self._rows[0][0] < known_from:
-            yield self._rows.popleft()[1]
+            _, key = self._rows.popleft()
+            yield key
 
     def loaders(self) -> dict[str, Callable[[bytes, bytes], None]]:
         """See ``V2Store.loaders``."""
@@ -64,6 +65,7 @@ class EventRows:
 
 
 def _split_into_rows(events: Iterable[Event]) -> Iterator[list[Event]]:
+    """Yield consecutive events in lists of about ``ROW_SIZE`` characters."""
     row: list[Event] = []
     size = 0
     for event in events:

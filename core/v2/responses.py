@@ -42,7 +42,7 @@ def go_json(value: Any) -> bytes:
     data = _encode(value)
     # Searching for an integer is 5 times faster than searching for a bytes object.
     if _BACKSLASH in data or _LESS in data or _GREATER in data or _AND in data or not data.isascii():
-        return _ESCAPED.sub(lambda found: _GO.get(found[0], found[0]), data)
+        return _ESCAPED.sub(lambda match: _GO.get(match[0], match[0]), data)
     return data
 
 

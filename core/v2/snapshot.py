@@ -33,7 +33,7 @@ def restored_store(rows: Rows) -> V2Store | None:
     """
     store = V2Store()
     loaders = store.loaders()
-    for name, row in _known(rows):
+    for name, row in _in_known_buckets(rows):
         bucket, _, key = name.partition(b"/")
         loaders[bucket.decode()](key, row)
     if not store.index:
@@ -44,5 +44,6 @@ def restored_store(rows: Rows) -> V2Store | None:
     return store
 
 
-def _known(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
+def _in_known_buckets(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
+    """Return the rows whose names, of the form "BUCKET/KEY", start with one of ``_BUCKETS``."""
     return (row for row in rows if row[0].partition(b"/")[0].decode("latin-1") in _BUCKETS)

@@ -59,6 +59,7 @@ class V2Store:
     """One member's copy of the store. Only the state machine modifies it."""
 
     def __init__(self) -> None:
+        """Create a store with only the root directory, at index 0."""
         self.index = 0
         self.tree = Tree()
         self.secrets = Tree()  # users and roles; see ``auth``
@@ -106,10 +107,10 @@ class V2Store:
             request = _write.decode(payload)
         except msgspec.MsgspecError:
             raise rpc_errors.undecodable("a v2 request") from None
-        name, rule = rule_for(request)
+        counter, rule = rule_for(request)
         tree = self.secrets if request.secret else self.tree
-        is_long = request.recursive and request.method == "DELETE" and not request.secret
-        if is_long and tree.has_more_than(request.path, PAGE_KEYS, recursive=True):
+        is_recursive_deletion = request.recursive and request.method == "DELETE" and not request.secret
+        if is_recursive_deletion and tree.has_more_than(request.path, PAGE_KEYS, recursive=True):
             self._defer_removals()
         try:
             if request.path == "/" and request.method != "POST":
@@ -118,9 +119,9 @@ class V2Store:
         except V2Error as error:
             error.index = self.index
             tree.defers_removal = False
-            self.counters[f"{name}Fail"] += 1
+            self.counters[f"{counter}Fail"] += 1
             raise
-        self.counters[f"{name}Success"] += 1
+        self.counters[f"{counter}Success"] += 1
         self.last_event = event
         if request.secret:
             self.index = event.node.modified
@@ -139,6 +140,7 @@ class V2Store:
         if any(tree.children.get(path) for path, _ in expiry.nodes):
             self._defer_removals()
         for path, end in expiry.nodes:
+            # A node inside a directory that has just expired is already removed with it.
             if tree.expirations.get(path) == end and not path.startswith(tree.detached):
                 now = max(expiry.now, end)
                 self._record_event(remove(tree, tree.nodes[path], now, self.index + 1, "expire"))
@@ -146,6 +148,7 @@ class V2Store:
         return self._purge() if tree.defers_removal else None
 
     def _defer_removals(self) -> None:
+        """Make the current entry remove the descendants of directories in later steps."""
         # The backend may commit between two steps. It must get all rows of the earlier entries and none of
         # this one, which would be applied again after a crash.
         self._earlier_rows += self._changed_rows()
@@ -174,7 +177,8 @@ class V2Store:
             V2Error: EVENT_INDEX_CLEARED if some of them are no longer in the history.
         """
         first = self.oldest_watchable_index
-        if index < first > 1:
+        is_history_incomplete = first > 1
+        if is_history_incomplete and index < first:
             cause = f"the requested history has been cleared [{first}/{index}]"
             raise V2Error(Reason.EVENT_INDEX_CLEARED, cause, self.index)
         return (event for event in self.events if event.node.modified >= index)
@@ -183,28 +187,32 @@ class V2Store:
 
     def take_rows(self) -> Iterator[Row]:
         """Return the rows changed since the last call, encoded lazily. A value of None is a deletion."""
-        found = self._earlier_rows
+        rows = self._earlier_rows
         self._earlier_rows = []
-        return _encoded(found if self.tree.defers_removal else found + self._changed_rows())
+        if not self.tree.defers_removal:  # otherwise an entry is only partly applied
+            rows += self._changed_rows()
+        return _encoded(rows)
 
     def _changed_rows(self) -> list[_Rows]:
-        found: list[_Rows] = []
+        """Take the changes since the last call: those of both trees, the index, and the event history."""
+        rows: list[_Rows] = []
         for bucket, tree in ((_BUCKET, self.tree), (_SECRETS_BUCKET, self.secrets)):
             touched = tree.touched
             tree.touched = {}
-            found += ((bucket, paths, repeat(None, len(paths))) for paths in tree.deleted)
+            rows += ((bucket, paths, repeat(None, len(paths))) for paths in tree.deleted)
             tree.deleted = []  # recreated nodes are in ``touched`` and follow the deletions
-            found.append((bucket, touched, list(map(tree.nodes.get, touched))))
-        saved = self._saved_index
+            rows.append((bucket, touched, list(map(tree.nodes.get, touched))))
+        saved_index = self._saved_index
         self._saved_index = self.index
-        if self.index != saved:
-            found.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
-            events = list(takewhile(lambda event: event.node.modified > saved, reversed(self.events)))
-            found.append((HISTORY_BUCKET, *self._history.add(reversed(events))))
-            found += (
+        if self.index != saved_index:
+            rows.append((_BUCKET, (INDEX_KEY,), (self._index_row,)))
+            events = list(takewhile(lambda event: event.node.modified > saved_index, reversed(self.events)))
+            keys, event_rows = self._history.add(reversed(events))
+            rows.append((HISTORY_BUCKET, keys, event_rows))
+            rows += (
                 (HISTORY_BUCKET, (key,), (None,)) for key in self._history.drop(self.oldest_watchable_index)
             )
-        return found
+        return rows
 
     @property
     def _index_row(self) -> tuple[int, int]:
@@ -260,9 +268,9 @@ class V2Store:
         self.finish_loading()
 
 
-def _encoded(found: Iterable[_Rows]) -> Iterator[Row]:
+def _encoded(groups: Iterable[_Rows]) -> Iterator[Row]:
     """Encode rows that are named by path or key. A value of None is a deletion."""
-    for bucket, names, values in found:
+    for bucket, names, values in groups:
         for name, value in zip(names, values, strict=True):
             key = row_key(name) if isinstance(name, str) else name
             yield bucket, key, None if value is None else msgspec.msgpack.encode(value)

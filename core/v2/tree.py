@@ -40,6 +40,7 @@ class Tree:
     """The nodes of a store, which alone modifies them. Errors raised here carry no index."""
 
     def __init__(self) -> None:
+        """Create a tree with only the root directory."""
         self.nodes: dict[str, Node] = {"/": Node(dir=True)}
         self.children: dict[str, dict[str, None]] = {"/": {}}  # per directory, oldest first
         self.expirations: dict[str, int] = {}  # expiration time of each node that has a TTL
@@ -60,14 +61,15 @@ class Tree:
         return node
 
     def _missing_error(self, path: str) -> V2Error:
-        with_ttl = path.find("/", 1)
-        while with_ttl > 0:
-            node = self.nodes.get(path[:with_ttl])
+        """Return the error for a missing node. It names the first ancestor that is missing or a file."""
+        slash = path.find("/", 1)
+        while slash > 0:
+            node = self.nodes.get(path[:slash])
             if node is None:
-                return V2Error(Reason.KEY_NOT_FOUND, path[:with_ttl])
+                return V2Error(Reason.KEY_NOT_FOUND, path[:slash])
             if not node.dir:
-                return V2Error(Reason.NOT_DIR, path[:with_ttl])
-            with_ttl = path.find("/", with_ttl + 1)
+                return V2Error(Reason.NOT_DIR, path[:slash])
+            slash = path.find("/", slash + 1)
         return V2Error(Reason.KEY_NOT_FOUND, path)
 
     def put(self, node: Node, end: int) -> Node:
@@ -96,7 +98,7 @@ class Tree:
     def make_parents(self, path: str, index: int) -> None:
         """Create the missing parent directories of ``path``. Raises ``V2Error`` (NOT_DIR)."""
         parent = parent_of(path)
-        if parent in self.children:
+        if parent in self.children:  # it is a directory
             return
         missing: list[str] = []
         while parent not in self.nodes:
@@ -105,7 +107,7 @@ class Tree:
         if parent not in self.children:
             raise V2Error(Reason.NOT_DIR, parent)
         for directory in reversed(missing):
-            self.put(Node(key=directory, dir=True, modified=index, created=index), 0)
+            self.put(Node(key=directory, dir=True, modified=index, created=index), end=0)
 
     def remove(self, path: str) -> None:
         """Remove a node and its subtree."""
@@ -118,12 +120,12 @@ class Tree:
 
     def purge(self) -> Steps[None]:
         """Remove the descendants of the detached directories, a page per step."""
-        directories = [prefix[:-1] for prefix in self.detached]
+        directories = [prefix.removesuffix("/") for prefix in self.detached]
         pace = Pace()
         while directories:
-            inside = iter(self.children.pop(directories.pop()))
-            while page := list(islice(inside, PAGE_KEYS)):
-                directories += filter(self.children.__contains__, page)
+            child_paths = iter(self.children.pop(directories.pop()))
+            while page := list(islice(child_paths, PAGE_KEYS)):
+                directories += filter(self.children.__contains__, page)  # the subdirectories
                 self._drop(page)
                 if pace.add(len(page)):
                     yield
@@ -132,9 +134,11 @@ class Tree:
         self.detached = ()
 
     def _drop(self, paths: list[str]) -> None:
-        deque(map(self.nodes.pop, paths), 0)
+        """Delete nodes and their TTLs, and record the deletion. ``children`` is left to the caller."""
+        # A deque without capacity runs the iterator faster than a loop would.
+        deque(map(self.nodes.pop, paths), maxlen=0)
         if self.expirations:
-            deque(map(self.expirations.pop, paths, repeat(None)), 0)
+            deque(map(self.expirations.pop, paths, repeat(None)), maxlen=0)
         self.deleted.append(paths)
 
     def descendants(self, path: str) -> Iterator[str]:
@@ -150,7 +154,10 @@ class Tree:
         """Return whether a listing of ``path`` has more than ``limit`` nodes below it."""
         if not recursive:
             return len(self.children.get(path, ())) > limit
-        return len(self.nodes) > limit and next(islice(self.descendants(path), limit, None), None) is not None
+        if len(self.nodes) <= limit:
+            return False
+        beyond_limit = islice(self.descendants(path), limit, None)
+        return next(beyond_limit, None) is not None
 
     def listing_bytes(self, path: str, sample: int, *, recursive: bool) -> int:
         """Estimate the size of the JSON listing of ``path``, from at most ``sample`` nodes below it."""
@@ -158,17 +165,20 @@ class Tree:
         if path not in self.children:
             return len(nodes[path].value or "") if path in nodes else 0
         below = list(islice(self.descendants(path) if recursive else self.children[path], sample))
-        size = sum([_NODE_BYTES + len(one) + len(nodes[one].value or "") for one in below])
+        size = sum([_NODE_BYTES + len(child) + len(nodes[child].value or "") for child in below])
         if len(below) < sample:
             return size
-        return size * len(nodes if recursive else self.children[path]) // sample
+        # Extrapolate from the sample. The size of the whole tree bounds that of a recursive listing.
+        node_count = len(nodes) if recursive else len(self.children[path])
+        return size * node_count // sample
 
     def copy(self) -> Tree:
         """Return a fast copy of the nodes. Call ``rebuild_children`` on it before any other method."""
-        found = Tree()
-        found.nodes, found.expirations = self.nodes.copy(), self.expirations.copy()
-        found.detached = self.detached
-        return found
+        tree = Tree()
+        tree.nodes = self.nodes.copy()
+        tree.expirations = self.expirations.copy()
+        tree.detached = self.detached
+        return tree
 
     def rebuild_children(self, top: str) -> None:
         """Rebuild the child index of the subtree at ``top``."""
@@ -212,6 +222,7 @@ class Tree:
         return self._listed(node, path, now, recursive=recursive, in_order=in_order)
 
     def _listed(self, node: Node, path: str, now: int, *, recursive: bool, in_order: bool) -> Node:
+        """Return the directory ``node`` with its visible children, sorted by path if ``in_order``."""
         shown = [child for child in self.children[path] if not is_hidden(child)]
         if in_order:
             shown.sort()

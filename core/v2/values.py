@@ -77,4 +77,4 @@ class Expiry(msgspec.Struct, frozen=True, array_like=True):
 
 def seconds_left(expiration: int, now: int) -> int:
     """Return the remaining TTL, rounded up to seconds. It is negative from 1 second after expiry."""
-    return -((now - expiration) // SECOND)
+    return (expiration - now + SECOND - 1) // SECOND

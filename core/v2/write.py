@@ -42,11 +42,14 @@ def _set(tree: Tree, request: Write, index: int) -> Event:
     before = tree.nodes.get(path)
     if before is None:
         if request.refresh:
-            tree.find(path)
+            tree.find(path)  # raises, because a refresh needs an existing node
         return _new(tree, request, path, index, "set")
     if before.dir:
         raise V2Error(Reason.NOT_FILE, path)
-    value = None if request.dir else before.value if request.refresh else request.value
+    if request.dir:
+        value = None
+    else:
+        value = before.value if request.refresh else request.value
     new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
     return _put(tree, new_node, request, "set", tree.with_ttl(before, request.now))
 
@@ -59,13 +62,15 @@ def _create(tree: Tree, request: Write, index: int) -> Event:
 
 def _add_in_order(tree: Tree, request: Write, index: int) -> Event:
     """Create an in-order key, which sorts after all earlier ones."""
-    path = f"{request.path if request.path != '/' else ''}/{index:020d}"
+    directory = "" if request.path == "/" else request.path
+    path = f"{directory}/{index:020d}"
     if path in tree.nodes:
         raise V2Error(Reason.NODE_EXIST, path)
     return _new(tree, request, path, index, "create")
 
 
 def _new(tree: Tree, request: Write, path: str, index: int, action: str) -> Event:
+    """Create a node at a free ``path``, with any missing parent directories."""
     tree.make_parents(path, index)
     value = None if request.dir else request.value
     new_node = Node(key=path, value=value, dir=request.dir, modified=index, created=index)
@@ -73,6 +78,7 @@ def _new(tree: Tree, request: Write, path: str, index: int, action: str) -> Even
 
 
 def _update(tree: Tree, request: Write, index: int) -> Event:
+    """Change the value or the TTL of an existing file, or the TTL of an existing directory."""
     before = tree.find(request.path)
     if not before.dir:
         return _replace(tree, before, request, index, "update")
@@ -97,11 +103,13 @@ def _replace(tree: Tree, before: Node, request: Write, index: int, action: str) 
 
 
 def _put(tree: Tree, new_node: Node, request: Write, action: str, previous: Node | None) -> Event:
+    """Store a node with the request's TTL, and return the event."""
     stored = tree.put(new_node, request.expiration)
     return Event(action, tree.with_ttl(stored, request.now), previous, request.refresh)
 
 
 def _delete(tree: Tree, request: Write, index: int) -> Event:
+    """Delete a node. A directory needs ``recursive``, or ``dir`` if it is empty."""
     node = tree.find(request.path)
     if node.dir and not request.recursive:
         if not request.dir:

@@ -92,6 +92,7 @@ def segment_name(header: SegmentHeader) -> str:
 
 
 def _pack(header: SegmentHeader) -> bytes:
+    """Encode the fields of a header, without its checksum and padding."""
     owner = header.identity
     return _HEADER.pack(
         _MAGIC,
@@ -118,8 +119,10 @@ def check_segment_format(name: str, data: bytes) -> None:
     Anything else passes: ``decode_header`` reports damage.
     """
     packed = data[: _HEADER.size]
-    if packed.startswith(_MAGIC) and data.startswith(_CRC.pack(checksum(packed)), _HEADER.size):
-        check_format(_HEADER.unpack(packed)[1], f"WAL segment {name}")
+    stored_crc = data[_HEADER.size : _HEADER.size + _CRC.size]
+    if packed.startswith(_MAGIC) and stored_crc == _CRC.pack(checksum(packed)):
+        _, version, *_ = _HEADER.unpack(packed)
+        check_format(version, f"WAL segment {name}")
 
 
 def decode_header(name: str, data: bytes) -> SegmentHeader:
@@ -138,7 +141,8 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
         raise corrupt(name, 0, "not a Tercet WAL segment (bad magic bytes)")
     packed = data[: _HEADER.size]
     (stored,) = _CRC.unpack_from(data, _HEADER.size)
-    if checksum(packed) != stored or any(data[_HEADER.size + _CRC.size : HEADER_BYTES]):
+    padding = data[_HEADER.size + _CRC.size : HEADER_BYTES]
+    if checksum(packed) != stored or any(padding):
         raise corrupt(name, 0, "the header's checksum is wrong")
     _, _, previous_crc, cluster, member, sequence, first_index, capacity, nonce = _HEADER.unpack(packed)
     return SegmentHeader(

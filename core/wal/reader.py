@@ -107,13 +107,13 @@ class Recovery:
         torn: Torn | None = None
         record_start = position.offset
         while True:
-            record = read_record(name, data, position)
-            if record is None:
+            record_and_position = read_record(name, data, position)
+            if record_and_position is None:
                 torn = _classify_end(name, data, position, last=last)
                 break
             record_start = position.offset
-            self._merge(name, record_start, record[0])
-            position = record[1]
+            record, position = record_and_position
+            self._merge(name, record_start, record)
             if self._window_bytes is not None and self._size_bytes > 2 * self._window_bytes:
                 yield self._omit_oldest(self._window_bytes)
         # A segment is deleted only after a later one has a record, which repeats the hard state.
@@ -136,6 +136,7 @@ class Recovery:
         return oldest
 
     def _check_header(self, name: str, header: SegmentHeader, size: int) -> None:
+        """Raise unless a segment of ``size`` bytes is ours, follows the previous one, and is whole."""
         owner = header.identity
         expected_owner = self._identity
         if expected_owner is not None and owner != expected_owner:
@@ -158,7 +159,7 @@ class Recovery:
         if record.hard_state is not None:
             self.hard_state = record.hard_state
         entries = self.entries
-        if record.base is not None:
+        if record.base is not None:  # an installed snapshot replaces the log
             self.base = record.base
             self.next_index = record.base[0] + 1
             entries.clear()
@@ -168,11 +169,14 @@ class Recovery:
             return
         self.highest[-1] = max(self.highest[-1], record.entries[-1].index)
         first = record.entries[0].index
+        # The record must start after the snapshot, and leave no gap after the known entries.
         lowest = 1 if self.base is None else self.base[0] + 1
         if entries:
             highest = entries[-1].index + 1
+        elif self.base is None:
+            highest = first  # its predecessors may have been in deleted segments
         else:
-            highest = first if self.base is None else lowest
+            highest = lowest
         if not lowest <= first <= highest:
             raise corrupt(name, offset, f"entry {first} does not follow entry {highest - 1}")
         if self.omitted and first < entries[0].index:
@@ -196,13 +200,13 @@ def _size_of(entries: Iterable[Entry]) -> int:
 def recover(segments: Iterable[tuple[str, bytes]], identity: Identity | None) -> Recovery:
     """Feed all ``segments``, in order, to a new ``Recovery`` and return it."""
     recovery = Recovery(identity)
-    held: tuple[str, bytes] | None = None
+    previous: tuple[str, bytes] | None = None  # fed only once it is known whether it is the last
     for segment in segments:
-        if held is not None:
-            recovery.feed(*held, last=False)
-        held = segment
-    if held is not None:
-        recovery.feed(*held, last=True)
+        if previous is not None:
+            recovery.feed(*previous, last=False)
+        previous = segment
+    if previous is not None:
+        recovery.feed(*previous, last=True)
     return recovery
 
 
@@ -227,10 +231,13 @@ def read_record(name: str, data: bytes, position: Position) -> tuple[Record, Pos
 
 
 def _classify_end(name: str, data: bytes, position: Position, *, last: bool) -> Torn | None:
-    """Classify a position without a valid record: end of log, torn write or corruption (see above)."""
+    """Classify a position without a valid record, by the rules in the module's docstring.
+
+    Return None at the end of the log, or the range of a torn write. Otherwise raise ``Corruption``.
+    """
     offset = position.offset
     end = _last_nonzero(data, offset) + 1
-    if end <= offset:
+    if end <= offset:  # only zeros follow
         return None
     if not last:
         raise corrupt(name, offset, "invalid record in a segment that is not the last")
@@ -275,7 +282,7 @@ def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
 
 def _valid_record_after(data: bytes, start: int, end: int, seed: int) -> int | None:
     """Return the first offset in ``[start, end)`` of a record with a valid checksum, or None."""
-    for offset in range(start, end, 8):
+    for offset in range(start, end, 8):  # records are aligned to 8 bytes
         frame = frame_at(data, offset)
         if frame is not None and payload_of(data, offset, frame, seed) is not None:
             return offset

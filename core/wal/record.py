@@ -40,12 +40,12 @@ __all__ = [
 #: The only record kind. Other values are reserved (for snapshots).
 KIND_STATE = 1
 
-_FIRST = struct.Struct("<IBB")
+_FIRST = struct.Struct("<IBB")  # length, kind and mask
 _HEADER = struct.Struct("<IBBHII")
-_COVERED = struct.Struct("<QIBBI")
+_COVERED = struct.Struct("<QIBBI")  # what the checksum covers besides the payload
 RECORD_HEADER = _HEADER.size  # 16
 _ZEROS = bytes(SECTOR)
-_PADDING = tuple(bytes([size]) * size for size in range(9))
+_PADDING = tuple(bytes([size]) * size for size in range(9))  # by size
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -80,10 +80,11 @@ _decoder = msgspec.msgpack.Decoder(Record)
 
 def record_bytes(length: int) -> int:
     """Return the on-disk size of a record with a payload of ``length`` bytes."""
-    return (RECORD_HEADER + length + 8) & ~7
+    return (RECORD_HEADER + length + 8) & ~7  # 1 to 8 bytes of padding complete a multiple of 8
 
 
 def _check(first: bytes) -> int:
+    """Return the 16-bit check over a record's length, kind and mask."""
     return checksum(first) & 0xFFFF
 
 
@@ -104,6 +105,7 @@ def _choose_mask(payload: bytes) -> int:
 
 
 def _masked(payload: bytes, mask: int) -> bytes:
+    """XOR each byte with ``mask``. Applying it twice restores the payload."""
     return payload.translate(bytes(byte ^ mask for byte in range(256))) if mask else payload
 
 

@@ -77,6 +77,9 @@ HTTP_PEER: Final = (
     "directories, or restore a snapshot. A proxy between peers must forward TCP, not HTTP"
 )
 
+# Estimates of the encoded size of a message and of an entry, without the entry's data.
+_MESSAGE_BYTES: Final = 64
+_ENTRY_BYTES: Final = 32
 _PREFIX: Final = struct.Struct(">II")
 _HTTP_PREFIX: Final = int.from_bytes(b"HTTP", "big")
 
@@ -247,10 +250,11 @@ def _estimate_size(message: Message) -> int:
     """Estimate the size of a message in bytes from its entries."""
     entries = getattr(message, "entries", None)
     if not entries:
-        return 64
-    total = 64
+        return _MESSAGE_BYTES
+    total = _MESSAGE_BYTES
     for entry in entries:
-        total += 32 + (len(entry) if type(entry) is bytes else len(entry.data))
+        # A forwarded proposal has plain bytes in place of entries.
+        total += _ENTRY_BYTES + (len(entry) if type(entry) is bytes else len(entry.data))
     return total
 
 
@@ -260,15 +264,15 @@ def encode_batches(messages: list[Message]) -> bytes:
         return encode(Batch((messages[0],)))
     frames: list[bytes] = []
     batch: list[Message] = []
-    weight = 0
+    batch_bytes = 0
     for message in messages:
         size = _estimate_size(message)
-        if batch and weight + size > BATCH_BYTES:
+        if batch and batch_bytes + size > BATCH_BYTES:
             frames.append(encode(Batch(tuple(batch))))
             batch = []
-            weight = 0
+            batch_bytes = 0
         batch.append(message)
-        weight += size
+        batch_bytes += size
     if batch:
         frames.append(encode(Batch(tuple(batch))))
     return b"".join(frames)
@@ -310,7 +314,7 @@ class FrameDecoder:
                     self._need = _PREFIX.size
                     break
                 length, checksum = _PREFIX.unpack_from(view, start)
-                if length == _HTTP_PREFIX:
+                if length == _HTTP_PREFIX:  # the bytes "HTTP", read as a length
                     raise PeerProtocolError(HTTP_PEER)
                 if length > self.bytes_max:
                     raise PeerProtocolError(f"frame of {length} bytes exceeds the limit of {self.bytes_max}")

@@ -11,6 +11,7 @@ from .varint import encode_varint
 
 __all__ = ["HeaderPrefix", "response_header"]
 
+# The protobuf tags of the header's fields.
 _CLUSTER = b"\x08"
 _MEMBER = b"\x10"
 _REVISION = b"\x18"
@@ -54,7 +55,8 @@ class HeaderPrefix:
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self._ids = _ids(cluster_id, member_id)
-        self._revision = self._term = 0
+        self._revision = 0
+        self._term = 0
         self._tail = b""  # the encoded term field
         self._last = _header(self._ids, 0, 0)
 
@@ -68,5 +70,6 @@ class HeaderPrefix:
             field = _REVISION + encode_varint(revision) if revision else b""
             ids = self._ids
             tail = self._tail
+            # The tag of field 1, the length (below 128, so one byte), and the three parts.
             self._last = b"\x0a%c%b%b%b" % (len(ids) + len(field) + len(tail), ids, field, tail)
         return self._last

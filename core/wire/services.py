@@ -58,19 +58,20 @@ _SERVICE_ALIASES = {
 
 
 def _read_methods() -> dict[str, Method]:
-    found: dict[str, Method] = {}
+    """Return the methods of all services in ``_FILES`` by path, using the aliases where there are any."""
+    methods: dict[str, Method] = {}
     for service in (service for file in _FILES for service in file.services_by_name.values()):
         for name in _SERVICE_ALIASES.get(service.full_name, (service.full_name,)):
             for method in service.methods:
                 path = f"/{name}/{method.name}"
-                found[path] = Method(
+                methods[path] = Method(
                     path,
                     GetMessageClass(method.input_type),
                     GetMessageClass(method.output_type),
                     bool(method.client_streaming),
                     bool(method.server_streaming),
                 )
-    return found
+    return methods
 
 
 #: Every method of every service, by path.

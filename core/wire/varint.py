@@ -22,14 +22,14 @@ def encode_varint(number: int) -> bytes:
     Raises:
         ValueError: the number does not fit in 64 bits.
     """
-    if 0 <= number < 16384:
+    if 0 <= number < 2**14:
         return _SHORT[number]
-    if 0 < number < 268435456:
-        return _LOW[number & 16383] + _SHORT[number >> 14]
+    if 0 < number < 2**28:
+        return _LOW[number & 0x3FFF] + _SHORT[number >> 14]
     if not -(1 << 63) <= number <= _U64:
         raise ValueError(f"need -2**63 <= number < 2**64, got {number}")
     number &= _U64
-    return _LOW[number & 16383] + encode_varint(number >> 14)
+    return _LOW[number & 0x3FFF] + encode_varint(number >> 14)
 
 
 def decode_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
@@ -44,7 +44,7 @@ def decode_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
         byte = data[position]
         position += 1
         number |= (byte & 127) << shift
-        if byte < 128:
+        if byte < 128:  # no continuation bit
             return number, position
         shift += 7
     raise ValueError("need a varint of at most 10 bytes")

@@ -81,7 +81,7 @@ def _fnv(data: bytes) -> int:
     """Return the 64-bit FNV-1a hash."""
     total = 0xCBF29CE484222325
     for byte in data:
-        total = (total ^ byte) * 0x100000001B3 & 0xFFFF_FFFF_FFFF_FFFF
+        total = ((total ^ byte) * 0x100000001B3) & 0xFFFF_FFFF_FFFF_FFFF
     return total
 
 
@@ -103,6 +103,7 @@ def decode_meta(page: bytes) -> Meta | None:
     (checksum,) = _CHECKSUM.unpack_from(page, PAGE_HEADER_BYTES + _META.size)
     if magic != _MAGIC or version != _VERSION or checksum != _fnv(body):
         return None
-    if not 512 <= page_bytes <= 1 << 20 or page_bytes & (page_bytes - 1):
+    is_power_of_two = page_bytes.bit_count() == 1
+    if not is_power_of_two or not 512 <= page_bytes <= 1 << 20:
         return None
     return Meta(page_bytes, root, page_count, transaction)

@@ -85,15 +85,17 @@ class Database:
     def page(self, number: int) -> bytes:
         """Return a page including its overflow pages. Raises ``DamagedDatabase``."""
         size = self.meta.page_bytes
-        if not 2 <= number < self.meta.page_count:
+        if not 2 <= number < self.meta.page_count:  # pages 0 and 1 are meta pages
             raise DamagedDatabase(f"page {number} is outside of the database")
         head = self._read_exactly(number * size, size)
-        own_number, _, _, more = PAGE_HEADER.unpack_from(head)
-        if own_number != number:
-            raise DamagedDatabase(f"page {number} has the page number {own_number} in its header")
-        if number + more >= self.meta.page_count:
+        stored_number, _, _, overflow_pages = PAGE_HEADER.unpack_from(head)
+        if stored_number != number:
+            raise DamagedDatabase(f"page {number} has the page number {stored_number} in its header")
+        if number + overflow_pages >= self.meta.page_count:
             raise DamagedDatabase(f"page {number} is longer than the database")
-        return head + self._read_exactly((number + 1) * size, more * size) if more else head
+        if not overflow_pages:
+            return head
+        return head + self._read_exactly((number + 1) * size, overflow_pages * size)
 
     def _read_exactly(self, offset: int, length: int) -> bytes:
         data = self._read(offset, length)
@@ -113,9 +115,7 @@ class Bucket:
         self._inline = inline
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield keys and values in order, skipping nested buckets. Iteration may raise
-        ``DamagedDatabase``.
-        """
+        """Yield keys and values in order, without nested buckets. May raise ``DamagedDatabase``."""
         return ((key, value) for key, value, is_bucket in self.entries() if not is_bucket)
 
     def entries(self) -> Iterator[tuple[bytes, bytes, bool]]:
@@ -133,13 +133,13 @@ class Bucket:
         page = self._database.page(self._root) if self._root else self._inline
         number = self._root
         for _ in range(_DEPTH_MAX):
-            if _kind(page) == LEAF:
+            if _page_type(page) == LEAF:
                 return max((key for key, _, _ in _leaf_elements(page)), default=b"")
-            if _kind(page) != BRANCH:
+            if _page_type(page) != BRANCH:
                 break
             number = _children(page, number)[-1]
             page = self._database.page(number)
-        raise DamagedDatabase(f"page {number} of type {_kind(page)} is invalid at its depth")
+        raise DamagedDatabase(f"page {number} of type {_page_type(page)} is invalid at its depth")
 
     def nested(self, name: bytes, value: bytes) -> Bucket:
         """Open the nested bucket in an element of this one. Raises ``DamagedDatabase``."""
@@ -156,13 +156,13 @@ class Bucket:
     def _leaves(self) -> Iterator[bytes]:
         """Yield the leaf pages from left to right."""
         if not self._root:
-            if _kind(self._inline) != LEAF:
+            if _page_type(self._inline) != LEAF:
                 raise DamagedDatabase("an inline bucket is not a leaf page")
             yield self._inline
             return
         database = self._database
         budget = database.meta.page_count  # a valid tree visits each page at most once
-        path: list[Iterator[int]] = [iter((self._root,))]
+        path: list[Iterator[int]] = [iter((self._root,))]  # the unvisited pages of each level
         while path:
             number = next(path[-1], None)
             if number is None:
@@ -172,7 +172,7 @@ class Bucket:
             if budget < 0:
                 raise DamagedDatabase(f"page {number} is referenced more than once")
             page = database.page(number)
-            kind = _kind(page)
+            kind = _page_type(page)
             if kind == LEAF:
                 yield page
             elif kind == BRANCH and len(path) < _DEPTH_MAX:
@@ -182,26 +182,29 @@ class Bucket:
 
 
 def _newest_meta(read: Read, size: int) -> Meta:
-    found: list[Meta] = []
+    """Return the valid meta page with the highest transaction ID. Raises ``DamagedDatabase``."""
+    valid_pages: list[Meta] = []
     first = decode_meta(read(0, META_BYTES)) if size >= META_BYTES else None
     if first is not None:
-        found.append(first)
+        valid_pages.append(first)
+    # The second meta page starts after one page. If the first is damaged, try each likely page size.
     sizes = [first.page_bytes] if first is not None else [1 << power for power in range(9, 17)]
     for page_bytes in sizes:
         second = decode_meta(read(page_bytes, META_BYTES)) if size >= page_bytes + META_BYTES else None
         if second is not None and second.page_bytes == page_bytes:
-            found.append(second)
-    if not found:
+            valid_pages.append(second)
+    if not valid_pages:
         raise DamagedDatabase("invalid database")
-    return max(found, key=lambda meta: meta.transaction)
+    return max(valid_pages, key=lambda meta: meta.transaction)
 
 
-def _kind(page: bytes) -> int:
+def _page_type(page: bytes) -> int:
     kind: int = PAGE_HEADER.unpack_from(page)[1]
     return kind
 
 
-def _count(page: bytes) -> int:
+def _element_count(page: bytes) -> int:
+    """Return the number of a page's elements, after checking that their headers fit in it."""
     count: int = PAGE_HEADER.unpack_from(page)[2]
     if PAGE_HEADER_BYTES + count * ELEMENT_BYTES > len(page):
         raise DamagedDatabase(f"a page of {len(page)} bytes cannot have {count} elements")
@@ -209,7 +212,8 @@ def _count(page: bytes) -> int:
 
 
 def _children(page: bytes, number: int) -> list[int]:
-    count = _count(page)
+    """Return the page numbers of the children of the branch page ``number``."""
+    count = _element_count(page)
     if not count:
         raise DamagedDatabase(f"branch page {number} is empty")
     end = PAGE_HEADER_BYTES + count * ELEMENT_BYTES
@@ -217,13 +221,20 @@ def _children(page: bytes, number: int) -> list[int]:
 
 
 def _leaf_elements(page: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
-    end = PAGE_HEADER_BYTES + _count(page) * ELEMENT_BYTES
+    """Yield the key and the value of each element of a leaf page, and whether it is a nested bucket."""
+    headers_end = PAGE_HEADER_BYTES + _element_count(page) * ELEMENT_BYTES
     element_offset = PAGE_HEADER_BYTES
     size = len(page)
-    for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[PAGE_HEADER_BYTES:end]):
-        start = element_offset + offset
-        middle = start + key_bytes
-        if start < end or middle + value_bytes > size:
+    for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(
+        page[PAGE_HEADER_BYTES:headers_end]
+    ):
+        key_start = element_offset + offset
+        value_start = key_start + key_bytes
+        if key_start < headers_end or value_start + value_bytes > size:
             raise DamagedDatabase("an element lies outside of its page")
-        yield page[start:middle], page[middle : middle + value_bytes], bool(flags & BUCKET_FLAG)
+        yield (
+            page[key_start:value_start],
+            page[value_start : value_start + value_bytes],
+            bool(flags & BUCKET_FLAG),
+        )
         element_offset += ELEMENT_BYTES

@@ -46,6 +46,7 @@ class DatabaseWriter:
     """
 
     def __init__(self, plan: Meta | None) -> None:
+        """Start the file. The second pass begins with the two meta pages and the free pages."""
         self.plan = plan
         self._pages: list[bytes] = []
         self._pending_bytes = 0
@@ -60,7 +61,7 @@ class DatabaseWriter:
 
     def bucket(self, name: bytes) -> BucketWriter:
         """Close the current bucket and start the next one. Names must ascend."""
-        self._close()
+        self._close_bucket()
         if self._last_name is not None and name <= self._last_name:
             raise ValueError(f"buckets must ascend, {name!r} came after {self._last_name!r}")
         self._last_name = name
@@ -85,13 +86,14 @@ class DatabaseWriter:
         Raises:
             DamagedDatabase: the second pass received different entries than the first.
         """
-        self._close()
+        self._close_bucket()
         meta = Meta(PAGE_BYTES, self._root.close(), self.next_page, _TRANSACTION)
         if self.plan is not None and self.plan != meta:
             raise DamagedDatabase(f"planned {self.plan.page_count} pages, but wrote {meta.page_count}")
         return meta
 
-    def _close(self) -> None:
+    def _close_bucket(self) -> None:
+        """Finish the open bucket, if there is one, and list it in the root bucket."""
         if self._open is None:
             return
         assert self._last_name is not None
@@ -107,14 +109,15 @@ class DatabaseWriter:
         Args:
             elements: keys and children (8 bytes, little-endian) for a branch; keys and values for a leaf.
             size: the page size in bytes, including header and elements.
+            flags: the flags of every element of a leaf.
         """
         number = self.next_page
-        pages = -(-size // PAGE_BYTES)
+        pages = (size + PAGE_BYTES - 1) // PAGE_BYTES
         self.next_page += pages
         if self.plan is not None:
             head = PAGE_HEADER.pack(number, kind, len(elements), pages - 1)
-            make = _leaf_parts if kind == LEAF else _branch_parts
-            self._push(b"".join((head, *make(elements, flags))).ljust(pages * PAGE_BYTES, b"\0"))
+            parts = _leaf_parts(elements, flags) if kind == LEAF else _branch_parts(elements)
+            self._push(b"".join((head, *parts)).ljust(pages * PAGE_BYTES, b"\0"))
         return number
 
     def _push(self, data: bytes) -> None:
@@ -142,7 +145,7 @@ class BucketWriter:
         self._last = key
         size = ELEMENT_BYTES + len(key) + len(value)
         if self._size + size > PAGE_BYTES and len(self._elements) > 1:
-            self._flush()
+            self._flush_leaf()
         self._flags = flags
         self._size += size
         self._elements.append((key, value))
@@ -151,21 +154,26 @@ class BucketWriter:
         """Like ``add`` for each key and value, but fill a leaf at a time."""
         if not keys:
             return
-        if not all(map(lt, (self._last or b"", *keys), keys)):
+        # ``map`` keeps the loops over single keys out of the interpreter.
+        predecessors = (self._last or b"", *keys)
+        if not all(map(lt, predecessors, keys)):
             raise ValueError(f"keys must ascend, but those from {keys[0]!r} to {keys[-1]!r} do not")
         self._last = keys[-1]
         elements = list(zip(keys, values, strict=True))
         sizes = map(add, map(add, map(len, keys), map(len, values)), repeat(ELEMENT_BYTES))
-        offsets = list(accumulate(sizes, initial=0))
+        offsets = list(accumulate(sizes, initial=0))  # the bytes before each element
         begin = 0
         while begin < len(elements):
-            end = bisect_right(offsets, offsets[begin] + PAGE_BYTES - self._size, begin + 1) - 1
+            free_bytes = PAGE_BYTES - self._size
+            end = (
+                bisect_right(offsets, offsets[begin] + free_bytes, begin + 1) - 1
+            )  # after the last that fits
             if len(self._elements) + end - begin < 2:  # a leaf takes two elements even if they overflow it
                 end = min(begin + 2 - len(self._elements), len(elements))
             self._elements += elements[begin:end]
             self._size += offsets[end] - offsets[begin]
             if end < len(elements):
-                self._flush()
+                self._flush_leaf()
             begin = end
 
     def inline(self) -> bytes | None:
@@ -179,14 +187,15 @@ class BucketWriter:
         """Write the remaining pages and return the root page number."""
         if not self._levels:
             return self._database.append_page(LEAF, self._elements, self._size, self._flags)
-        self._flush()
+        self._flush_leaf()
         for height, level in enumerate(self._levels):  # the list grows during the iteration
             if height == len(self._levels) - 1 and len(level.elements) == 1:
                 return level.last_child
             self._flush_level(height)
         raise AssertionError("unreachable: every tree has a root")
 
-    def _flush(self) -> None:
+    def _flush_leaf(self) -> None:
+        """Write the current leaf, and add it to its parent."""
         number = self._database.append_page(LEAF, self._elements, self._size, self._flags)
         first = self._elements[0][0]
         self._elements = []
@@ -194,6 +203,7 @@ class BucketWriter:
         self._add_child(0, first, number)
 
     def _add_child(self, height: int, key: bytes, number: int) -> None:
+        """Add page ``number``, whose first key is ``key``, to the incomplete branch at ``height``."""
         if height == len(self._levels):
             self._levels.append(_Level())
         level = self._levels[height]
@@ -202,6 +212,7 @@ class BucketWriter:
         level.add(key, number)
 
     def _flush_level(self, height: int) -> None:
+        """Write the incomplete branch at ``height``, and add it to its parent."""
         level = self._levels[height]
         first = level.elements[0][0]
         number = self._database.append_page(BRANCH, level.elements, level.size, 0)
@@ -229,6 +240,7 @@ class _Level:
 
 
 def _leaf_parts(elements: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
+    """Return the body of a leaf page in parts: all element headers, then all keys and values."""
     heads: list[bytes] = []
     data: list[bytes] = []
     offset = len(elements) * ELEMENT_BYTES
@@ -238,14 +250,15 @@ def _leaf_parts(elements: list[tuple[bytes, bytes]], flags: int) -> list[bytes]:
         value_bytes = len(value)
         heads.append(pack(flags, offset, key_bytes, value_bytes))
         data += (key, value)
-        offset += key_bytes + value_bytes - ELEMENT_BYTES
+        offset += key_bytes + value_bytes - ELEMENT_BYTES  # relative to the next element's header
     return heads + data
 
 
-def _branch_parts(elements: list[tuple[bytes, bytes]], _: int) -> list[bytes]:
+def _branch_parts(elements: list[tuple[bytes, bytes]]) -> list[bytes]:
+    """Return the body of a branch page in parts: all element headers, then all keys."""
     heads: list[bytes] = []
     offset = len(elements) * ELEMENT_BYTES
     for key, child in elements:
         heads.append(BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(child, "little")))
-        offset += len(key) - ELEMENT_BYTES
+        offset += len(key) - ELEMENT_BYTES  # relative to the next element's header
     return heads + [key for key, _ in elements]

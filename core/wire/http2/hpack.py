@@ -220,6 +220,7 @@ class HeaderDecoder:
     __slots__ = ("_max_list", "_max_table", "_safe_fields", "_size", "_table", "_table_limit", "changed")
 
     def __init__(self, max_table_bytes: int = 4096, max_list_bytes: int = 65536) -> None:
+        """Start with an empty dynamic table of the largest allowed size."""
         self._table: list[Field] = []  # oldest first
         self._size = 0
         self._max_table = max_table_bytes
