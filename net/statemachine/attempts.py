@@ -156,6 +156,7 @@ class Attempts:
     """
 
     def __init__(self, rows: PendingRows, member: int) -> None:
+        """Track the attempts in the leader's ``rows``. ``member`` is the ID of this leader."""
         # An attempt is a replicated row that says that a member is about to run a call. A token is a hash
         # that names one attempt.
         #: The token of the attempt that this leader has written, until its entry has taken effect; else "".

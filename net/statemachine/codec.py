@@ -126,6 +126,7 @@ class Codec:
     )
 
     def __init__(self, kind: Any, name: str) -> None:
+        """Build the decoders for the type ``kind``, and determine which checks its values need."""
         self.name = name
         #: Decodes a stored value without running validators.
         self.decode: Callable[[bytes], Any] = create_decoder(msgspec.msgpack.Decoder, kind)

@@ -53,6 +53,7 @@ class Method(Generic[P, R]):
     is_query: ClassVar[bool]
 
     def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
+        """Check the decorated function, and prepare to call it without a cluster."""
         _check_decorated_function(function, decorator=type(self).__name__)
         self.function = function
         self.name = function.__name__

@@ -64,6 +64,7 @@ class Function:
     """A method that is called with JSON: a list of positional arguments or an object of named ones."""
 
     def __init__(self, method: Method[..., Any]) -> None:
+        """Read the method's signature and type hints, and prepare the checks of its arguments and result."""
         function = method.function
         self.function = function
         self.name = method.name

@@ -182,6 +182,7 @@ class ExportReader:
     """Reads a file once, a line at a time. The constructor and ``rows`` raise ``DamagedExport``."""
 
     def __init__(self, file: BinaryIO) -> None:
+        """Read and decode the file's header. The rows are read later."""
         self._file = file
         self._digest = sha256()  # of the lines that have been decoded
         self._line_number = 0  # of the last line that was read, from 1

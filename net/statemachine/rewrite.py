@@ -169,6 +169,7 @@ class Rewriter:
     """
 
     def __init__(self, definition: Definition, rows: PendingRows, schemas: dict[str, Schema]) -> None:
+        """Schedule a rewrite of each target of ``definition`` that may have values of an earlier class."""
         self._machine = definition.name
         self._rows = rows
         self._schemas = schemas

@@ -169,6 +169,7 @@ _NEED_TESTING_EXTRA = frozenset({"SimulatedWorld", "simulate"})
 if not TYPE_CHECKING:  # with a visible __getattr__, type checkers would accept any name
 
     def __getattr__(name: str) -> object:
+        """Import a public name on first use, and cache it in this module."""
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         try:
@@ -177,8 +178,9 @@ if not TYPE_CHECKING:  # with a visible __getattr__, type checkers would accept 
             if name in _NEED_TESTING_EXTRA:
                 missing.add_note(f"To use tercet.{name}, install Tercet with the 'testing' extra.")
             raise
-        found = globals()[name] = getattr(module, name)
-        return found
+        value = getattr(module, name)
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         from importlib.util import find_spec

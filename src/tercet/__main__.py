@@ -74,6 +74,7 @@ def _restart_with_hash_seed(seed: str) -> NoReturn:
 
 
 def _run(arguments: Sequence[str] | None) -> NoReturn:
+    """Run the command that the first argument names, or a member if there is none, and exit."""
     use_utf8_output()
     args = list(sys.argv[1:] if arguments is None else arguments)
     command = args[0] if args else ""
@@ -117,6 +118,7 @@ def _live_player() -> LivePlayer:
 
 
 def _sim(args: list[str]) -> NoReturn:
+    """Run a subcommand of ``tercet sim``, or print its usage. Exit with 2 for an unknown one."""
     if args and args[0] in SIM_COMMANDS:
         module, name = SIM_COMMANDS[args[0]]
         _click(module, name, args[1:], f"tercet sim {args[0]}")
@@ -131,6 +133,10 @@ def _sim(args: list[str]) -> NoReturn:
 
 
 def _click(module: str, name: str, args: list[str], prog_name: str) -> NoReturn:
+    """Import and run the click command ``name`` of ``module``, and exit with its status.
+
+    A missing extra, an ``OSError`` or a ``TercetError`` prints one line and exits with 2.
+    """
     import click
 
     from tercet.core.errors import TercetError

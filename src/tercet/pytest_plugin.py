@@ -64,6 +64,7 @@ _OVERRIDES = {
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    """Add the ``--tercet-*`` options."""
     disable_assert_rewriting(pluginmanager)
     group = parser.getgroup("tercet", "simulated tests (tercet.simulate)")
     group.addoption(
