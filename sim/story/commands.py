@@ -88,7 +88,7 @@ class Commands:
         *args: Any,
         **kwargs: Any,
     ) -> Failure | None:
-        """Stand in for ``Evaluator._add_to_entry``, and record the call with the old values of its rows."""
+        """Stand in for ``EntryBuilder.add_call``, and record the call with the old values of its rows."""
         changes = []
         writes = outcome.writes if isinstance(outcome, Outcome) else []
         for group, key, value in writes[:_ROWS_MAX]:
