@@ -18,8 +18,8 @@ from .random.report import Output, random_search, replay_schedule, schedule_from
 __all__ = ["explore_command", "schedule_from_text", "schedule_to_text"]
 
 Planter = Callable[[str], AbstractContextManager[None]]
-_BOUNDS = ("terms", "batch", *[name for name in BUDGETS if name != "changes"])
-_RANDOM = ("seed", "schedules", "minutes", "seconds", "jobs")
+_BOUND_OPTIONS = ("terms", "batch", *[name for name in BUDGETS if name != "changes"])
+_RANDOM_OPTIONS = ("seed", "schedules", "minutes", "seconds", "jobs")
 
 
 def explore_command(plant: Planter) -> click.Command:
@@ -29,7 +29,7 @@ def explore_command(plant: Planter) -> click.Command:
         "explore", cls=SearchCommand, short_help="Model-check the Raft core for invariant violations."
     )
     @search_options
-    def command(mutation: str | None, **chosen: Any) -> None:
+    def command(mutation: str | None, **options: Any) -> None:
         """Model-check the Raft core, verifying Raft's safety properties after every step.
 
         Random search runs long schedules with all fault kinds, and then requires a majority to make progress.
@@ -38,10 +38,10 @@ def explore_command(plant: Planter) -> click.Command:
 
         Exit code: 0 if valid, 1 if a violation was found, 2 if the search did not run or hit a limit.
         """
-        output = Output(mutation, chosen["trace"], chosen["as_json"])
+        output = Output(mutation, options["trace"], options["as_json"])
         try:
             planted = plant(mutation) if mutation else nullcontext()
-            search = _search(output, chosen)
+            search = _search(output, options)
         except ValueError as error:
             raise click.UsageError(str(error)) from error
         with planted:
@@ -50,45 +50,47 @@ def explore_command(plant: Planter) -> click.Command:
     return command
 
 
-def _search(output: Output, chosen: dict[str, Any]) -> Callable[[], int]:
+def _search(output: Output, options: dict[str, Any]) -> Callable[[], int]:
     """Return a function that runs the selected search and returns the exit code.
 
     Raises:
         ValueError: The options conflict or a value is invalid.
     """
-    if chosen["exhaustive"]:
-        if chosen["at_random"] or chosen["replay"]:
+    if options["exhaustive"]:
+        if options["at_random"] or options["replay"]:
             raise ValueError("--exhaustive cannot be combined with --random or --replay")
         return partial(
             search_scope,
-            _scope(chosen),
+            _scope(options),
             output.mutation,
-            memory_mb=chosen["memory_mb"],
-            minutes=chosen["minutes"],
+            memory_mb=options["memory_mb"],
+            minutes=options["minutes"],
             trace=output.trace,
             as_json=output.as_json,
         )
-    if chosen["replay"]:
-        return partial(replay_schedule, schedule_from_text(chosen["replay"]), output)
+    if options["replay"]:
+        return partial(replay_schedule, schedule_from_text(options["replay"]), output)
     return partial(
         random_search,
         output,
-        nodes=chosen["nodes"] or 5,
-        strict=not chosen["consequences"],
-        **{name: chosen[name] for name in _RANDOM},
+        nodes=options["nodes"] or 5,
+        strict=not options["consequences"],
+        **{name: options[name] for name in _RANDOM_OPTIONS},
     )
 
 
-def _scope(chosen: dict[str, Any]) -> Scope:
-    changes = tuple([parse_changes(text) for text in chosen["change"]])
-    nodes = chosen["nodes"] or 3
-    joining = max([0, *[node - nodes for each in changes for _, node in each]])
+def _scope(options: dict[str, Any]) -> Scope:
+    """Return the scope that the options select. Raise ``ValueError`` if a change or a bound is invalid."""
+    changes = tuple([parse_changes(text) for text in options["change"]])
+    nodes = options["nodes"] or 3
+    changed_ids = [node_id for change in changes for _, node_id in change]
+    highest_id = max([nodes, *changed_ids])
     return Scope(
         nodes=nodes,
-        joining=joining,
+        joining=highest_id - nodes,
         changes=changes,
-        strict=not chosen["consequences"],
-        lasting=chosen["lasting"],
-        pre_vote=chosen["pre_vote"],
-        **{name: chosen[name] for name in _BOUNDS},
+        strict=not options["consequences"],
+        lasting=options["lasting"],
+        pre_vote=options["pre_vote"],
+        **{name: options[name] for name in _BOUND_OPTIONS},
     )

@@ -1,14 +1,17 @@
-"""Symmetry reduction: map all global states that differ only by node IDs to one canonical state."""
+"""Symmetry reduction: map all global states that differ only by node IDs to one canonical state.
+
+The canonical state has its interchangeable nodes sorted by the symmetry classes of their cells. Renamings,
+histories and cells are represented by their interned numbers.
+"""
 
 from __future__ import annotations
 
-from itertools import permutations
-
+from .interning import IDENTITY
 from .node_states import NodeStates
 
 __all__ = ["Canonicalizer", "State"]
 
-State = tuple[int, ...]  # budget, history, cells
+State = tuple[int, ...]  # the budget, the history, and then the cell of each node
 
 
 class Canonicalizer:
@@ -18,71 +21,50 @@ class Canonicalizer:
         interner = cells.interner
         self._cells = cells
         self._interner = interner
-        self._free = [node - 1 for node in interner.free]
-        # For each order, the renaming that moves the node at free position order[k] to position k.
-        self._renaming_by_order = {
-            tuple(
-                [interner.renamings[interner.inverse[renaming]][node] - 1 for node in interner.free]
-            ): renaming
-            for renaming in range(interner.count)
-        }
-        self._origins = [  # by renaming: the source position of each cell
-            tuple(
-                [
-                    interner.renamings[interner.inverse[renaming]][node] - 1
-                    for node in range(1, interner.size + 1)
-                ]
-            )
-            for renaming in range(interner.count)
+        self._symmetric_positions = [node_id - 1 for node_id in interner.symmetric_ids]
+        #: By renaming and position: the position of the node that the renaming moves there.
+        self._sources = [
+            [node_id - 1 for node_id in interner.renamings[inverse][1:]] for inverse in interner.inverse
         ]
-
-        self._three = self._by_comparisons() if interner.count == 6 else []
-
-    def _by_comparisons(self) -> list[int]:
-        """Return renamings for three nodes, indexed by the comparisons of the first, last and outer pairs."""
-        known = [0] * 8
-        for ranks in permutations(range(3)):
-            one, two, three = ranks
-            order = tuple([self._free[ranks.index(rank)] for rank in range(3)])
-            known[(one < two) + 2 * (two < three) + 4 * (one < three)] = self._renaming_by_order[order]
-        return known
+        self._renamings_by_ranks: dict[tuple[int, ...], list[int]] = {}  # caches ``_sorting_renamings``
 
     def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
-        """Return the renaming applied and the canonical state."""
-        if len(self._renaming_by_order) == 1:
-            return 0, (budget, history, *cells)
-        families = self._cells.families
-        if self._three:
-            one, two, three = [families[cells[position]] for position in self._free]
-            if one != two and two != three and one != three:
-                renaming = self._three[(one < two) + 2 * (two < three) + 4 * (one < three)]
-                return renaming, self._renamed(renaming, budget, history, cells)
-        ranked = sorted([families[cells[position]] << 3 | position for position in self._free])
-        previous = -1
-        tie = False
-        for rank in ranked:
-            tie = tie or rank >> 3 == previous
-            previous = rank >> 3
-        if not tie:
-            renaming = self._renaming_by_order[tuple([rank & 7 for rank in ranked])]
-            return renaming, self._renamed(renaming, budget, history, cells)
-        classes = [rank >> 3 for rank in ranked]
-        return min(
-            [
-                (renaming, self._renamed(renaming, budget, history, cells))
-                for order, renaming in self._renaming_by_order.items()
-                if [families[cells[position]] for position in order] == classes
-            ],
-            key=_state_of,
-        )
+        """Return the renaming that makes a global state canonical, and the canonical state."""
+        if self._interner.renaming_count == 1:
+            return IDENTITY, (budget, history, *cells)
+        class_of_cell = self._cells.symmetry_classes
+        classes = [class_of_cell[cells[position]] for position in self._symmetric_positions]
+        # Only the order of the classes matters. The classes (70, 5, 70) have the ranks (1, 0, 1).
+        ranks = tuple(map(sorted(classes).index, classes))
+        renamings = self._renamings_by_ranks.get(ranks)
+        if renamings is None:
+            renamings = self._renamings_by_ranks[ranks] = self._sorting_renamings(ranks)
+        if len(renamings) == 1:
+            return renamings[0], self._renamed(renamings[0], budget, history, cells)
+        return self._smallest(renamings, budget, history, cells)
+
+    def _sorting_renamings(self, ranks: tuple[int, ...]) -> list[int]:
+        """Return the renamings that sort the symmetric nodes by their ``ranks``. A tie gives several."""
+        rank_at = dict(zip(self._symmetric_positions, ranks, strict=True))
+        renamings = []
+        for renaming, sources in enumerate(self._sources):
+            renamed_ranks = [rank_at[sources[position]] for position in self._symmetric_positions]
+            if renamed_ranks == sorted(ranks):
+                renamings.append(renaming)
+        return renamings
+
+    def _smallest(
+        self, renamings: list[int], budget: int, history: int, cells: list[int]
+    ) -> tuple[int, State]:
+        """Return the first of ``renamings`` that gives the smallest state, and that state."""
+        candidates = [(self._renamed(renaming, budget, history, cells), renaming) for renaming in renamings]
+        state, renaming = min(candidates)
+        return renaming, state
 
     def _renamed(self, renaming: int, budget: int, history: int, cells: list[int]) -> State:
-        if renaming == 0:
+        """Return the global state after a renaming, which changes each cell and also its position."""
+        if renaming == IDENTITY:
             return (budget, history, *cells)
-        renamed = self._cells.renamed[renaming]
+        renamed_cell = self._cells.renamed[renaming]
         history = self._interner.renamed_history(renaming, history)
-        return (budget, history, *[renamed[cells[origin]] for origin in self._origins[renaming]])
-
-
-def _state_of(renamed: tuple[int, State]) -> State:
-    return renamed[1]
+        return (budget, history, *[renamed_cell[cells[source]] for source in self._sources[renaming]])

@@ -9,6 +9,7 @@ inserts a move for each one that is used later.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,7 +17,7 @@ from tercet.core.raft import Config, Message
 
 from .moves import execute_move
 from .node_model import NodeModel, StepResult, digest_of, initial_node
-from .scope import IoMode, Kind, Move, Scope
+from .scope import Kind, Move, Scope
 
 __all__ = ["concretize", "node_config"]
 
@@ -41,99 +42,111 @@ def concretize(scope: Scope, moves: Sequence[Move]) -> tuple[Move, ...]:
         ValueError: A move is not enabled, or delivers a message that cannot have been sent.
     """
     run = _Run(scope)
-    followed = [run.execute(position, move) for position, move in enumerate(moves)]
-    found = []
-    for position, move in enumerate(followed):
-        found.append(move)
-        found += [each for at, each in run.needed if at == position]
-    return tuple(found)
+    concrete_moves = [run.execute(index, move) for index, move in enumerate(moves)]
+    all_moves = []
+    for index, move in enumerate(concrete_moves):
+        all_moves.append(move)
+        all_moves += [elided.move for elided in run.needed if elided.after_index == index]
+    return tuple(all_moves)
+
+
+class _ElidedDelivery(NamedTuple):
+    """A delivery that only produces a response, and the index of the move after which it can happen."""
+
+    after_index: int
+    move: Move
 
 
 class _Run:
+    """The nodes during the re-execution, and the origin of every message that can be in flight."""
+
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
-        size = scope.nodes + scope.joining
-        self.nodes = {node: initial_node(node_config(scope, node)) for node in range(1, size + 1)}
-        #: Each message's origin: None if a move sent it, otherwise (move index, elided delivery).
-        self.sources: dict[Message, tuple[int, Move] | None] = {}
-        self.needed: list[tuple[int, Move]] = []
+        node_ids = range(1, scope.nodes + scope.joining + 1)
+        self.nodes = {node_id: initial_node(node_config(scope, node_id)) for node_id in node_ids}
+        #: For each message, the delivery that must be inserted to send it; None if the run already sends it.
+        self.sources: dict[Message, _ElidedDelivery | None] = {}
+        self.needed: list[_ElidedDelivery] = []  # the deliveries to insert, each after those it depends on
 
-    def execute(self, position: int, move: Move) -> Move:
-        """Execute a move and return it with the concrete message."""
+    def execute(self, index: int, move: Move) -> Move:
+        """Execute the move at ``index`` of the run, and return it with a message that was really sent."""
         if move.message is not None:
-            move = replace(move, message=self._sent(move, move.message))
+            message = self._equivalent_sent_message(move, move.message)
+            self._require(message)
+            move = replace(move, message=message)
         outcome = self._outcome(move)
         if outcome is None:
             raise ValueError(f"move is not enabled in this core: {move}")
-        self.nodes[move.node] = outcome.local
+        self.nodes[move.node] = outcome.model
         for message in outcome.sent:
             self.sources.setdefault(message, None)
-        self._respond(
-            position, [each for each in self.sources if each.to == move.node or each in outcome.sent]
-        )
+        # New responses are possible only to the new messages, and from the node that has changed.
+        affected = [message for message in self.sources if message.to == move.node or message in outcome.sent]
+        self._add_elided_responses(index, affected)
         return move
 
     def _outcome(self, move: Move) -> StepResult | None:
-        found = execute_move(self.scope, self.nodes[move.node], move)
-        return next((each for each in found if each.how == move.how), None)
+        """Return what ``move`` would do now, without doing it. None means that its I/O mode is impossible."""
+        outcomes = execute_move(self.scope, self.nodes[move.node], move)
+        return next((outcome for outcome in outcomes if outcome.io_mode == move.how), None)
 
-    def _respond(self, position: int, messages: Sequence[Message]) -> None:
-        """Generate all responses to ``messages`` that leave the responder unchanged."""
+    def _add_elided_responses(self, index: int, messages: Sequence[Message]) -> None:
+        """Add to ``sources`` the responses to ``messages`` that leave the responder unchanged, recursively.
+
+        Args:
+            index: The index of the last executed move.
+        """
         while messages:
-            fresh = []
+            new_responses = []
             for message in messages:
-                local = self.nodes.get(message.to)
-                if local is None:
+                receiver = self.nodes.get(message.to)
+                if receiver is None:
                     continue
                 move = Move(Kind.DELIVER, message.to, message)
                 outcome = self._outcome(move)
-                if outcome is None or outcome.how != IoMode.DONE or not _is_unchanged(local, outcome):
+                if outcome is None or not _is_unchanged(receiver, outcome):
                     continue
                 for response in outcome.sent:
                     if response not in self.sources:
-                        self.sources[response] = (position, move)
-                        fresh.append(response)
-            messages = fresh
+                        self.sources[response] = _ElidedDelivery(index, move)
+                        new_responses.append(response)
+            messages = new_responses
 
-    def _sent(self, move: Move, message: Message) -> Message:
-        """Return a sent message equivalent to ``message``, and mark the deliveries it depends on as
-        needed.
+    def _equivalent_sent_message(self, move: Move, message: Message) -> Message:
+        """Return a message from ``sources`` with which ``move`` has the same outcome as with ``message``.
+
+        Raises:
+            ValueError: There is none.
         """
-        found: Message | None = message
-        if message not in self.sources:
-            wanted = _outcome_key(self._outcome(move))
-            found = next(
-                (
-                    each
-                    for each in self.sources
-                    if each.to == message.to
-                    and type(each) is type(message)
-                    and _outcome_key(self._outcome(replace(move, message=each))) == wanted
-                ),
-                None,
-            )
-        if found is None:
-            raise ValueError(f"need messages that were sent, got {message}")
-        self._need(found)
-        return found
+        if message in self.sources:
+            return message
+        wanted = _outcome_key(self._outcome(move))
+        for candidate in self.sources:
+            if candidate.to != message.to or type(candidate) is not type(message):
+                continue
+            if _outcome_key(self._outcome(replace(move, message=candidate))) == wanted:
+                return candidate
+        raise ValueError(f"need messages that were sent, got {message}")
 
-    def _need(self, message: Message) -> None:
+    def _require(self, message: Message) -> None:
+        """Add to ``needed`` the chain of elided deliveries that leads to the sending of ``message``."""
         source = self.sources[message]
         if source is None:
             return
         self.sources[message] = None
-        request = source[1].message
+        request = source.move.message
         assert request is not None
-        self._need(request)
+        self._require(request)
         self.needed.append(source)
 
 
-def _is_unchanged(local: NodeModel, outcome: StepResult) -> bool:
-    """Return whether the outcome leaves the node unchanged."""
-    unseen = outcome.fact is None and outcome.broken is None
-    return unseen and digest_of(outcome.local) == digest_of(local)
+def _is_unchanged(model: NodeModel, outcome: StepResult) -> bool:
+    """Return whether the outcome leaves the node unchanged, and has no observation or violation."""
+    if outcome.observation is not None or outcome.violation is not None:
+        return False
+    return digest_of(outcome.model) == digest_of(model)
 
 
 def _outcome_key(outcome: StepResult | None) -> object:
-    """Return a comparison key for an outcome."""
-    return None if outcome is None else (digest_of(outcome.local), outcome.sent, outcome.broken)
+    """Return a value that is equal for outcomes with the same node state, messages and violation."""
+    return None if outcome is None else (digest_of(outcome.model), outcome.sent, outcome.violation)

@@ -17,8 +17,10 @@ from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 from tercet.sim.checkers.invariants import RuleViolation
 
 from .concretize import concretize, node_config
+from .interning import IDENTITY, Interner
 from .moves import execute_move
 from .node_model import NodeModel, StepResult, Steps, without_reason
+from .node_states import Label
 from .observations import History, logs_agree, match_index_valid, update_history, with_read
 from .scope import IoMode, Kind, Move, Scope, describe_move
 from .search import Finding, Search
@@ -35,28 +37,26 @@ def moves_of(search: Search, finding: Finding) -> tuple[Move, ...]:
     the list of labels.
     """
     interner = search.interner
-    known, state = 0, search.initial_state()  # all nodes are initially symmetric, so any naming works
+    state = search.initial_state()
+    # The renaming from the IDs of the result to those of ``state``. Initially, any naming works.
+    to_canonical = IDENTITY
     moves = []
-    for step_index, label in enumerate(finding.labels):
-        kind = Kind(label & 15)
-        how = IoMode(label >> 4 & 7)
-        twice = bool(label & 1 << 7)
-        position = label >> 8 & 255
-        argument = label >> 16
-        back = interner.inverse[known]
-        node = interner.renamings[back][position + 1]
-        message = None
-        number = argument
-        if kind == Kind.DELIVER:
-            message = interner.messages[interner.renamed_messages[back][argument]]
-            number = 0
-        elif kind == Kind.TRANSFER:
-            number = interner.renamings[back][argument]
-        moves.append(Move(kind, node, message, how, number, twice))
-        if step_index + 1 < len(finding.labels):
+    for count, label in enumerate(finding.labels, 1):
+        moves.append(_move_of(interner, label, interner.inverse[to_canonical]))
+        if count < len(finding.labels):  # the last transition is the violation, and leads to no state
             renaming, state = search.follow(state, label)
-            known = interner.after[renaming][known]
+            to_canonical = interner.composed[renaming][to_canonical]
     return concretize(search.scope, moves)
+
+
+def _move_of(interner: Interner, label: Label, renaming: int) -> Move:
+    """Return the move that a label stands for, with ``renaming`` applied to all its node IDs."""
+    node_id = interner.renamings[renaming][label.position + 1]
+    argument = interner.renamed_argument(renaming, label.kind, label.argument)
+    if label.kind == Kind.DELIVER:
+        message = interner.messages[argument]
+        return Move(label.kind, node_id, message, how=label.io_mode, again=label.is_duplicated)
+    return Move(label.kind, node_id, how=label.io_mode, number=argument)
 
 
 class Replayed(msgspec.Struct, frozen=True):
@@ -65,76 +65,95 @@ class Replayed(msgspec.Struct, frozen=True):
     rule: str
     text: str
     trace: bytes
-    digests: tuple[bytes, ...]  # one per move; identical for two replays of the same run
+    digests: tuple[bytes, ...]  # the last record of each move; identical for two replays of the same run
 
 
 class _Cluster:
+    """The nodes of a replay, with their real timers. ``chunks`` holds the encoded trace so far."""
+
     def __init__(self, scope: Scope, comment: str) -> None:
-        size = scope.nodes + scope.joining
+        node_count = scope.nodes + scope.joining
         self.scope = scope
         self.history = History()
         self.encoder = TraceEncoder()
-        members = tuple((node, f"n{node}") for node in range(1, size + 1))
+        members = tuple((node, f"n{node}") for node in range(1, node_count + 1))
         header = Header(program="tercet sim explore", world="explored", members=members, comment=comment)
         self.chunks = [self.encoder.begin(header)]
         self.now_ns = 0
         self.nodes: dict[int, NodeModel] = {}
-        self.sent: dict[Message, Message] = {}  # abstract message -> concrete message
-        for node in range(1, size + 1):
+        self.sent: dict[Message, Message] = {}  # by the same message without its rejection reason
+        for node in range(1, node_count + 1):
             config = node_config(scope, node)
             state = restart(config, HardState())
             self.nodes[node] = NodeModel(config, state, HardState(), empty_log())
             self.record([(None, Effects(), state)])
 
     def record(self, steps: Sequence[tuple[Event | None, Effects, RaftState]]) -> None:
+        """Add steps to the trace. A step without an event is the start of a node."""
         for event, effects, state in steps:
-            if event is None and self.now_ns:  # in this model, a crashed node restarts immediately
+            if event is None and self.now_ns > 0:  # a restart, which immediately follows its crash
                 self.chunks.append(self.encoder.update(self.now_ns, Conditions(down=(state.config.node_id,))))
             self.chunks.append(self.encoder.record(self.now_ns, event, effects, state))
 
     def move(self, move: Move) -> None:
         """Execute a move. Raise ``RuleViolation`` if it violates a rule."""
         self.now_ns += _MOVE_NS
-        kind = "crash" if move.how in (IoMode.LOST, IoMode.TORN) else "client"
-        if kind == "crash" or move.kind != Kind.DELIVER:
-            kind = "other" if move.kind == Kind.CAMPAIGN and kind == "client" else kind
-            self.chunks.append(self.encoder.encode(Note(move.node, self.now_ns, kind, describe_move(move))))
+        note_kind = _note_kind(move)
+        if note_kind is not None:
+            note = Note(move.node, self.now_ns, note_kind, describe_move(move))
+            self.chunks.append(self.encoder.encode(note))
         if move.kind == Kind.READ:
             self.history = with_read(self.history, move.number)
         steps: Steps = []
         before = self.nodes[move.node]
         if move.message is not None:
             move = msgspec.structs.replace(move, message=self.sent.get(move.message, move.message))
-        found = execute_move(self.scope, before, move, steps=steps, only=move.how)
+        outcomes = execute_move(self.scope, before, move, steps=steps, only=move.how)
         self.record(steps)
-        outcome = next((each for each in found if each.how == move.how), None)
+        outcome = next((outcome for outcome in outcomes if outcome.io_mode == move.how), None)
         if outcome is None:
             raise ValueError(f"move is not enabled in this core: {move}")
-        self.nodes[move.node] = outcome.local
+        self.nodes[move.node] = outcome.model
         self.sent |= {without_reason(message): message for message in outcome.sent}
-        if outcome.broken is not None:
-            raise RuleViolation(*outcome.broken)
+        if outcome.violation is not None:
+            raise RuleViolation(*outcome.violation)
         self.check(move.node, outcome)
 
     def check(self, moved: int, outcome: StepResult) -> None:
-        """Check a move's observation against the history and the other nodes, or raise ``RuleViolation``."""
-        observation = outcome.fact
+        """Check a move's observation against the history and the other nodes.
+
+        Args:
+            moved: The ID of the node that has made the move.
+
+        Raises:
+            RuleViolation: A check failed.
+        """
+        observation = outcome.observation
         if observation is None:
             return
         self.history = update_history(self.history, observation)
-        mine = self.nodes[moved].state
+        moved_state = self.nodes[moved].state
         for node, other in self.nodes.items():
-            if observation.log_changed and node != moved and not logs_agree(mine.log, other.state.log):
+            if observation.log_changed and node != moved and not logs_agree(moved_state.log, other.state.log):
                 description = f"nodes {moved} and {node} share an entry but differ before it"
                 raise RuleViolation("log matching", description)
         for peer, match_index in observation.matches:
-            if not match_index_valid(mine, self.nodes[peer].state, match_index):
+            if not match_index_valid(moved_state, self.nodes[peer].state, match_index):
                 description = f"leader {moved} has an incorrect match index {match_index} for node {peer}"
                 raise RuleViolation("match index", description)
 
 
+def _note_kind(move: Move) -> str | None:
+    """Return the kind of the trace's note for a move, or None for a delivery, which needs no note."""
+    if move.how in (IoMode.LOST, IoMode.TORN):
+        return "crash"
+    if move.kind == Kind.DELIVER:
+        return None
+    return "other" if move.kind == Kind.CAMPAIGN else "client"
+
+
 def replay_moves(scope: Scope, moves: Sequence[Move], comment: str = "") -> Replayed:
-    """Replay ``moves`` on the current core and record a trace.
+    """Replay ``moves`` on the current core and record a trace, which ends at the first violation.
 
     Raises:
         ValueError: A move is not enabled, e.g. because the run depends on a bug that is not planted.

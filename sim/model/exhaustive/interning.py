@@ -1,16 +1,19 @@
 """Intern node states, messages and histories as small integers, and memoize their transitions.
 
 Millions of global states are composed of a few thousand node states and messages. Each is numbered once, the
-core is stepped once per (node state, message) pair, and a global state is a tuple of numbers. Node states
-that differ only by a renaming of IDs form a class with one representative. A node state's number is class *
-number of renamings + the renaming from the representative to it.
+core is stepped once per (node state, message) pair, and a global state is a tuple of numbers. An ``int``
+named ``node``, ``message``, ``observation``, ``history`` or ``renaming`` is such a number.
+
+Each symmetry class of node states has one representative. The number of a node state is
+``class * renaming_count + renaming``, where the renaming leads from the representative to that state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 from itertools import permutations
 
+import msgspec
 from msgspec.structs import replace
 
 from tercet.core.raft import (
@@ -27,127 +30,140 @@ from tercet.sim.checkers.invariants import RuleViolation
 
 from .concretize import node_config
 from .moves import enabled_events, execute_move
-from .node_model import NodeModel, StepResult, digest_of, initial_node, without_hint
+from .node_model import NodeModel, StepResult, Violation, digest_of, initial_node, without_commit_hint
 from .observations import History, Observation, logs_agree, match_index_valid, update_history, with_read
 from .scope import IoMode, Kind, Move, Scope
 from .symmetry import Renaming, rename
 
-__all__ = ["Effect", "Interner", "ViolationInfo", "is_echo"]
+__all__ = ["IDENTITY", "Interner", "Outcome", "is_echo"]
 
-#: (I/O mode, next node state, messages sent, observation or -1, violation or None)
-Effect = tuple[IoMode, int, tuple[int, ...], int, "ViolationInfo | None"]
-ViolationInfo = tuple[str, str]
+IDENTITY = 0  # the number of the renaming that changes nothing
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """One possible result of an event at a node: a ``StepResult`` whose parts are interned."""
+
+    io_mode: IoMode
+    next_node: int
+    sent: tuple[int, ...]
+    observation: int | None
+    violation: Violation | None
 
 
 class Interner:
-    """The node states, messages and histories found so far. All lists are indexed by number."""
+    """The node states, messages and histories found so far. All lists are indexed by number.
+
+    Attributes:
+        symmetric_ids: The interchangeable nodes: the voters that no configuration change names.
+        renamings: Each permutation of those nodes, as the new ID by old ID. ID 0 stays 0.
+        composed: ``composed[second][first]`` is the renaming that applies ``first`` and then ``second``.
+        inverse: For each renaming, the renaming that undoes it.
+        renamed_messages: ``renamed_messages[renaming][message]`` is the message after the renaming.
+        receivers: For each message, the position of its receiver.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
-        self.size = scope.nodes + scope.joining
-        voters = range(1, scope.nodes + 1)
-        fixed = {node for change in scope.changes for _, node in change}
-        free = [node for node in voters if node not in fixed]
-        self.renamings = [
-            _image(dict(zip(free, image, strict=True)), self.size) for image in permutations(free)
-        ]
-        self.free = free
-        self.count = len(self.renamings)
-        number = {image: position for position, image in enumerate(self.renamings)}
-        self.after = [  # after[p][q]: first q, then p
-            [number[tuple([p[q[node]] for node in range(self.size + 1)])] for q in self.renamings]
-            for p in self.renamings
-        ]
-        self.inverse = [row.index(0) for row in zip(*self.after, strict=True)]
-        self._maps: list[Renaming] = [dict(enumerate(image)) for image in self.renamings]
-        self._representatives: list[NodeModel] = []
-        self._normal: list[tuple[int, ...]] = []  # by class: the smallest equivalent renaming
-        self._node_numbers: dict[bytes, int] = {}
-        self._locals: dict[int, NodeModel] = {}
-        self.kinds: dict[int, tuple[Kind, ...]] = {}
+        self.node_count = scope.nodes + scope.joining
+
+        changed_ids = {node_id for change in scope.changes for _, node_id in change}
+        self.symmetric_ids = [node_id for node_id in range(1, scope.nodes + 1) if node_id not in changed_ids]
+        self.renamings = _all_renamings(self.symmetric_ids, self.node_count)
+        self.renaming_count = len(self.renamings)
+        self.composed = _composition_table(self.renamings)
+        self.inverse = [row.index(IDENTITY) for row in self.composed]
+        self._id_maps: list[Renaming] = [dict(enumerate(new_ids)) for new_ids in self.renamings]
+
+        self._representatives: list[NodeModel] = []  # by symmetry class
+        #: By symmetry class and renaming: the first renaming that gives the same node state.
+        self._first_equivalent: list[tuple[int, ...]] = []
+        self._node_numbers: dict[bytes, int] = {}  # by digest
         self.messages: list[Message] = []
         self._message_numbers: dict[Message, int] = {}
-        self.renamed_messages: list[list[int]] = [[] for _ in range(self.count)]
-        self.receivers: list[int] = []  # position of the receiver, from 0
+        self.renamed_messages: list[list[int]] = [[] for _ in self.renamings]
+        self.receivers: list[int] = []
         self.observations: list[Observation] = []
         self._observation_numbers: dict[Observation, int] = {}
         self.histories: list[History] = []
         self._history_numbers: dict[History, int] = {}
-        self._after_observation: dict[tuple[int, int], int | ViolationInfo] = {}
+
+        # The memoized results of the methods with similar names, by their arguments.
+        self._models: dict[int, NodeModel] = {}
+        self._enabled_events: dict[int, tuple[Kind, ...]] = {}
+        self._outcomes: dict[tuple[int, Kind, int], tuple[Outcome, ...]] = {}
+        self._representative_results: dict[tuple[int, Kind, int], list[StepResult]] = {}
+        self._without_commit_hint: dict[int, int] = {}
+        self._after_observation: dict[tuple[int, int], int | Violation] = {}
         self._renamed_histories: dict[tuple[int, int], int] = {}
-        self._effects: dict[tuple[int, Kind, int], tuple[Effect, ...]] = {}
-        self._in_class: dict[tuple[int, Kind, int], list[StepResult]] = {}
-        self._plain: dict[int, int] = {}
-        self._agree: dict[tuple[int, int], bool] = {}
-        self._dead: dict[tuple[int, int, bool], bool] = {}
-        self._normal_messages: dict[tuple[int, int], int] = {}
-        self._echoes: dict[tuple[int, int], tuple[int, ...]] = {}
-        # tuples start with a -1 marker
+        self._log_agreement: dict[tuple[int, int], bool] = {}
+        self._is_dead: dict[tuple[int, int, bool], bool] = {}
+        self._normalized_messages: dict[tuple[int, int], int] = {}
+        self._echo_responses: dict[tuple[int, int], tuple[int, ...]] = {}
         self._fixed_responses: dict[tuple[int, int, bool], tuple[int, ...] | None] = {}
 
     # --- numbers ---------------------------------------------------------------------------------------
 
-    def start(self) -> tuple[int, ...]:
-        """Return the numbers of the initial node states."""
-        nodes = range(1, self.size + 1)
-        return tuple([self.node_number(initial_node(node_config(self.scope, node))) for node in nodes])
+    def initial_nodes(self) -> tuple[int, ...]:
+        """Return the numbers of the initial node states, by position."""
+        configs = [node_config(self.scope, node_id) for node_id in range(1, self.node_count + 1)]
+        return tuple([self.node_number(initial_node(config)) for config in configs])
 
-    def node_number(self, local: NodeModel) -> int:
-        """Intern a node state, with all renamings if its class is new, and return its number."""
-        key = digest_of(local)
-        found = self._node_numbers.get(key)
-        if found is not None:
-            return found
-        family = len(self._representatives)
-        self._representatives.append(local)
-        normal = []
-        seen: dict[bytes, int] = {}
-        for position, renaming in enumerate(self._maps):
-            other = key if position == 0 else digest_of(rename(local, renaming))
-            first = seen.setdefault(other, position)
-            normal.append(first)
-            self._node_numbers.setdefault(other, family * self.count + first)
-        self._normal.append(tuple(normal))
-        return family * self.count
+    def node_number(self, model: NodeModel) -> int:
+        """Return the number of a node state. A new one becomes the representative of a new symmetry class."""
+        digest = digest_of(model)
+        number = self._node_numbers.get(digest)
+        if number is not None:
+            return number
+        representative = len(self._representatives) * self.renaming_count
+        self._representatives.append(model)
+        # Several renamings give the same state if the node does not distinguish its peers, as at the start.
+        # That state gets the number of the first of them.
+        first_renaming_by_digest: dict[bytes, int] = {}
+        first_equivalent = []
+        for renaming, id_map in enumerate(self._id_maps):
+            renamed_digest = digest if renaming == IDENTITY else digest_of(rename(model, id_map))
+            first_renaming = first_renaming_by_digest.setdefault(renamed_digest, renaming)
+            first_equivalent.append(first_renaming)
+            self._node_numbers.setdefault(renamed_digest, representative + first_renaming)
+        self._first_equivalent.append(tuple(first_equivalent))
+        return representative
 
-    def node(self, number: int) -> NodeModel:
+    def model(self, node: int) -> NodeModel:
         """Return the node state with this number."""
-        found = self._locals.get(number)
-        if found is None:
-            family, position = divmod(number, self.count)
-            found = rename(self._representatives[family], self._maps[position])
-            self._locals[number] = found
-        return found
+        model = self._models.get(node)
+        if model is None:
+            symmetry_class, renaming = divmod(node, self.renaming_count)
+            model = rename(self._representatives[symmetry_class], self._id_maps[renaming])
+            self._models[node] = model
+        return model
 
-    def renamed_node(self, position: int, number: int) -> int:
-        """Return the number of a node state under the renaming ``position``."""
-        family, own = divmod(number, self.count)
-        return family * self.count + self._normal[family][self.after[position][own]]
+    def renamed_node(self, renaming: int, node: int) -> int:
+        """Return the number of a node state after ``renaming``."""
+        symmetry_class, from_representative = divmod(node, self.renaming_count)
+        combined = self.composed[renaming][from_representative]
+        return symmetry_class * self.renaming_count + self._first_equivalent[symmetry_class][combined]
 
     def message_number(self, message: Message) -> int:
-        """Intern a message with all its renamings and return its number."""
-        found = self._message_numbers.get(message)
-        if found is not None:
-            return found
-        copies = [rename(message, renaming) for renaming in self._maps]
+        """Return the number of a message. A new one is interned together with all its renamed copies."""
+        number = self._message_numbers.get(message)
+        if number is not None:
+            return number
+        copies = [rename(message, id_map) for id_map in self._id_maps]  # by renaming
         for copy in copies:
             if copy not in self._message_numbers:
                 self._message_numbers[copy] = len(self.messages)
                 self.messages.append(copy)
                 self.receivers.append(copy.to - 1)
-                for column in self.renamed_messages:
-                    column.append(-1)
-        for position, copy in enumerate(copies):
-            number = self._message_numbers[copy]
-            for other in range(self.count):
-                image = copies[self.after[other][position]]
-                self.renamed_messages[other][number] = self._message_numbers[image]
+                for table in self.renamed_messages:
+                    table.append(-1)  # set below, once all copies have numbers
+        numbers = [self._message_numbers[copy] for copy in copies]
+        for first, number in enumerate(numbers):
+            for second, table in enumerate(self.renamed_messages):
+                table[number] = numbers[self.composed[second][first]]
         return self._message_numbers[message]
 
-    def observation_number(self, observation: Observation | None) -> int:
-        """Intern an observation and return its number, or -1 for None."""
-        if observation is None:
-            return -1
+    def observation_number(self, observation: Observation) -> int:
+        """Intern an observation and return its number."""
         number = self._observation_numbers.setdefault(observation, len(self.observations))
         if number == len(self.observations):
             self.observations.append(observation)
@@ -161,276 +177,342 @@ class Interner:
         return number
 
     @property
-    def classes(self) -> int:
+    def class_count(self) -> int:
         """The number of distinct node states up to renaming."""
         return len(self._representatives)
 
     # --- transitions -----------------------------------------------------------------------------------
 
-    def position(self, number: int) -> int:
-        """Return the node's 0-based position."""
-        return self.node(number).config.node_id - 1
+    def position(self, node: int) -> int:
+        """Return the position of the node that is in this state: its ID minus 1."""
+        return self.model(node).config.node_id - 1
 
-    def possible(self, number: int) -> tuple[Kind, ...]:
-        """See ``moves.enabled_events``."""
-        kinds = self.kinds.get(number)
+    def enabled_events(self, node: int) -> tuple[Kind, ...]:
+        """Return the events other than deliveries that are enabled in a node state, ignoring the budget."""
+        kinds = self._enabled_events.get(node)
         if kinds is None:
-            kinds = self.kinds[number] = enabled_events(
-                self.scope, self._representatives[number // self.count]
-            )
+            representative = self._representatives[node // self.renaming_count]
+            kinds = self._enabled_events[node] = enabled_events(self.scope, representative)
         return kinds
 
-    def effects(self, node: int, kind: Kind, argument: int) -> tuple[Effect, ...]:
-        """Return the possible effects of an event. ``argument`` is a message, a counter or a node ID."""
+    def outcomes(self, node: int, kind: Kind, argument: int) -> tuple[Outcome, ...]:
+        """Return the outcomes of an event in a node state, one for each possible I/O mode.
+
+        Args:
+            argument: The number of the message for a delivery, and otherwise ``Move.number``.
+        """
         key = (node, kind, argument)
-        found = self._effects.get(key)
-        if found is None:
-            found = self._effects[key] = tuple(self._compute_effects(node, kind, argument))
-        return found
-
-    def move(self, node: int, kind: Kind, argument: int) -> Move:
-        """Return the event as a move. ``argument`` is as for ``effects``."""
-        message = self.messages[argument] if kind == Kind.DELIVER else None
-        return Move(kind, self.node(node).config.node_id, message, number=0 if message else argument)
-
-    def _compute_effects(self, node: int, kind: Kind, argument: int) -> Iterable[Effect]:
-        """Compute the effects on the class representative and rename them."""
-        family, position = divmod(node, self.count)
-        back = self.inverse[position]
-        if kind == Kind.DELIVER:
-            argument = self.renamed_messages[back][argument]
-        elif kind == Kind.TRANSFER:
-            argument = self.renamings[back][argument]
-        base = family * self.count
-        key = (base, kind, argument)
-        outcomes = self._in_class.get(key)
+        outcomes = self._outcomes.get(key)
         if outcomes is None:
-            move = self.move(base, kind, argument)
-            outcomes = execute_move(self.scope, self._representatives[family], move)
-            self._in_class[key] = outcomes
-        renaming = self._maps[position]
-        for outcome in outcomes:
-            after = self.renamed_node(position, self.node_number(outcome.local))
-            column = self.renamed_messages[position]
-            sent = [self.message_number(message) for message in outcome.sent]
-            observation = self.observation_number(
-                rename(outcome.fact, renaming) if position else outcome.fact
-            )
-            yield outcome.how, after, tuple([column[number] for number in sent]), observation, outcome.broken
+            outcomes = self._outcomes[key] = tuple(self._compute_outcomes(node, kind, argument))
+        return outcomes
 
-    def without_hint(self, number: int) -> int:
-        """Return the node state without its commit hint, for use once the crash budget is exhausted."""
-        found = self._plain.get(number)
-        if found is None:
-            found = self._plain[number] = self.node_number(without_hint(self.node(number)))
-        return found
+    def renamed_argument(self, renaming: int, kind: Kind, argument: int) -> int:
+        """Return the argument of an event after a renaming. Only messages and node IDs change."""
+        if kind == Kind.DELIVER:
+            return self.renamed_messages[renaming][argument]
+        if kind == Kind.TRANSFER:
+            return self.renamings[renaming][argument]
+        return argument
 
-    def after_observation(self, history: int, observation: int) -> int | ViolationInfo:
-        """Return the history after an observation, or the violation that it causes."""
+    def _compute_outcomes(self, node: int, kind: Kind, argument: int) -> Iterator[Outcome]:
+        """Translate the event to the representative of the node's class, and translate the results back.
+
+        The core therefore runs once for the whole symmetry class.
+        """
+        symmetry_class, renaming = divmod(node, self.renaming_count)
+        argument = self.renamed_argument(self.inverse[renaming], kind, argument)
+        renamed_message = self.renamed_messages[renaming]
+        for result in self._results_at_representative(symmetry_class, kind, argument):
+            next_node = self.renamed_node(renaming, self.node_number(result.model))
+            sent = tuple([renamed_message[self.message_number(message)] for message in result.sent])
+            observation = self._renamed_observation(renaming, result.observation)
+            yield Outcome(result.io_mode, next_node, sent, observation, result.violation)
+
+    def _results_at_representative(self, symmetry_class: int, kind: Kind, argument: int) -> list[StepResult]:
+        """Execute an event on the core, unless its results are known. ``argument`` is as for ``outcomes``."""
+        key = (symmetry_class, kind, argument)
+        results = self._representative_results.get(key)
+        if results is None:
+            model = self._representatives[symmetry_class]
+            if kind == Kind.DELIVER:
+                move = Move(kind, model.config.node_id, self.messages[argument])
+            else:
+                move = Move(kind, model.config.node_id, number=argument)
+            results = self._representative_results[key] = execute_move(self.scope, model, move)
+        return results
+
+    def _renamed_observation(self, renaming: int, observation: Observation | None) -> int | None:
+        if observation is None:
+            return None
+        if renaming != IDENTITY:
+            observation = rename(observation, self._id_maps[renaming])
+        return self.observation_number(observation)
+
+    def without_commit_hint(self, node: int) -> int:
+        """Return the node state without the commit index on its disk, which only a restart reads."""
+        cleared = self._without_commit_hint.get(node)
+        if cleared is None:
+            cleared = self.node_number(without_commit_hint(self.model(node)))
+            self._without_commit_hint[node] = cleared
+        return cleared
+
+    # --- histories and checks --------------------------------------------------------------------------
+
+    def after_observation(self, history: int, observation: int) -> int | Violation:
+        """Return the history after an observation, or the violation if the observation contradicts it."""
         key = (history, observation)
-        found = self._after_observation.get(key)
-        if found is None:
+        result = self._after_observation.get(key)
+        if result is None:
             try:
-                found = self.history_number(
-                    update_history(self.histories[history], self.observations[observation])
-                )
+                updated = update_history(self.histories[history], self.observations[observation])
+                result = self.history_number(updated)
             except RuleViolation as violation:
-                found = (violation.rule, violation.text)
-            self._after_observation[key] = found
-        return found
+                result = Violation(violation.rule, violation.text)
+            self._after_observation[key] = result
+        return result
 
     def with_read(self, history: int, context: int) -> int:
         """Return the history after a read request."""
         return self.history_number(with_read(self.histories[history], context))
 
-    def renamed_history(self, position: int, history: int) -> int:
-        """Return the number of a history under the renaming ``position``."""
-        key = (position, history)
-        found = self._renamed_histories.get(key)
-        if found is None:
-            renamed = rename(self.histories[history], self._maps[position])
-            found = self._renamed_histories[key] = self.history_number(renamed)
-        return found
+    def renamed_history(self, renaming: int, history: int) -> int:
+        """Return the number of a history after ``renaming``."""
+        key = (renaming, history)
+        number = self._renamed_histories.get(key)
+        if number is None:
+            renamed = rename(self.histories[history], self._id_maps[renaming])
+            number = self._renamed_histories[key] = self.history_number(renamed)
+        return number
 
-    def compare(self, observation: int, moved: int, nodes: tuple[int, ...]) -> ViolationInfo | None:
-        """Check the node at position ``moved``, which produced ``observation``, against the other nodes."""
-        what = self.observations[observation]
-        if what.log_changed:
+    def check_against_peers(self, observation: int, moved: int, nodes: tuple[int, ...]) -> Violation | None:
+        """Check log matching and match indexes after a move. Return the first violation, or None.
+
+        Args:
+            moved: The position of the node that produced ``observation``.
+            nodes: The states of all nodes after the move, by position.
+        """
+        changes = self.observations[observation]
+        if changes.log_changed:
             for position, other in enumerate(nodes):
                 if position != moved and not self._logs_agree(nodes[moved], other):
                     description = f"nodes {moved + 1} and {position + 1} share an entry but differ before it"
-                    return "log matching", description
-        for peer, match_index in what.matches:
-            leader = self.node(nodes[moved]).state
-            member = self.node(nodes[peer - 1]).state
-            if not match_index_valid(leader, member, match_index):
-                return (
+                    return Violation("log matching", description)
+        for peer_id, match_index in changes.matches:
+            leader = self.model(nodes[moved]).state
+            peer = self.model(nodes[peer_id - 1]).state
+            if not match_index_valid(leader, peer, match_index):
+                return Violation(
                     "match index",
-                    f"leader {moved + 1} has an incorrect match index {match_index} for node {peer}",
+                    f"leader {moved + 1} has an incorrect match index {match_index} for node {peer_id}",
                 )
         return None
 
-    def _logs_agree(self, one: int, other: int) -> bool:
-        key = (one, other) if one < other else (other, one)
-        found = self._agree.get(key)
-        if found is None:
-            found = self._agree[key] = logs_agree(self.node(one).state.log, self.node(other).state.log)
-        return found
+    def _logs_agree(self, node: int, other: int) -> bool:
+        key = (node, other) if node < other else (other, node)
+        agree = self._log_agreement.get(key)
+        if agree is None:
+            agree = logs_agree(self.model(node).state.log, self.model(other).state.log)
+            self._log_agreement[key] = agree
+        return agree
 
-    def is_dead(self, message: int, node: int, crashes: bool) -> bool:
-        """Return whether a reply can never affect its receiver again."""
-        key = (message, node, crashes)
-        found = self._dead.get(key)
-        if found is None:
-            found = self._dead[key] = _is_dead(self.messages[message], self.node(node), crashes)
-        return found
+    # --- reductions of the messages in flight ----------------------------------------------------------
 
-    def normal(self, message: int, node: int) -> int:
-        """Return the representative of the messages that are permanently equivalent for this node."""
+    def is_dead(self, message: int, node: int, may_crash: bool) -> bool:
+        """Return whether a message is a reply that can never affect its receiver ``node`` again."""
+        key = (message, node, may_crash)
+        is_dead = self._is_dead.get(key)
+        if is_dead is None:
+            is_dead = _is_dead_reply(self.messages[message], self.model(node), may_crash)
+            self._is_dead[key] = is_dead
+        return is_dead
+
+    def normalized_message(self, message: int, node: int) -> int:
+        """Return the message that stands for all that are permanently equivalent to this one at ``node``."""
         key = (message, node)
-        found = self._normal_messages.get(key)
-        if found is None:
-            found = self._normal_messages[key] = self._compute_normal(message, node)
-        return found
+        normalized = self._normalized_messages.get(key)
+        if normalized is None:
+            normalized = self._normalized_messages[key] = self._compute_normalized_message(message, node)
+        return normalized
 
-    def _compute_normal(self, number: int, node: int) -> int:
+    def _compute_normalized_message(self, number: int, node: int) -> int:
+        """Erase the fields of a vote request or reply that can no longer matter to its receiver ``node``."""
         message = self.messages[number]
-        local = self.node(node)
-        if local.pending:
+        receiver = self.model(node)
+        if receiver.pending_writes:
             return number
-        if isinstance(message, VoteRequest) and message.term and _is_spent(message, local):
-            replies = [self.messages[reply] for reply in self.echoes(number, node)]
-            if replies and not any(isinstance(each, VoteReply) and each.vote_granted for each in replies):
-                request = VoteRequest(
-                    sender=message.sender,
-                    to=message.to,
-                    term=0,
-                    last_log_index=0,
-                    last_log_term=0,
-                    pre_vote=message.pre_vote,
-                    commit_index=message.commit_index,
-                    commit_term=message.commit_term,
-                )
-                return self.message_number(_without_stale_commit(request, local))
         if isinstance(message, VoteRequest):
-            return self.message_number(_without_stale_commit(message, local))
-        if isinstance(message, VoteReply) and _conveys_only_commit(message, local):
+            is_erased = message.term == 0
+            if not is_erased and _is_obsolete(message, receiver) and self._is_only_rejected(number, node):
+                message = _without_candidacy(message)
+            return self.message_number(_without_stale_commit(message, receiver))
+        if isinstance(message, VoteReply) and _conveys_only_commit(message, receiver):
+            # Any fixed sender would do, but the receiver's own ID preserves the symmetry of its peers.
             return self.message_number(replace(message, sender=message.to))
         return number
 
-    def echoes(self, message: int, node: int) -> tuple[int, ...]:
-        """Return the responses to a message whose delivery changes no state and uses no budget."""
-        key = (message, node)
-        found = self._echoes.get(key)
-        if found is None:
-            effects = self.effects(node, Kind.DELIVER, message)
-            found = tuple([reply for each in effects if is_echo(each, node) for reply in each[2]])
-            self._echoes[key] = found
-        return found
+    def _is_only_rejected(self, vote_request: int, node: int) -> bool:
+        """Return whether the node responds to a vote request without changing, and grants no vote."""
+        replies = [self.messages[reply] for reply in self.echo_responses(vote_request, node)]
+        is_granted = any(isinstance(reply, VoteReply) and reply.vote_granted for reply in replies)
+        return bool(replies) and not is_granted
 
-    def fixed_responses(self, message: int, node: int, crashes: bool) -> tuple[int, ...] | None:
+    def echo_responses(self, message: int, node: int) -> tuple[int, ...]:
+        """Return the responses to a message if its delivery changes no state and uses no budget, or ()."""
+        key = (message, node)
+        responses = self._echo_responses.get(key)
+        if responses is None:
+            responses = ()
+            for outcome in self.outcomes(node, Kind.DELIVER, message):
+                if is_echo(outcome, node):
+                    responses += outcome.sent
+            self._echo_responses[key] = responses
+        return responses
+
+    def fixed_responses(self, message: int, node: int, may_crash: bool) -> tuple[int, ...] | None:
         """Return the responses to a request that can no longer affect its receiver, or None if it still can.
 
-        In the scope's last term, the response is constant for a leader of an earlier term, and for a leader
-        whose entries and commit index the receiver already has. Such a request can be processed immediately.
-        A rejected vote does not qualify, because it carries the commit index at the time of delivery.
+        Such a request can be processed immediately, because a later delivery would have the same result.
 
         Args:
-            crashes: Whether crashes are still possible. If not, redundant information has no effect.
+            may_crash: Whether the budget allows another crash.
         """
-        key = (message, node, crashes)
-        found = self._fixed_responses.get(key, ())
-        if found == ():
-            found = self._fixed_responses[key] = self._compute_fixed_responses(message, node, crashes)
-        return None if found is None else found[1:]
+        key = (message, node, may_crash)
+        try:
+            return self._fixed_responses[key]
+        except KeyError:
+            responses = self._fixed_responses[key] = self._compute_fixed_responses(message, node, may_crash)
+            return responses
 
-    def _compute_fixed_responses(self, number: int, node: int, crashes: bool) -> tuple[int, ...] | None:
-        message = self.messages[number]
-        local = self.node(node)
-        hard = local.hard
-        if local.pending or not isinstance(message, AppendRequest | HeartbeatRequest):
+    def _compute_fixed_responses(self, message: int, node: int, may_crash: bool) -> tuple[int, ...] | None:
+        """Return the responses to a redundant request, if the core confirms that it changes nothing."""
+        if not _is_redundant_request(self.messages[message], self.model(node), self.scope.terms, may_crash):
             return None
-        last_term = hard.current_term == self.scope.terms
-        over = message.term < hard.current_term
-        if isinstance(message, HeartbeatRequest) and message.quiet and not crashes:
-            follows = local.state.leader_id == message.sender and message.term == hard.current_term
-            settled = (last_term and over) or (follows and message.leader_commit <= local.state.commit_index)
-        elif isinstance(message, AppendRequest):
-            settled = last_term and (over or (not crashes and _holds(local, message)))
-        else:
-            settled = last_term and over
-        if not settled:
+        outcomes = self.outcomes(node, Kind.DELIVER, message)
+        fault_free, *others = [outcome for outcome in outcomes if outcome.io_mode == IoMode.DONE]
+        if others or not is_echo(fault_free, node):
             return None
-        effects = [each for each in self.effects(node, Kind.DELIVER, number) if each[0] == IoMode.DONE]
-        (_, after, sent, observation, broken), *others = effects
-        if others or broken or observation >= 0 or after != node:
-            return None
-        return (-1, *sent)
+        return fault_free.sent
 
 
-def is_echo(effect: Effect, node: int) -> bool:
-    """Return whether a delivery at ``node`` has no effect other than a response."""
-    how, after, _, observation, broken = effect
-    return how == IoMode.DONE and after == node and observation < 0 and broken is None
-
-
-def _image(free: Renaming, size: int) -> tuple[int, ...]:
-    return tuple([free.get(node, node) for node in range(size + 1)])
-
-
-def _holds(local: NodeModel, request: AppendRequest) -> bool:
-    """Return whether the log already has the request's entries, which this term's leader cannot truncate."""
-    log = local.disk
-    prev = request.prev_log_index
+def is_echo(outcome: Outcome, node: int) -> bool:
+    """Return whether a delivery in the state ``node`` has no effect other than a response."""
     return (
-        request.term == local.hard.current_term
-        and log.last_index >= prev + len(request.entries)
-        and log.term_at(prev) == request.prev_log_term
+        outcome.io_mode == IoMode.DONE
+        and outcome.next_node == node
+        and outcome.observation is None
+        and outcome.violation is None
+    )
+
+
+def _all_renamings(symmetric_ids: list[int], node_count: int) -> list[tuple[int, ...]]:
+    """Return each permutation of ``symmetric_ids`` as the new ID by old ID. The identity is first."""
+    renamings = []
+    for permuted_ids in permutations(symmetric_ids):
+        new_ids = dict(zip(symmetric_ids, permuted_ids, strict=True))
+        renamings.append(tuple([new_ids.get(node_id, node_id) for node_id in range(node_count + 1)]))
+    return renamings
+
+
+def _composition_table(renamings: list[tuple[int, ...]]) -> list[list[int]]:
+    """Return a table whose ``[second][first]`` is the number of the renaming that applies both."""
+    numbers = {new_ids: number for number, new_ids in enumerate(renamings)}
+    table = []
+    for second in renamings:
+        compositions = [tuple([second[node_id] for node_id in first]) for first in renamings]
+        table.append([numbers[new_ids] for new_ids in compositions])
+    return table
+
+
+def _is_redundant_request(message: Message, receiver: NodeModel, max_term: int, may_crash: bool) -> bool:
+    """Return whether a leader's request tells the receiver nothing new, and always gets the same response.
+
+    A response carries the receiver's term, so it is constant only in ``max_term``, the scope's last term. A
+    vote request never qualifies, because its rejection carries the commit index at the time of delivery.
+    """
+    if receiver.pending_writes or not isinstance(message, AppendRequest | HeartbeatRequest):
+        return False
+    term = receiver.hard_state.current_term
+    if term == max_term and message.term < term:
+        return True
+    if may_crash:  # after a restart, the request would tell the receiver the leader and the commit index
+        return False
+    if isinstance(message, AppendRequest):
+        return term == max_term and _has_entries(receiver, message)
+    # A quiet heartbeat only announces a commit index. It gets no response, so any term qualifies.
+    is_from_known_leader = receiver.state.leader_id == message.sender and message.term == term
+    return message.quiet and is_from_known_leader and message.leader_commit <= receiver.state.commit_index
+
+
+def _has_entries(receiver: NodeModel, request: AppendRequest) -> bool:
+    """Return whether the disk already has the request's entries, which this term's leader cannot truncate."""
+    log = receiver.disk
+    return (
+        request.term == receiver.hard_state.current_term
+        and log.last_index >= request.prev_log_index + len(request.entries)
+        and log.term_at(request.prev_log_index) == request.prev_log_term
         and all(log.term_at(entry.index) == entry.term for entry in request.entries)
     )
 
 
-def _is_dead(message: Message, local: NodeModel, crashes: bool) -> bool:
-    term = local.hard.current_term
-    if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or local.pending:
+def _is_dead_reply(message: Message, receiver: NodeModel, may_crash: bool) -> bool:
+    """Return whether a message is a reply for an earlier term, or for a role that the receiver has left."""
+    if not isinstance(message, VoteReply | AppendReply | HeartbeatReply) or receiver.pending_writes:
         return False
-    if local.state.released_index < local.state.commit_index:
+    if receiver.state.released_index < receiver.state.commit_index:
         return False  # just restarted: any message makes it apply its committed entries
+    if isinstance(message, VoteReply) and message.pre_vote:
+        return False
+    term = receiver.hard_state.current_term
     if message.term != term:
-        pre_vote = isinstance(message, VoteReply) and message.pre_vote
-        return message.term < term and not pre_vote
-    role = local.state.role
+        return message.term < term
+    role = receiver.state.role
     if isinstance(message, VoteReply):
-        return (
-            not message.pre_vote and role != Role.CANDIDATE and not _may_raise_commit(message, local, crashes)
-        )
+        return role != Role.CANDIDATE and not _may_raise_commit(message, receiver, may_crash)
     return role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
 
 
-def _is_spent(request: VoteRequest, local: NodeModel) -> bool:
-    """Return whether a vote request can only ever get the same rejection."""
-    hard = local.hard
-    if request.term < hard.current_term:
+def _is_obsolete(request: VoteRequest, receiver: NodeModel) -> bool:
+    """Return whether the receiver's durable term or vote rules out a vote for this request forever."""
+    hard_state = receiver.hard_state
+    if request.term < hard_state.current_term:
         return True
-    given = hard.voted_for not in (0, request.sender)
-    return request.term == hard.current_term and given and not request.pre_vote
+    has_voted_for_other = hard_state.voted_for not in (0, request.sender)
+    return request.term == hard_state.current_term and has_voted_for_other and not request.pre_vote
 
 
-def _without_stale_commit(request: VoteRequest, local: NodeModel) -> VoteRequest:
+def _without_candidacy(request: VoteRequest) -> VoteRequest:
+    """Erase the candidate's term and log. The result is always rejected, and still has the commit index."""
+    return VoteRequest(
+        sender=request.sender,
+        to=request.to,
+        term=0,
+        last_log_index=0,
+        last_log_term=0,
+        pre_vote=request.pre_vote,
+        commit_index=request.commit_index,
+        commit_term=request.commit_term,
+    )
+
+
+def _without_stale_commit(request: VoteRequest, receiver: NodeModel) -> VoteRequest:
     """Clear the request's commit index if the receiver has durably recorded at least as much."""
-    if request.commit_index > local.hard.commit_index:
+    if request.commit_index > receiver.hard_state.commit_index:
         return request
     return replace(request, commit_index=0, commit_term=0)
 
 
-def _conveys_only_commit(reply: VoteReply, local: NodeModel) -> bool:
+def _conveys_only_commit(reply: VoteReply, receiver: NodeModel) -> bool:
     """Return whether a vote rejection conveys only a commit index, so that its sender is irrelevant."""
-    rejected = not reply.vote_granted and not reply.pre_vote and reply.term == local.hard.current_term
-    return rejected and local.state.role != Role.CANDIDATE
+    is_rejection = not reply.vote_granted and not reply.pre_vote
+    is_election_over = (
+        reply.term == receiver.hard_state.current_term and receiver.state.role != Role.CANDIDATE
+    )
+    return is_rejection and is_election_over
 
 
-def _may_raise_commit(rejection: VoteReply, local: NodeModel, crashes: bool) -> bool:
+def _may_raise_commit(rejection: VoteReply, receiver: NodeModel, may_crash: bool) -> bool:
     """Return whether a vote rejection may raise the receiver's commit index, now or after a crash."""
-    if crashes:
-        return rejection.commit_index > local.hard.commit_index
-    return local.state.leadership is None and rejection.commit_index > local.state.commit_index
+    if may_crash:
+        return rejection.commit_index > receiver.hard_state.commit_index
+    return receiver.state.leadership is None and rejection.commit_index > receiver.state.commit_index

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from tercet.core.raft import Event, Propose, RaftState, ReadIndex, Receive, Role, Tick
+from tercet.core.raft import Event, Propose, ReadIndex, Receive, Role, Tick
 from tercet.core.raft.types import (
     Change,
     ChangeKind,
@@ -13,57 +13,61 @@ from tercet.core.raft.types import (
     TransferLeader,
 )
 
-from .node_model import NodeModel, StepResult, Steps, apply_events, crashed, resume, sync
+from .node_model import NodeModel, StepResult, Steps, apply_events, crash, resume, sync
 from .scope import IoMode, Kind, Move, Scope
 
 __all__ = ["enabled_events", "execute_move"]
 
 
-def enabled_events(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
+def enabled_events(scope: Scope, model: NodeModel) -> tuple[Kind, ...]:
     """Return the events other than deliveries that are enabled at this node, ignoring the budget."""
-    state = local.state
-    leads = state.role == Role.LEADER
+    state = model.state
+    is_leader = state.role == Role.LEADER
     kinds = []
-    if not leads and state.current_term < scope.terms and not (scope.pre_vote and state.granted):
+    is_collecting_votes = scope.pre_vote and bool(state.granted)
+    if not is_leader and state.current_term < scope.terms and not is_collecting_votes:
         kinds.append(Kind.CAMPAIGN)
-    if leads:
+    if is_leader:
         kinds += [Kind.PROPOSE, Kind.BEAT, Kind.READ, Kind.CHANGE, Kind.TRANSFER]
     elif state.leader_id:
         kinds.append(Kind.READ)
-    if local.pending:
+    if model.pending_writes:
         kinds.append(Kind.SYNC)
-    if local.stalled:
+    if model.stalled:
         kinds.append(Kind.APPLY)
     kinds.append(Kind.CRASH)
     return tuple(kinds)
 
 
 def execute_move(
-    scope: Scope, local: NodeModel, move: Move, *, steps: Steps | None = None, only: IoMode | None = None
+    scope: Scope, model: NodeModel, move: Move, *, steps: Steps | None = None, only: IoMode | None = None
 ) -> list[StepResult]:
-    """Return all outcomes of ``move`` at ``local``, ignoring ``move.how``. See
-    ``node_model.apply_events``."""
+    """Return the outcomes of ``move`` at a node, one for each possible I/O mode. ``move.how`` is ignored.
+
+    Args:
+        steps: If given, receives each step of the core for a trace. Requires ``only``.
+        only: Return only the outcome with this mode.
+    """
     if move.kind == Kind.CRASH:
-        return [crashed(local, steps)]
+        return [crash(model, steps=steps)]
     if move.kind == Kind.SYNC:
-        return [sync(local, scope.strict, steps)]
+        return [sync(model, strict=scope.strict, steps=steps)]
     if move.kind == Kind.APPLY:
-        return [resume(local, scope.strict, steps)]
+        return [resume(model, strict=scope.strict, steps=steps)]
+    state = model.state
     events: tuple[Event, ...]
-    if move.kind == Kind.CAMPAIGN:
-        waits = max(1, local.state.election_timeout - local.state.election_elapsed)
-        if steps is None:  # skip ahead so that a single tick triggers the timeout
-            waits = 1
-            local = replace(
-                local, state=replace(local.state, election_elapsed=local.state.election_timeout - 1)
-            )
-        events = (Tick(),) * waits
-    else:
-        events = (_event(scope, local.state, move),)
-    return apply_events(local, events, strict=scope.strict, steps=steps, only=only)
+    if move.kind != Kind.CAMPAIGN:
+        events = (_event_of(scope, move),)
+    elif steps is None:  # skip ahead so that a single tick triggers the timeout
+        model = replace(model, state=replace(state, election_elapsed=state.election_timeout - 1))
+        events = (Tick(),)
+    else:  # a trace must have every tick, or it would not replay
+        events = (Tick(),) * max(1, state.election_timeout - state.election_elapsed)
+    return apply_events(model, events, strict=scope.strict, steps=steps, only=only)
 
 
-def _event(scope: Scope, state: RaftState, move: Move) -> Event:
+def _event_of(scope: Scope, move: Move) -> Event:
+    """Return the core's event for a move that consists of exactly one."""
     if move.kind == Kind.DELIVER:
         assert move.message is not None
         return Receive(move.message)

@@ -11,6 +11,8 @@ Three reductions shrink the state space without losing relevant behavior:
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 from msgspec.structs import replace
 
@@ -21,6 +23,7 @@ from tercet.core.raft import (
     Config,
     Effects,
     Entry,
+    EntryKind,
     Event,
     HardState,
     Log,
@@ -48,13 +51,14 @@ __all__ = [
     "NodeModel",
     "StepResult",
     "Steps",
+    "Violation",
     "apply_events",
-    "crashed",
+    "crash",
     "digest_of",
     "initial_node",
     "resume",
     "sync",
-    "without_hint",
+    "without_commit_hint",
     "without_reason",
 ]
 
@@ -64,25 +68,32 @@ _Write = tuple[HardState | None, tuple[Entry, ...]]
 
 
 class NodeModel(msgspec.Struct, frozen=True, gc=False):
-    """One node. ``pending`` and ``held`` are empty unless a slow write is in flight."""
+    """One node. ``pending_writes`` and ``held_messages`` are empty unless a slow write is in flight."""
 
     config: Config
     state: RaftState
-    hard: HardState
+    hard_state: HardState  # durable
     disk: Log  # durable entries
-    pending: tuple[_Write, ...] = ()
-    held: tuple[Message, ...] = ()  # messages to send once ``pending`` is durable
-    stalled: bool = False
+    pending_writes: tuple[_Write, ...] = ()
+    held_messages: tuple[Message, ...] = ()  # to send once the pending writes are durable
+    stalled: bool = False  # the state machine applies nothing
+
+
+class Violation(NamedTuple):
+    """The contents of a ``RuleViolation``, as a value that can be memoized."""
+
+    rule: str
+    text: str
 
 
 class StepResult(msgspec.Struct, frozen=True, gc=False):
     """One possible outcome of an event at a node."""
 
-    how: IoMode
-    local: NodeModel
+    io_mode: IoMode
+    model: NodeModel  # the node after the event
     sent: tuple[Message, ...]
-    fact: Observation | None
-    broken: tuple[str, str] | None = None  # rule and description of a node-local violation
+    observation: Observation | None
+    violation: Violation | None = None  # of a node-local invariant
 
 
 def initial_node(config: Config) -> NodeModel:
@@ -90,14 +101,14 @@ def initial_node(config: Config) -> NodeModel:
     return NodeModel(config, _normalized(restart(config, HardState())), HardState(), empty_log())
 
 
-def digest_of(local: NodeModel) -> bytes:
+def digest_of(model: NodeModel) -> bytes:
     """Return a digest that is equal for nodes with identical future behavior."""
-    parts = (local.hard, local.disk.digest(), local.pending, local.held, local.stalled)
-    return state_digest(local.state) + msgspec.msgpack.encode(parts)
+    parts = (model.hard_state, model.disk.digest(), model.pending_writes, model.held_messages, model.stalled)
+    return state_digest(model.state) + msgspec.msgpack.encode(parts)
 
 
 def _normalized(state: RaftState) -> RaftState:
-    """Normalize ``state`` by resetting timers and sorting unordered fields."""
+    """Reset timers and sort unordered fields, so that states with the same behavior are equal."""
     leadership = state.leadership
     if leadership is not None:
         progress = tuple([replace(peer, active=True) for peer in leadership.progress])
@@ -114,9 +125,9 @@ def _normalized(state: RaftState) -> RaftState:
     )
 
 
-def without_hint(local: NodeModel) -> NodeModel:
-    """Clear the durable commit hint, which is irrelevant for a node that will not crash again."""
-    return replace(local, hard=replace(local.hard, commit_index=0))
+def without_commit_hint(model: NodeModel) -> NodeModel:
+    """Clear the commit index on disk, which is irrelevant for a node that will not crash again."""
+    return replace(model, hard_state=replace(model.hard_state, commit_index=0))
 
 
 def without_reason(message: Message) -> Message:
@@ -126,19 +137,37 @@ def without_reason(message: Message) -> Message:
     return message
 
 
-class _Run:
-    """The steps of one node within one move."""
+class _Execution:
+    """The steps of one node within one move.
 
-    def __init__(self, local: NodeModel, strict: bool, steps: Steps | None) -> None:
-        self.before = local
-        self.local = local
+    Args:
+        strict: Check each vote and acknowledgment against the disk when it is sent.
+        steps: If given, receives each step for a trace, and results are not normalized.
+    """
+
+    def __init__(self, model: NodeModel, *, strict: bool, steps: Steps | None) -> None:
+        self.before = model
+        self.model = model
         self.strict = strict
         self.steps = steps
         self.sent: list[Message] = []
-        self.reads: list[tuple[int, int]] = []
+        self.reads: list[tuple[int, int]] = []  # confirmed: context and read index
+
+    def fork(self) -> _Execution:
+        """Return a copy that continues independently. Both append to the same ``steps``."""
+        copy = _Execution(self.before, strict=self.strict, steps=self.steps)
+        copy.model = self.model
+        copy.sent = list(self.sent)
+        copy.reads = list(self.reads)
+        return copy
 
     def step(self, event: Event) -> Effects:
-        state = self.local.state
+        """Step the core, and return the effects for the caller to execute.
+
+        Raises:
+            RuleViolation: The core raised an exception, or violated a node-local invariant.
+        """
+        state = self.model.state
         try:
             after, effects = step(state, event)
         except Exception as error:  # any exception from the core is a violation
@@ -151,46 +180,49 @@ class _Run:
         _check_step(state, after, effects)
         if self.steps is not None:
             self.steps.append((event, effects, after))
-        self.local = replace(self.local, state=after)
+        self.model = replace(self.model, state=after)
         self.reads += [(read.context, read.read_index) for read in effects.reads]
         return effects
 
     def send(self, messages: tuple[Message, ...]) -> None:
         if self.strict:
             for message in messages:
-                _check_promise(self.local, message)
+                _check_promise(self.model, message)
         self.sent += messages
 
-    def queue(self, effects: Effects) -> None:
-        """Queue the effects behind a slow write."""
-        local = self.local
-        pending = local.pending
-        if effects.hard_state is not None or effects.entries:
-            pending = (*pending, (effects.hard_state, effects.entries))
-        self.local = replace(local, pending=pending, held=local.held + effects.send_after_persist)
+    def queue_write(self, effects: Effects) -> None:
+        """Leave the effects' write pending, and hold the messages that depend on it."""
+        model = self.model
+        writes = model.pending_writes
+        if _needs_write(effects):
+            writes = (*writes, (effects.hard_state, effects.entries))
+        messages = model.held_messages + effects.send_after_persist
+        self.model = replace(model, pending_writes=writes, held_messages=messages)
 
     def write(self, effects: Effects) -> None:
-        """Persist the effects immediately and send the dependent messages."""
-        self.local = _written(self.local, effects.hard_state, effects.entries)
+        """Persist the effects and send the dependent messages, or queue both behind a slow write."""
+        if self.model.pending_writes:
+            self.queue_write(effects)
+            return
+        self.model = _after_write(self.model, effects.hard_state, effects.entries)
         self.send(effects.send_after_persist)
         if effects.entries:
-            last = effects.entries[-1]
-            self.settle(self.step(Persisted(last.index, last.term, self.local.state.current_term)))
+            self.report_persisted(effects.entries[-1])
 
-    def settle(self, effects: Effects) -> None:
+    def report_persisted(self, last: Entry) -> None:
+        """Tell the core that its log is durable up to ``last``, and execute the effects."""
+        self.execute(self.step(Persisted(last.index, last.term, self.model.state.current_term)))
+
+    def execute(self, effects: Effects) -> None:
         """Execute ``effects`` and all effects that result from them."""
         self.send(effects.send)
-        if self.local.pending:
-            self.queue(effects)
-        else:
-            self.write(effects)
-        self.apply()
+        self.write(effects)
+        self.apply_committed()
 
-    def apply(self) -> None:
-        state = self.local.state
-        while not self.local.stalled and state.applied_index < state.released_index:
-            self.settle(self.step(Applied(state.released_index)))
-            state = self.local.state
+    def apply_committed(self) -> None:
+        """Apply the entries that the core has released, unless the state machine is stalled."""
+        while not self.model.stalled and _has_unapplied_entries(self.model.state):
+            self.execute(self.step(Applied(self.model.state.released_index)))
 
     def sent_messages(self) -> tuple[Message, ...]:
         """Return the sent messages. Rejection reasons have no effect and are stripped unless tracing."""
@@ -198,150 +230,158 @@ class _Run:
             return tuple(self.sent)
         return tuple([without_reason(message) for message in self.sent])
 
-    def outcome(self, how: IoMode, broken: RuleViolation | None = None) -> StepResult:
-        faithful = self.steps is not None
-        local = self.local if faithful else replace(self.local, state=_normalized(self.local.state))
-        fact = observation_of(self.before.state, local.state, tuple(self.reads))
-        description = None if broken is None else (broken.rule, broken.text)
-        return StepResult(how, local, self.sent_messages(), fact, description)
+    def result(self, io_mode: IoMode, error: RuleViolation | None = None) -> StepResult:
+        """Return the outcome of the move if it ends at this point."""
+        model = self.model
+        if self.steps is None:
+            model = replace(model, state=_normalized(model.state))
+        observation = observation_of(self.before.state, model.state, tuple(self.reads))
+        violation = None if error is None else Violation(error.rule, error.text)
+        return StepResult(io_mode, model, self.sent_messages(), observation, violation)
 
-    def died(self, how: IoMode, hard: HardState, disk: Log) -> StepResult:
-        """Return the outcome of a crash at this point."""
+    def result_after_crash(self, io_mode: IoMode, hard_state: HardState, disk: Log) -> StepResult:
+        """Return the outcome if the node crashes at this point, and restarts from the given durable state."""
         config = self.before.config
         try:
-            state = restart(config, hard, disk.entries(1, disk.last_index))
+            state = restart(config, hard_state, disk.entries(1, disk.last_index))
         except ValueError as error:
-            broken = ("lost on disk", f"node {config.node_id} cannot start: {error}")
-            return StepResult(how, self.before, self.sent_messages(), None, broken)
+            violation = Violation("lost on disk", f"node {config.node_id} cannot start: {error}")
+            return StepResult(io_mode, self.before, self.sent_messages(), None, violation)
         if self.steps is not None:
             self.steps.append((None, Effects(), state))
         else:
             state = _normalized(state)
-        return StepResult(how, NodeModel(config, state, hard, disk), self.sent_messages(), None)
+        return StepResult(io_mode, NodeModel(config, state, hard_state, disk), self.sent_messages(), None)
 
 
-def _written(local: NodeModel, hard: HardState | None, entries: tuple[Entry, ...]) -> NodeModel:
-    disk = local.disk
+def _needs_write(effects: Effects) -> bool:
+    return effects.hard_state is not None or bool(effects.entries)
+
+
+def _has_unapplied_entries(state: RaftState) -> bool:
+    return state.applied_index < state.released_index
+
+
+def _after_write(model: NodeModel, hard_state: HardState | None, entries: tuple[Entry, ...]) -> NodeModel:
+    """Return the node after a durable write. ``entries`` replace the log from their first index."""
+    disk = model.disk
     if entries:
-        disk = disk.truncated(entries[0].index - 1) if entries[0].index <= disk.last_index else disk
+        if entries[0].index <= disk.last_index:
+            disk = disk.truncated(entries[0].index - 1)
         disk = disk.append(entries)
-    return replace(local, hard=hard or local.hard, disk=disk)
+    return replace(model, hard_state=hard_state or model.hard_state, disk=disk)
 
 
 def apply_events(
-    local: NodeModel,
+    model: NodeModel,
     events: tuple[Event, ...],
     *,
     strict: bool = True,
     steps: Steps | None = None,
     only: IoMode | None = None,
 ) -> list[StepResult]:
-    """Apply ``events`` to ``local`` and return one outcome per possible I/O mode.
+    """Apply ``events`` to a node, and return one outcome for each I/O mode that the last event can have.
 
     Args:
+        strict: Check each vote and acknowledgment against the disk when it is sent.
         steps: If given, receives each step, and states are not normalized. Requires ``only``.
         only: Return only the outcome with this mode.
     """
-    found: list[StepResult] = []
-    run = _Run(local, strict, steps)
+    execution = _Execution(model, strict=strict, steps=steps)
     try:
-        effects = run.step(events[0])
+        effects = execution.step(events[0])
         for event in events[1:]:
-            run.settle(effects)
-            effects = run.step(event)
-        run.send(effects.send)
+            execution.execute(effects)
+            effects = execution.step(event)
+        execution.send(effects.send)
     except RuleViolation as violation:
-        return [run.outcome(IoMode.DONE, violation)]
-    writes = effects.hard_state is not None or bool(effects.entries)
-    if writes and not run.local.pending:
-        found += _failed_writes(run, effects, only)
+        return [execution.result(IoMode.DONE, violation)]
+    results: list[StepResult] = []
+    if _needs_write(effects) and not execution.model.pending_writes:
+        results += _results_of_faulty_write(execution, effects, only)
     if only in (None, IoMode.DONE):
-        found.append(_done(run, effects))
-    if only in (None, IoMode.STALL) and not local.stalled:
-        stalled = _done(run, effects, stall=True)
-        if stalled.local.state.applied_index < stalled.local.state.released_index:
-            found.append(stalled)
-    return found
+        results.append(_result_of_write(execution, effects, IoMode.DONE))
+    if only in (None, IoMode.STALL) and not model.stalled:
+        stalled = _result_of_write(execution, effects, IoMode.STALL)
+        if _has_unapplied_entries(stalled.model.state):  # otherwise the stall delays nothing
+            results.append(stalled)
+    return results
 
 
-def _fork(run: _Run) -> _Run:
-    other = _Run(run.before, run.strict, run.steps)
-    other.local = run.local
-    other.sent = list(run.sent)
-    other.reads = list(run.reads)
-    return other
-
-
-def _done(run: _Run, effects: Effects, stall: bool = False) -> StepResult:
-    run = _fork(run)
-    if stall:
-        run.local = replace(run.local, stalled=True)
+def _result_of_write(execution: _Execution, effects: Effects, io_mode: IoMode) -> StepResult:
+    """Write and apply ``effects`` on a fork of the execution. ``io_mode`` is DONE, SLOW or STALL."""
+    execution = execution.fork()
+    if io_mode == IoMode.STALL:
+        execution.model = replace(execution.model, stalled=True)
     try:
-        if run.local.pending:
-            run.queue(effects)
+        if io_mode == IoMode.SLOW:
+            execution.queue_write(effects)
         else:
-            run.write(effects)
-        run.apply()
+            execution.write(effects)
+        execution.apply_committed()
     except RuleViolation as violation:
-        return run.outcome(IoMode.STALL if stall else IoMode.DONE, violation)
-    return run.outcome(IoMode.STALL if stall else IoMode.DONE)
+        return execution.result(io_mode, violation)
+    return execution.result(io_mode)
 
 
-def _failed_writes(run: _Run, effects: Effects, only: IoMode | None) -> list[StepResult]:
-    found = []
-    local = run.local
+def _results_of_faulty_write(
+    execution: _Execution, effects: Effects, only: IoMode | None
+) -> list[StepResult]:
+    """Return the outcomes in which the write of ``effects`` is lost, torn or slow, or ``only`` one."""
+    results = []
+    model = execution.model
     if only in (None, IoMode.LOST):
-        found.append(_fork(run).died(IoMode.LOST, local.hard, local.disk))
-    half = effects.entries[: len(effects.entries) // 2]
-    if only in (None, IoMode.TORN) and (half or (effects.entries and effects.hard_state is not None)):
-        torn = _written(local, effects.hard_state, half)
-        found.append(_fork(run).died(IoMode.TORN, torn.hard, torn.disk))
+        results.append(execution.result_after_crash(IoMode.LOST, model.hard_state, model.disk))
+    # A torn write preserves the hard state and half of the entries, so it needs at least two parts.
+    part_count = len(effects.entries)
+    if effects.hard_state is not None:
+        part_count += 1
+    if only in (None, IoMode.TORN) and part_count >= 2:
+        first_half = effects.entries[: len(effects.entries) // 2]
+        torn = _after_write(model, effects.hard_state, first_half)
+        results.append(execution.result_after_crash(IoMode.TORN, torn.hard_state, torn.disk))
     if only in (None, IoMode.SLOW):
-        slow = _fork(run)
-        slow.queue(effects)
-        try:
-            slow.apply()
-            found.append(slow.outcome(IoMode.SLOW))
-        except RuleViolation as violation:
-            found.append(slow.outcome(IoMode.SLOW, violation))
-    return found
+        results.append(_result_of_write(execution, effects, IoMode.SLOW))
+    return results
 
 
-def crashed(local: NodeModel, steps: Steps | None = None) -> StepResult:
+def crash(model: NodeModel, *, steps: Steps | None = None) -> StepResult:
     """Crash and restart between two events, losing pending writes."""
-    return _Run(local, False, steps).died(IoMode.LOST, local.hard, local.disk)
+    execution = _Execution(model, strict=False, steps=steps)
+    return execution.result_after_crash(IoMode.LOST, model.hard_state, model.disk)
 
 
-def sync(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
-    """Complete the slow write and the writes queued behind it."""
-    run = _Run(local, strict, steps)
-    last: Entry | None = None
-    for hard, entries in local.pending:
-        run.local = _written(run.local, hard, entries)
-        last = entries[-1] if entries else last
-    run.local = replace(run.local, pending=(), held=())
+def sync(model: NodeModel, *, strict: bool = True, steps: Steps | None = None) -> StepResult:
+    """Complete the slow write and the writes queued behind it, and send the messages that they held."""
+    execution = _Execution(model, strict=strict, steps=steps)
+    last_entry: Entry | None = None
+    for hard_state, entries in model.pending_writes:
+        execution.model = _after_write(execution.model, hard_state, entries)
+        if entries:
+            last_entry = entries[-1]
+    execution.model = replace(execution.model, pending_writes=(), held_messages=())
     try:
-        run.send(local.held)
-        if last is not None:
-            run.settle(run.step(Persisted(last.index, last.term, run.local.state.current_term)))
+        execution.send(model.held_messages)
+        if last_entry is not None:
+            execution.report_persisted(last_entry)
     except RuleViolation as violation:
-        return run.outcome(IoMode.DONE, violation)
-    return run.outcome(IoMode.DONE)
+        return execution.result(IoMode.DONE, violation)
+    return execution.result(IoMode.DONE)
 
 
-def resume(local: NodeModel, strict: bool = True, steps: Steps | None = None) -> StepResult:
+def resume(model: NodeModel, *, strict: bool = True, steps: Steps | None = None) -> StepResult:
     """Resume a stalled state machine."""
-    run = _Run(local, strict, steps)
-    run.local = replace(local, stalled=False)
+    execution = _Execution(model, strict=strict, steps=steps)
+    execution.model = replace(model, stalled=False)
     try:
-        run.apply()
+        execution.apply_committed()
     except RuleViolation as violation:
-        return run.outcome(IoMode.DONE, violation)
-    return run.outcome(IoMode.DONE)
+        return execution.result(IoMode.DONE, violation)
+    return execution.result(IoMode.DONE)
 
 
 def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
-    """Check the node-local invariants."""
+    """Raise ``RuleViolation`` if one step of the core violates an invariant that involves no other node."""
     node = after.config.node_id
     if after.current_term < before.current_term:
         raise RuleViolation(
@@ -358,16 +398,17 @@ def _check_step(before: RaftState, after: RaftState, effects: Effects) -> None:
     if effects.configuration is not None:
         _check_configuration(after, effects.configuration)
     if before.role == _LEADER == after.role and before.current_term == after.current_term:
-        last = before.log.last_index
-        if (effects.entries and effects.entries[0].index != last + 1) or after.log.last_index < last:
-            raise RuleViolation("leader append-only", f"node {node} changed its log before {last + 1}")
+        next_index = before.log.last_index + 1
+        overwrites = bool(effects.entries) and effects.entries[0].index != next_index
+        if overwrites or after.log.last_index < before.log.last_index:
+            raise RuleViolation("leader append-only", f"node {node} changed its log before {next_index}")
 
 
 def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
-    """Check that the configuration follows from the log and that consecutive quorums intersect."""
+    """Check that the configuration in ``meta`` follows from the log, and that consecutive quorums overlap."""
     configuration = configuration_of(state.config.voters)
     for entry in state.log.entries(1, meta.index):
-        if entry.kind:
+        if entry.kind != EntryKind.NORMAL:
             before = configuration
             configuration = after_change(configuration, entry)
             if not quorums_intersect(before, configuration):
@@ -378,26 +419,25 @@ def _check_configuration(state: RaftState, meta: SnapshotMeta) -> None:
         raise RuleViolation("configuration", description)
 
 
-def _check_promise(local: NodeModel, message: Message) -> None:
+def _check_promise(model: NodeModel, message: Message) -> None:
     """Check that an outgoing vote or acknowledgment is backed by durable state."""
-    hard = local.hard
+    hard_state = model.hard_state
     if type(message) is VoteReply and message.vote_granted and not message.pre_vote:
-        voted = hard.current_term == message.term and hard.voted_for == message.to
-        kept = voted or hard.current_term > message.term
+        is_on_disk = hard_state.current_term == message.term and hard_state.voted_for == message.to
     elif type(message) is AppendReply and message.success:
-        held = hard.current_term == message.term and _is_durable(local, message)
-        kept = held or hard.current_term > message.term
+        is_on_disk = hard_state.current_term == message.term and _is_durable(model, message)
     else:
         return
-    if not kept:
+    is_superseded = hard_state.current_term > message.term  # the node can never act in that term again
+    if not is_on_disk and not is_superseded:
         raise RuleViolation(
-            "promise before disk", f"{message} with {hard} and {local.disk.last_index} entries"
+            "promise before disk", f"{message} with {hard_state} and {model.disk.last_index} entries"
         )
 
 
-def _is_durable(local: NodeModel, reply: AppendReply) -> bool:
+def _is_durable(model: NodeModel, reply: AppendReply) -> bool:
     """Return whether the disk has the acknowledged entries, not merely a log of that length."""
     index = reply.match_index
-    if local.state.current_term != reply.term:  # the in-memory log has changed since the acknowledgment
-        return local.disk.last_index >= index
-    return local.disk.term_at(index) == local.state.log.term_at(index)
+    if model.state.current_term != reply.term:  # the in-memory log has changed since the acknowledgment
+        return model.disk.last_index >= index
+    return model.disk.term_at(index) == model.state.log.term_at(index)

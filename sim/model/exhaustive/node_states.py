@@ -1,236 +1,304 @@
 """Cells: a node state together with its in-flight incoming messages, interned as one number.
 
 Every transition happens at one node and depends only on that node, its inbox and the remaining budget. A
-global state is therefore a few cells, each cell's transitions are computed once (``steps``), and a global
-transition takes a few lookups.
+global state is therefore a few cells, each cell's transitions are computed once, and a global transition
+takes a few lookups. Node states and messages are the numbers that ``Interner`` gives them.
 
 These cases are pruned because another explored run subsumes them:
 
 - Message loss: a message may stay in flight forever.
 - A delivery that changes and sends nothing: it is equivalent to no delivery.
-- Replies that their receiver can never use: they are removed from the inbox.
-- With persistent messages, duplicates: one copy can be delivered any number of times.
-- With persistent messages, the timing of a response that changes no state: it is sent immediately
-  (``Interner.echoes``), because more messages in flight can only add behaviors.
+- Dead replies, which their receiver can never use: they are removed from the inbox.
+- With lasting messages, duplicates: one copy can be delivered any number of times.
+- With lasting messages, the timing of an echo, a delivery that changes no state: its response is sent
+  immediately, because more messages in flight can only add behaviors.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+import msgspec
+
 from tercet.core.raft import ReadIndexRequest
 
-from .interning import Effect, Interner, ViolationInfo, is_echo
-from .scope import IoMode, Kind, budget_unit, full_budget
+from .interning import Interner, Outcome, is_echo
+from .node_model import Violation
+from .scope import IoMode, Kind, budget_unit, full_budget, uses_left
 
-__all__ = ["NodeStates", "Step"]
+__all__ = ["Label", "NodeStates", "Transition"]
 
-#: (label, remaining budget, next cell, messages sent, observation or -1, violation or None, read context or
-#: 0)
-Step = tuple[int, int, int, tuple[int, ...], int, "ViolationInfo | None", int]
-
+_ONE_CRASH = budget_unit("crashes")
+_ONE_DUPLICATE = budget_unit("duplicates")
+#: What a transition subtracts from the packed budget, by I/O mode and by kind. The others are free.
 _IO_MODE_COSTS = {
-    IoMode.DONE: 0,
-    IoMode.LOST: budget_unit("crashes"),
-    IoMode.TORN: budget_unit("crashes"),
+    IoMode.LOST: _ONE_CRASH,
+    IoMode.TORN: _ONE_CRASH,
     IoMode.SLOW: budget_unit("slow_writes"),
     IoMode.STALL: budget_unit("stalls"),
 }
-_CRASHES = budget_unit("crashes")
-_DUPLICATES = budget_unit("duplicates")
-_KIND_COSTS = {
-    Kind.CAMPAIGN: 0,
+_KIND_COSTS = {  # a crash is paid for by its I/O mode
     Kind.PROPOSE: budget_unit("entries"),
     Kind.BEAT: budget_unit("beats"),
-    Kind.CRASH: 0,
     Kind.READ: budget_unit("reads"),
-    Kind.SYNC: 0,
     Kind.CHANGE: budget_unit("changes"),
-    Kind.APPLY: 0,
     Kind.TRANSFER: budget_unit("transfers"),
 }
-_MANY_MESSAGES = 1 << 24
+_MAX_MESSAGES = 1 << 24
+
+
+class Label(msgspec.Struct, frozen=True, gc=False):
+    """Identifies a transition among those of one global state. It uses the node IDs of that state."""
+
+    kind: Kind
+    position: int  # of the node at which the event happens
+    argument: int  # see ``Interner.outcomes``
+    io_mode: IoMode
+    is_duplicated: bool = False  # the delivery spends a duplicate to leave its message in flight
+
+
+class Transition(msgspec.Struct, frozen=True, gc=False):
+    """One move of the node in a cell, and its results."""
+
+    label: int  # an index of ``NodeStates.labels``
+    budget: int  # what remains after the move
+    next_cell: int
+    sent: tuple[int, ...]
+    observation: int | None
+    violation: Violation | None
+    read_context: int  # of the read that the move requests; 0 if it is not a read
+
+
+_Inbox = tuple[int, ...]  # sorted messages
+_CellAndResponses = tuple[int, tuple[int, ...]]
 
 
 class NodeStates:
-    """All cells found so far. The lists are indexed by cell number."""
+    """All cells found so far.
+
+    Attributes:
+        nodes: For each cell, its node state.
+        symmetry_classes: For each cell, a number that it shares with its renamed copies.
+        renamed: ``renamed[renaming][cell]`` is the cell after the renaming.
+        labels: The distinct labels of all transitions.
+    """
 
     def __init__(self, interner: Interner) -> None:
         self.interner = interner
-        self.nodes: list[int] = []  # the node state's number
-        self.families: list[int] = []  # symmetry class
-        self.renamed: list[list[int]] = [[] for _ in range(interner.count)]  # by renaming
-        self._inboxes: list[tuple[int, ...]] = []
-        self._numbers: dict[tuple[int, tuple[int, ...]], int] = {}
-        self._count = 0  # number of symmetry classes
-        self._steps: dict[int, dict[int, tuple[Step, ...]]] = {}  # by budget
-        self._put: tuple[dict[int, tuple[int, ...]], dict[int, tuple[int, ...]]] = ({}, {})
+        self.nodes: list[int] = []
+        self.symmetry_classes: list[int] = []
+        self.renamed: list[list[int]] = [[] for _ in interner.renamings]
+        self.labels: list[Label] = []
+        self._inboxes: list[_Inbox] = []  # by cell
+        self._numbers: dict[tuple[int, _Inbox], int] = {}
+        self._label_numbers: dict[Label, int] = {}
+        self._class_count = 0
+        # Memoized results.
+        self._transitions: dict[int, dict[int, tuple[Transition, ...]]] = {}  # by budget and cell
+        self._sends_with_crashes: dict[int, _CellAndResponses] = {}
+        self._sends_without_crashes: dict[int, _CellAndResponses] = {}
         self._without_crashes: dict[int, int] = {}
 
-    def number(self, node: int, inbox: tuple[int, ...]) -> int:
-        """Intern a node state and its sorted ``inbox``, with all renamings, and return the cell number."""
-        found = self._numbers.get((node, inbox))
-        if found is not None:
-            return found
+    def number(self, node: int, inbox: _Inbox) -> int:
+        """Return the number of a cell. A new one is interned together with all its renamed copies."""
+        cell = self._numbers.get((node, inbox))
+        if cell is not None:
+            return cell
         interner = self.interner
-        copies = []
-        for position in range(interner.count):
-            column = interner.renamed_messages[position]
-            copies.append(
-                (interner.renamed_node(position, node), tuple(sorted([column[message] for message in inbox])))
-            )
-        for copy in copies:
-            if copy not in self._numbers:
-                self._numbers[copy] = len(self.nodes)
-                self.nodes.append(copy[0])
-                self._inboxes.append(copy[1])
-                self.families.append(self._count)
-                for column in self.renamed:
-                    column.append(-1)
-        self._count += 1
-        for position, copy in enumerate(copies):
-            number = self._numbers[copy]
-            for other in range(interner.count):
-                self.renamed[other][number] = self._numbers[copies[interner.after[other][position]]]
+        copies = []  # by renaming
+        for renaming, renamed_message in enumerate(interner.renamed_messages):
+            renamed_inbox = tuple(sorted([renamed_message[message] for message in inbox]))
+            copies.append(self._add_to_new_class(interner.renamed_node(renaming, node), renamed_inbox))
+        self._class_count += 1
+        for first, copy in enumerate(copies):
+            for second, table in enumerate(self.renamed):
+                table[copy] = copies[interner.composed[second][first]]
         return self._numbers[node, inbox]
 
-    def put(self, message: int, cells: list[int], crashes: bool) -> None:
-        """Add a message to its receiver's inbox. Drop it if it is dead, or send its responses if they are
-        fixed.
+    def _add_to_new_class(self, node: int, inbox: _Inbox) -> int:
+        """Number a cell, unless another renaming has just given the same cell. Return the number."""
+        cell = self._numbers.setdefault((node, inbox), len(self.nodes))
+        if cell == len(self.nodes):
+            self.nodes.append(node)
+            self._inboxes.append(inbox)
+            self.symmetry_classes.append(self._class_count)
+            for table in self.renamed:
+                table.append(-1)  # the caller sets it, once all copies have numbers
+        return cell
+
+    def send(self, message: int, cells: list[int], may_crash: bool) -> None:
+        """Put a message in its receiver's inbox, and then send the responses that need not wait.
+
+        Args:
+            cells: The cell of each node, by position. It is updated in place.
+            may_crash: Whether the budget allows another crash.
         """
         position = self.interner.receivers[message]
-        if position < 0:
+        if position < 0:  # addressed to ID 0, which is no node
             return
-        known = self._put[crashes]
-        key = cells[position] * _MANY_MESSAGES + message
-        found = known.get(key)
-        if found is None:
-            found = known[key] = self._compute_put(message, cells[position], crashes)
-        cells[position] = found[0]
-        for response in found[1:]:
-            self.put(response, cells, crashes)
+        memo = self._sends_with_crashes if may_crash else self._sends_without_crashes
+        key = cells[position] * _MAX_MESSAGES + message  # smaller and faster than a tuple
+        result = memo.get(key)
+        if result is None:
+            result = memo[key] = self._with_message(cells[position], message, may_crash)
+        cells[position], responses = result
+        for response in responses:
+            self.send(response, cells, may_crash)
 
-    def _compute_put(self, message: int, cell: int, crashes: bool) -> tuple[int, ...]:
+    def _with_message(self, cell: int, message: int, may_crash: bool) -> _CellAndResponses:
+        """Return the cell with a message added to its inbox, and the responses to send immediately."""
         if self.interner.scope.lasting and message in self._inboxes[cell]:
-            return (cell,)
-        inbox, responses = self._settled((message,), self.nodes[cell], self._inboxes[cell], crashes)
-        return self.number(self.nodes[cell], inbox), *responses
+            return cell, ()
+        node = self.nodes[cell]
+        inbox, responses = self._extended_inbox(node, self._inboxes[cell], (message,), may_crash)
+        return self.number(node, inbox), tuple(responses)
 
-    def _settled(
-        self, messages: Sequence[int], node: int, inbox: Sequence[int], crashes: bool
-    ) -> tuple[tuple[int, ...], list[int]]:
-        """Return ``inbox`` extended with ``messages``, and the responses that can be sent immediately."""
+    def _extended_inbox(
+        self, node: int, inbox: _Inbox, messages: Sequence[int], may_crash: bool
+    ) -> tuple[_Inbox, list[int]]:
+        """Add those of ``messages`` to ``inbox`` that can still affect a receiver in the state ``node``.
+
+        Returns:
+            The new inbox, and the responses that can be sent immediately.
+        """
         interner = self.interner
         lasting = interner.scope.lasting
-        after = list(inbox)
+        extended = list(inbox)
         responses: list[int] = []
         for message in messages:
-            message = interner.normal(message, node)
-            if lasting and message in after:
+            message = interner.normalized_message(message, node)
+            if lasting and message in extended:
                 continue
-            if interner.is_dead(message, node, crashes):
+            if interner.is_dead(message, node, may_crash):
                 continue
-            found = interner.fixed_responses(message, node, crashes)
-            if found is not None:
-                responses += found
-            else:
-                after.append(message)
-                if lasting:
-                    responses += interner.echoes(message, node)
-        return tuple(sorted(after)), responses
+            fixed_responses = interner.fixed_responses(message, node, may_crash)
+            if fixed_responses is not None:
+                responses += fixed_responses
+                continue
+            extended.append(message)
+            if lasting:
+                responses += interner.echo_responses(message, node)
+        return tuple(sorted(extended)), responses
 
     def without_crashes(self, cell: int) -> int:
-        """Return the equivalent cell once the crash budget is exhausted."""
-        found = self._without_crashes.get(cell)
-        if found is None:
-            node = self.interner.without_hint(self.nodes[cell])
+        """Return the cell without the information that matters only after a crash."""
+        reduced = self._without_crashes.get(cell)
+        if reduced is None:
+            node = self.interner.without_commit_hint(self.nodes[cell])
             inbox = self._inboxes[cell]
             if self.interner.scope.lasting:  # all responses have already been sent
-                inbox, _ = self._settled(inbox, node, (), False)
-            found = self._without_crashes[cell] = self.number(node, inbox)
-        return found
+                inbox, _ = self._extended_inbox(node, (), inbox, may_crash=False)
+            reduced = self._without_crashes[cell] = self.number(node, inbox)
+        return reduced
 
-    def steps(self, cell: int, budget: int) -> tuple[Step, ...]:
-        """Return all transitions of the node in ``cell``."""
-        known = self._steps.setdefault(budget, {})
-        found = known.get(cell)
-        if found is None:
-            found = known[cell] = (*self._deliveries(cell, budget), *self._events(cell, budget))
-        return found
+    def transitions(self, cell: int, budget: int) -> tuple[Transition, ...]:
+        """Return all transitions of the node in ``cell`` that the budget allows."""
+        memo = self._transitions.setdefault(budget, {})
+        transitions = memo.get(cell)
+        if transitions is None:
+            transitions = memo[cell] = (*self._deliveries(cell, budget), *self._other_events(cell, budget))
+        return transitions
 
-    def _deliveries(self, cell: int, budget: int) -> Iterator[Step]:
+    def _deliveries(self, cell: int, budget: int) -> Iterator[Transition]:
+        """Yield the transitions that deliver a message from the cell's inbox."""
         interner = self.interner
         node = self.nodes[cell]
         inbox = self._inboxes[cell]
         lasting = interner.scope.lasting
-        for position, message in enumerate(inbox):
-            if position and message == inbox[position - 1]:
+        may_duplicate = uses_left(budget, _ONE_DUPLICATE) > 0
+        for index, message in enumerate(inbox):
+            if index and message == inbox[index - 1]:  # another copy has the same transitions
                 continue
-            label = interner.receivers[message] << 8 | message << 16
+            position = interner.receivers[message]
             # Each delivery of a forwarded read may start a round, so a lasting one has no bound.
             stays = lasting and type(interner.messages[message]) is not ReadIndexRequest
-            rest = inbox if stays else inbox[:position] + inbox[position + 1 :]
-            for effect in interner.effects(node, Kind.DELIVER, message):
-                if _is_noop(effect, node) or (lasting and is_echo(effect, node)):
+            next_inbox = inbox if stays else inbox[:index] + inbox[index + 1 :]
+            for outcome in interner.outcomes(node, Kind.DELIVER, message):
+                if _is_noop(outcome, node) or (lasting and is_echo(outcome, node)):
                     continue
-                yield from self._step(label, budget, node, rest, effect, 0, 0)
-                if budget & 15 * _DUPLICATES and not stays:
-                    twice = label | 1 << 7
-                    yield from self._step(twice, budget, node, inbox, effect, _DUPLICATES, 0)
+                if not _can_afford(budget, outcome.io_mode):
+                    continue
+                label = Label(Kind.DELIVER, position, message, outcome.io_mode)
+                yield self._transition(label, budget, node, next_inbox, outcome)
+                if may_duplicate and not stays:
+                    label = Label(Kind.DELIVER, position, message, outcome.io_mode, is_duplicated=True)
+                    yield self._transition(label, budget - _ONE_DUPLICATE, node, inbox, outcome)
 
-    def _events(self, cell: int, budget: int) -> Iterator[Step]:
+    def _other_events(self, cell: int, budget: int) -> Iterator[Transition]:
         """Yield the transitions other than deliveries."""
         interner = self.interner
         node = self.nodes[cell]
         inbox = self._inboxes[cell]
         position = interner.position(node)
-        for kind in interner.possible(node):
-            cost = _KIND_COSTS[kind]
-            needs = _CRASHES if kind == Kind.CRASH else cost
-            if budget & 15 * needs < needs:
+        for kind in interner.enabled_events(node):
+            cost = _KIND_COSTS.get(kind, 0)
+            required = _ONE_CRASH if kind == Kind.CRASH else cost
+            if required and not uses_left(budget, required):
                 continue
             for argument in self._arguments(kind, position, budget):
-                label = kind | position << 8 | argument << 16
-                read = argument if kind == Kind.READ else 0
-                for effect in interner.effects(node, kind, argument):
-                    if read or not _is_noop(effect, node):
-                        yield from self._step(label, budget, node, inbox, effect, cost, read)
+                for outcome in interner.outcomes(node, kind, argument):
+                    # A read changes the history even if the node ignores it.
+                    if kind != Kind.READ and _is_noop(outcome, node):
+                        continue
+                    if _can_afford(budget, outcome.io_mode):
+                        label = Label(kind, position, argument, outcome.io_mode)
+                        yield self._transition(label, budget - cost, node, inbox, outcome)
 
     def _arguments(self, kind: Kind, position: int, budget: int) -> Sequence[int]:
+        """Return the values of ``Move.number`` with which an event can happen at the node at ``position``."""
         if kind == Kind.TRANSFER:
-            return [node for node in range(1, self.interner.size + 1) if node != position + 1]
-        unit = _KIND_COSTS[kind]
-        if unit == 0:
+            return [target for target in range(1, self.interner.node_count + 1) if target != position + 1]
+        unit = _KIND_COSTS.get(kind)
+        if unit is None:
             return (0,)
-        left = (budget // unit) & 15
-        return ((full_budget(self.interner.scope) // unit & 15) - left + 1,)
+        # Events that have a budget are numbered from 1 in the order of the run.
+        used = uses_left(full_budget(self.interner.scope), unit) - uses_left(budget, unit)
+        return (used + 1,)
 
-    def _step(
-        self, label: int, budget: int, node: int, inbox: tuple[int, ...], effect: Effect, cost: int, read: int
-    ) -> Iterator[Step]:
-        """Yield the transition for ``effect`` if the budget allows it."""
-        how, after, sent, observation, broken = effect
-        unit = _IO_MODE_COSTS[how]
-        if budget & 15 * unit < unit:
-            return
-        budget -= cost + unit
-        crashes = budget & 15 * _CRASHES > 0
-        if not crashes:
-            after = self.interner.without_hint(after)
+    def _transition(
+        self, label: Label, budget: int, node: int, inbox: _Inbox, outcome: Outcome
+    ) -> Transition:
+        """Return the transition in which the node state ``node`` has ``outcome``.
+
+        Args:
+            budget: What remains after the event itself. It must cover the outcome's I/O mode.
+            inbox: The node's inbox after the event.
+        """
+        budget -= _IO_MODE_COSTS.get(outcome.io_mode, 0)
+        may_crash = uses_left(budget, _ONE_CRASH) > 0
+        next_node = outcome.next_node
+        if not may_crash:
+            next_node = self.interner.without_commit_hint(next_node)
         responses: list[int] = []
-        if after != node:
-            inbox, responses = self._settled(inbox, after, (), crashes)
-        yield (
-            label | how << 4,
-            budget,
-            self.number(after, inbox),
-            (*responses, *sent),
-            observation,
-            broken,
-            read,
+        if next_node != node:  # the reductions of the inbox depend on the node's state
+            inbox, responses = self._extended_inbox(next_node, (), inbox, may_crash)
+        return Transition(
+            label=self._label_number(label),
+            budget=budget,
+            next_cell=self.number(next_node, inbox),
+            sent=(*responses, *outcome.sent),
+            observation=outcome.observation,
+            violation=outcome.violation,
+            read_context=label.argument if label.kind == Kind.READ else 0,
         )
 
+    def _label_number(self, label: Label) -> int:
+        number = self._label_numbers.setdefault(label, len(self.labels))
+        if number == len(self.labels):
+            self.labels.append(label)
+        return number
 
-def _is_noop(effect: Effect, node: int) -> bool:
-    _, after, sent, observation, broken = effect
-    return after == node and not sent and observation < 0 and broken is None
+
+def _can_afford(budget: int, io_mode: IoMode) -> bool:
+    cost = _IO_MODE_COSTS.get(io_mode)
+    return cost is None or uses_left(budget, cost) > 0
+
+
+def _is_noop(outcome: Outcome, node: int) -> bool:
+    """Return whether an event in the state ``node`` changes nothing and sends nothing."""
+    return (
+        outcome.next_node == node
+        and not outcome.sent
+        and outcome.observation is None
+        and outcome.violation is None
+    )

@@ -49,7 +49,7 @@ class History(msgspec.Struct, frozen=True, gc=False):
     elected: tuple[tuple[int, int], ...] = ()  # (term, leader) pairs
     committed: tuple[Entry, ...] = ()
     commit_terms: tuple[int, ...] = ()  # the term in which each was committed, aligned with ``committed``
-    floors: tuple[tuple[int, int], ...] = ()  # pending reads: (context, minimum read index)
+    pending_reads: tuple[tuple[int, int], ...] = ()  # (context, minimum read index)
 
 
 def observation_of(
@@ -62,29 +62,33 @@ def observation_of(
     if after.commit_index > before.commit_index:
         commits = after.log.entries(before.commit_index + 1, after.commit_index)
     log_changed = after.log is not before.log and after.log != before.log
-    matches: tuple[tuple[int, int], ...] = ()
-    if after.leadership is not None:
-        known = {}
-        if before.leadership is not None and same_term:
-            known = {peer.node_id: peer.match_index for peer in before.leadership.progress}
-        matches = tuple(
-            (peer.node_id, peer.match_index)
-            for peer in after.leadership.progress
-            if peer.match_index > known.get(peer.node_id, 0) and peer.node_id != after.config.node_id
-        )
+    matches = _advanced_matches(before, after)
     if not (elected or commits or log_changed or matches or reads):
         return None
-    terms = terms_of(after.log) if elected else ()
     return Observation(
-        after.current_term,
-        elected,
-        terms,
-        commits,
-        after.commit_index,
-        reads,
-        log_changed,
-        matches,
-        after.config.node_id if elected else 0,
+        term=after.current_term,
+        elected=elected,
+        terms=terms_of(after.log) if elected else (),
+        commits=commits,
+        commit_index=after.commit_index,
+        reads=reads,
+        log_changed=log_changed,
+        matches=matches,
+        node_id=after.config.node_id if elected else 0,
+    )
+
+
+def _advanced_matches(before: RaftState, after: RaftState) -> tuple[tuple[int, int], ...]:
+    """Return the ID and the match index of each peer whose match index a leader has advanced."""
+    if after.leadership is None:
+        return ()
+    previous = {}
+    if before.leadership is not None and before.current_term == after.current_term:
+        previous = {peer.node_id: peer.match_index for peer in before.leadership.progress}
+    return tuple(
+        (peer.node_id, peer.match_index)
+        for peer in after.leadership.progress
+        if peer.match_index > previous.get(peer.node_id, 0) and peer.node_id != after.config.node_id
     )
 
 
@@ -95,8 +99,8 @@ def terms_of(log: Log) -> tuple[int, ...]:
 
 def with_read(history: History, context: int) -> History:
     """Record a read request, whose response must cover everything committed so far."""
-    floor = (context, len(history.committed))
-    return msgspec.structs.replace(history, floors=(*history.floors, floor))
+    read = (context, len(history.committed))
+    return msgspec.structs.replace(history, pending_reads=(*history.pending_reads, read))
 
 
 def update_history(history: History, observation: Observation) -> History:
@@ -109,17 +113,10 @@ def update_history(history: History, observation: Observation) -> History:
     committed = history.committed
     commit_terms = history.commit_terms
     if observation.elected:
-        if any(term == observation.term and node_id != observation.node_id for term, node_id in elected):
-            raise RuleViolation("election safety", f"term {observation.term} has a second leader")
-        for entry, commit_term in zip(committed, commit_terms, strict=True):
-            held = entry.index <= len(observation.terms) and observation.terms[entry.index - 1] == entry.term
-            if commit_term < observation.term and not held:
-                raise RuleViolation(
-                    "leader completeness",
-                    f"the leader of term {observation.term} lacks entry {entry.index} of term {entry.term}, "
-                    f"committed in term {commit_term}",
-                )
-        elected = tuple(sorted({**dict(elected), observation.term: observation.node_id}.items()))
+        _check_election(history, observation)
+        leader_by_term = dict(elected)
+        leader_by_term[observation.term] = observation.node_id
+        elected = tuple(sorted(leader_by_term.items()))
     for entry in observation.commits:
         if entry.index > len(committed):
             committed = (*committed, entry)
@@ -128,24 +125,43 @@ def update_history(history: History, observation: Observation) -> History:
             raise RuleViolation(
                 "state machine safety", f"{entry} is committed where {committed[entry.index - 1]} was before"
             )
-    floors = history.floors
+    _check_reads(history, observation)
+    confirmed = {context for context, _ in observation.reads}
+    pending_reads = [(context, index) for context, index in history.pending_reads if context not in confirmed]
+    return History(elected, committed, commit_terms, tuple(pending_reads))
+
+
+def _check_election(history: History, election: Observation) -> None:
+    """Check that a new leader is the only one of its term, and has all entries committed in earlier terms."""
+    if any(term == election.term and leader != election.node_id for term, leader in history.elected):
+        raise RuleViolation("election safety", f"term {election.term} has a second leader")
+    for entry, commit_term in zip(history.committed, history.commit_terms, strict=True):
+        has_entry = entry.index <= len(election.terms) and election.terms[entry.index - 1] == entry.term
+        if commit_term < election.term and not has_entry:
+            raise RuleViolation(
+                "leader completeness",
+                f"the leader of term {election.term} lacks entry {entry.index} of term {entry.term}, "
+                f"committed in term {commit_term}",
+            )
+
+
+def _check_reads(history: History, observation: Observation) -> None:
+    """Check that each confirmed read covers everything that was committed before its request."""
     for context, read_index in observation.reads:
-        for requested, floor in history.floors:
-            if requested == context and read_index < floor:
+        for pending_context, min_index in history.pending_reads:
+            if pending_context == context and read_index < min_index:
                 raise RuleViolation(
                     "read linearizability",
-                    f"read {context} got read index {read_index}, but {floor} was committed before the "
+                    f"read {context} got read index {read_index}, but {min_index} was committed before the "
                     "request",
                 )
-        floors = tuple([pair for pair in floors if pair[0] != context])
-    return History(elected, committed, commit_terms, floors)
 
 
-def logs_agree(one: Log, other: Log) -> bool:
+def logs_agree(log: Log, other: Log) -> bool:
     """Check log matching: logs that share an index and term are identical up to that entry."""
-    for index in range(min(one.last_index, other.last_index), 0, -1):
-        if one.term_at(index) == other.term_at(index):
-            return one.entries(1, index) == other.entries(1, index)
+    for index in range(min(log.last_index, other.last_index), 0, -1):
+        if log.term_at(index) == other.term_at(index):
+            return log.entries(1, index) == other.entries(1, index)
     return True
 
 
@@ -153,5 +169,5 @@ def match_index_valid(leader: RaftState, peer: RaftState, match_index: int) -> b
     """Return whether ``peer`` has the leader's log up to ``match_index`` or has moved to a later term."""
     if peer.current_term > leader.current_term:
         return True
-    held = peer.log.last_index >= match_index
-    return held and peer.log.term_at(match_index) == leader.log.term_at(match_index)
+    is_long_enough = peer.log.last_index >= match_index
+    return is_long_enough and peer.log.term_at(match_index) == leader.log.term_at(match_index)

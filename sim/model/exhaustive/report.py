@@ -27,25 +27,30 @@ _KINDS = {"add": ChangeKind.ADD_VOTER, "remove": ChangeKind.REMOVE, "learner": C
 def parse_changes(text: str) -> tuple[tuple[int, int], ...]:
     """Parse a configuration change such as ``add 4``, ``remove 1, add 4`` or ``learner 4``.
 
+    Returns:
+        A (``ChangeKind``, node ID) pair for each part.
+
     Raises:
         ValueError: The syntax is invalid.
     """
     changes = []
     for part in text.split(","):
-        tokens = part.split()
-        if len(tokens) != 2 or tokens[0] not in _KINDS or not tokens[1].isdecimal() or tokens[1] == "0":
-            raise ValueError(f"need changes like 'add 4' or 'remove 1, add 4', got {text!r}")
-        changes.append((int(_KINDS[tokens[0]]), int(tokens[1])))
+        match part.split():
+            case [verb, node_id] if verb in _KINDS and node_id.isdecimal() and node_id != "0":
+                changes.append((int(_KINDS[verb]), int(node_id)))
+            case _:
+                raise ValueError(f"need changes like 'add 4' or 'remove 1, add 4', got {text!r}")
     return tuple(changes)
 
 
 def command_of(scope: Scope, mutation: str | None = None) -> str:
     """Return the command line that searches ``scope``."""
-    plain = Scope()
+    defaults = Scope()
     tokens = ["tercet sim explore --exhaustive", f"--nodes {scope.nodes}"]
     for name in scope.__struct_fields__:
         value = getattr(scope, name)
-        if name in ("terms", "entries") or (name in BUDGETS and name != "changes" and value):
+        is_count = name in BUDGETS and name != "changes"
+        if name in ("terms", "entries") or (is_count and value > 0):
             tokens.append(f"--{name.replace('_', '-')} {value}")
     tokens += [f"--change '{_change_text(change)}'" for change in scope.changes]
     if scope.batch:
@@ -54,7 +59,7 @@ def command_of(scope: Scope, mutation: str | None = None) -> str:
         tokens.append("--once")
     if scope.pre_vote:
         tokens.append("--pre-vote")
-    if scope.strict != plain.strict:
+    if scope.strict != defaults.strict:
         tokens.append("--consequences")
     if mutation:
         tokens.append(f"--mutation {mutation}")
@@ -102,7 +107,7 @@ def search_scope(
                 Path(trace).write_bytes(replayed.trace)
             except OSError as error:
                 raise click.FileError(trace, str(error)) from error
-        _check(finding, replayed)
+        _check_replay_agrees(finding, replayed)
     if as_json:
         click.echo(msgspec.json.encode(_as_dict(finding, moves)).decode())
     else:
@@ -110,12 +115,13 @@ def search_scope(
     return _EXIT_CODES[finding.verdict]
 
 
-def _check(finding: search.Finding, replayed: Replayed) -> None:
+def _check_replay_agrees(finding: search.Finding, replayed: Replayed) -> None:
     if replayed.rule != finding.rule:
         raise AssertionError(f"replay violates {replayed.rule or 'nothing'}, search found {finding.rule}")
 
 
 def _as_dict(finding: search.Finding, moves: tuple[Move, ...]) -> dict[str, object]:
+    """Return the output of ``--json``. ``moves`` is the counterexample, and is empty if there is none."""
     return {
         "states": finding.states,
         "transitions": finding.transitions,
@@ -133,6 +139,7 @@ def _as_dict(finding: search.Finding, moves: tuple[Move, ...]) -> dict[str, obje
 
 
 def _print_result(finding: search.Finding, moves: tuple[Move, ...]) -> None:
+    """Print the statistics, the verdict and, for a violation, the numbered ``moves`` that lead to it."""
     speed = finding.states / max(finding.cpu_seconds, 1e-9)
     click.echo(
         f"{finding.states} states and {finding.transitions} transitions, up to {finding.depth} moves "
@@ -157,14 +164,14 @@ def _progress_text(progress: search.Progress) -> str:
     )
 
 
-def _lines() -> Callable[[search.Progress], None]:
+def _line_printer() -> Callable[[search.Progress], None]:
     """Return a callback that prints a progress line every ``_LINE_EVERY`` states."""
-    shown = 0
+    lines_printed = 0
 
     def update(progress: search.Progress) -> None:
-        nonlocal shown
-        if progress.states // _LINE_EVERY > shown:
-            shown = progress.states // _LINE_EVERY
+        nonlocal lines_printed
+        if progress.states // _LINE_EVERY > lines_printed:
+            lines_printed = progress.states // _LINE_EVERY
             click.echo(_progress_text(progress), err=True)
 
     return update
@@ -174,7 +181,12 @@ def _lines() -> Callable[[search.Progress], None]:
 def _progress_reporter() -> Iterator[Callable[[search.Progress], None]]:
     """Yield a progress callback: a bar of expanded states on a terminal, otherwise periodic lines."""
     if not sys.stderr.isatty():
-        yield _lines()
+        yield _line_printer()
         return
     with ProgressBar("searching", None) as bar:
-        yield lambda now: bar.update(now.states - now.waiting, _progress_text(now), total=now.states)
+
+        def update(progress: search.Progress) -> None:
+            expanded = progress.states - progress.waiting
+            bar.update(expanded, _progress_text(progress), total=progress.states)
+
+        yield update

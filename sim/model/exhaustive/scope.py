@@ -1,8 +1,8 @@
 """The scope (bounds) of an exhaustive search, and its events.
 
 A scope bounds the number of terms, proposals, crashes, duplicated messages and so on. Everything else is
-unconstrained: messages arrive in any order or never, and any timeout may fire at any time. A ``Move`` is one
-event, and a list of moves is a run that can be replayed on the production core.
+unconstrained: messages arrive in any order or never, and any timeout may fire at any time. A list of
+moves can be replayed on the production core.
 """
 
 from __future__ import annotations
@@ -13,7 +13,18 @@ import msgspec
 
 from tercet.core.raft import Message
 
-__all__ = ["BUDGETS", "IoMode", "Kind", "Move", "Scope", "budget_unit", "describe_move", "full_budget"]
+__all__ = [
+    "BUDGETS",
+    "IoMode",
+    "Kind",
+    "Move",
+    "Scope",
+    "budget_mask",
+    "budget_unit",
+    "describe_move",
+    "full_budget",
+    "uses_left",
+]
 
 
 class Kind(IntEnum):
@@ -73,7 +84,7 @@ class Scope(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
                 raise ValueError(f"need 0 <= {name} <= 15, got {_bound(self, name)}")
 
 
-#: The consumable budgets, packed into one integer with 4 bits each.
+#: The consumable budgets, packed into one integer with 4 bits each, the first in the lowest bits.
 BUDGETS = (
     "entries",
     "crashes",
@@ -85,21 +96,34 @@ BUDGETS = (
     "transfers",
     "changes",
 )
+_BITS_PER_BUDGET = 4
+_MAX_USES = 15
 
 
 def _bound(scope: Scope, name: str) -> int:
+    """Return a bound as a number. That of ``changes`` is the number of changes."""
     value = getattr(scope, name)
     return len(value) if isinstance(value, tuple) else int(value)
 
 
 def full_budget(scope: Scope) -> int:
     """Return the initial packed budget."""
-    return sum(_bound(scope, name) << 4 * position for position, name in enumerate(BUDGETS))
+    return sum(_bound(scope, name) << (_BITS_PER_BUDGET * index) for index, name in enumerate(BUDGETS))
 
 
 def budget_unit(name: str) -> int:
     """Return the amount that one use of ``name`` subtracts from the packed budget."""
-    return 1 << 4 * BUDGETS.index(name)
+    return 1 << (_BITS_PER_BUDGET * BUDGETS.index(name))
+
+
+def budget_mask(name: str) -> int:
+    """Return the bits of the packed budget that count the remaining uses of ``name``."""
+    return _MAX_USES * budget_unit(name)
+
+
+def uses_left(budget: int, unit: int) -> int:
+    """Return how many more times a packed budget can pay for ``unit``, a result of ``budget_unit``."""
+    return (budget // unit) & _MAX_USES
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
@@ -109,11 +133,11 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
     node: int
     message: Message | None = None
     how: IoMode = IoMode.DONE
-    number: int = 0  # of the proposal, read or change, from 1
+    number: int = 0  # of the proposal, read or change, from 1; for a transfer, the ID of its target
     again: bool = False  # the message stays in flight for another delivery
 
 
-_DISK = {
+_IO_MODE_SUFFIXES = {
     IoMode.DONE: "",
     IoMode.SLOW: "; its write is slow",
     IoMode.LOST: "; the power fails before anything is written, and it restarts",
@@ -127,8 +151,8 @@ def describe_move(move: Move) -> str:
     node = move.node
     if move.kind == Kind.DELIVER:
         assert move.message is not None
-        twice = " (and stays in flight)" if move.again else ""
-        text = f"{type(move.message).__name__} from node {move.message.sender} arrives at node {node}{twice}"
+        suffix = " (and stays in flight)" if move.again else ""
+        text = f"{type(move.message).__name__} from node {move.message.sender} arrives at node {node}{suffix}"
     else:
         text = {
             Kind.CAMPAIGN: f"node {node}'s election timeout fires",
@@ -141,4 +165,4 @@ def describe_move(move: Move) -> str:
             Kind.APPLY: f"node {node}'s state machine resumes",
             Kind.TRANSFER: f"node {node} is asked to transfer leadership to node {move.number}",
         }[move.kind]
-    return text + _DISK[move.how]
+    return text + _IO_MODE_SUFFIXES[move.how]

@@ -21,14 +21,19 @@ from tercet.net.common import portable
 
 from .canonical import Canonicalizer, State
 from .interning import Interner
-from .node_states import NodeStates, Step
+from .node_model import Violation
+from .node_states import Label, NodeStates, Transition
 from .observations import History
-from .scope import Scope, budget_unit, full_budget
+from .scope import Scope, budget_mask, full_budget
 
 __all__ = ["Digests", "Finding", "Progress", "Search"]
 
-_PERIOD = 2048  # states between checks of the time and memory limits
-_CRASHES = 15 * budget_unit("crashes")
+_STATES_PER_LIMIT_CHECK = 2048
+_CRASHES_MASK = budget_mask("crashes")
+# The indexes of the parts of a global state.
+_BUDGET = 0
+_HISTORY = 1
+_FIRST_CELL = 2
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -57,20 +62,20 @@ class Finding(msgspec.Struct, frozen=True):
     reason: str = ""  # the limit that was hit
     rule: str = ""
     text: str = ""
-    labels: tuple[int, ...] = ()  # the shortest run to the violation, see ``counterexample``
+    labels: tuple[Label, ...] = ()  # the shortest run to the violation, see ``counterexample``
 
 
-class _Limit(Exception):
-    pass
+class _LimitReached(Exception):
+    """The search has exceeded its limit on memory, time or states. The message says which."""
 
 
 class _ViolationFound(Exception):
-    """A successor state violates a rule."""
+    """A transition violates a rule."""
 
-    def __init__(self, rule: str, text: str) -> None:
-        super().__init__(rule)
-        self.rule = rule
-        self.text = text
+    def __init__(self, violation: Violation, transition: Transition) -> None:
+        super().__init__(violation.rule)
+        self.violation = violation
+        self.transition = transition
 
 
 class Search:
@@ -94,166 +99,181 @@ class Search:
     ) -> None:
         self.scope = scope
         self.interner = Interner(scope)
-        self.limits = (memory_mb, cpu_seconds, max_states)
+        self._max_memory_mb = memory_mb
+        self._max_cpu_seconds = cpu_seconds
+        self._max_states = max_states
         self.progress = progress
         self.transitions = 0
         self.depth = 0
-        self._begun = time.process_time()
+        self._start_cpu_seconds = time.process_time()
         self._seen = Digests()
-        self._parents = array("I")  # by state, in the order found
-        self._labels = array("I")  # interned label of the move to each state, in its parent's node names
-        self._label_numbers: dict[int, int] = {}
-        self._next = array("Q")  # the states of the next level, flattened
-        self._width = 2 + self.interner.size  # integers per state
+        # By state, in the order found: the index of its parent, and the label that leads from there to it.
+        self._parents = array("I")
+        self._labels = array("I")
+        self._next_level = array("Q")  # the states of the next level, flattened
+        self._state_length = _FIRST_CELL + self.interner.node_count
         self.cells = NodeStates(self.interner)
         self._canonicalizer = Canonicalizer(self.cells)
 
     def run(self) -> Finding:
         """Search until the state space is exhausted, a violation is found or a limit is hit."""
-        collecting = gc.isenabled()
+        was_gc_enabled = gc.isenabled()
         gc.disable()  # there are no reference cycles, and the collector would rescan all states
         try:
-            self._visit(self.initial_state(), 0, 0)
-            return self._levels()
-        except _Limit as limit:
+            self._visit(self.initial_state(), parent=0, label=0)  # it has neither, and both are ignored
+            return self._search_levels()
+        except _LimitReached as limit:
             return self._finding("unknown", reason=str(limit))
         finally:
-            if collecting:
+            if was_gc_enabled:
                 gc.enable()
 
     def initial_state(self) -> State:
         """Return the canonical initial state."""
-        nodes = self.interner.start()
+        nodes = self.interner.initial_nodes()
         if not self.scope.crashes:
-            nodes = tuple([self.interner.without_hint(node) for node in nodes])
-        cells = [self.cells.number(node, ()) for node in nodes]
-        return self.canonical(full_budget(self.scope), self.interner.history_number(History()), cells)[1]
+            nodes = tuple([self.interner.without_commit_hint(node) for node in nodes])
+        cells = [self.cells.number(node, inbox=()) for node in nodes]
+        history = self.interner.history_number(History())
+        _, state = self._canonicalizer.canonical(full_budget(self.scope), history, cells)
+        return state
 
-    def _levels(self) -> Finding:
-        index = 0
-        width = self._width
-        while self._next:
-            level = self._next
-            self._next = array("Q")
-            for start in range(0, len(level), width):
-                if index % _PERIOD == 0:
-                    self._check_limits((len(level) - start) // width)
+    def _search_levels(self) -> Finding:
+        """Expand the states level by level, until none is new or a transition violates a rule.
+
+        Raises:
+            _LimitReached: A limit is exceeded.
+        """
+        index = 0  # of the state to expand, in the order found
+        length = self._state_length
+        while self._next_level:
+            level = self._next_level
+            self._next_level = array("Q")
+            for start in range(0, len(level), length):
+                if index % _STATES_PER_LIMIT_CHECK == 0:
+                    self._report_progress_and_check_limits(left_in_level=(len(level) - start) // length)
                 try:
-                    self._expand(tuple(level[start : start + width]), index)
-                except _ViolationFound as broken:
-                    path = self._path(index)
-                    return self._finding(
-                        "invalid", rule=broken.rule, text=broken.text, labels=(*path, self._label)
-                    )
+                    self._expand(tuple(level[start : start + length]), index)
+                except _ViolationFound as error:
+                    rule, text = error.violation
+                    labels = (*self._path(index), self.cells.labels[error.transition.label])
+                    return self._finding("invalid", rule=rule, text=text, labels=labels)
                 index += 1
-            if self._next:
+            if self._next_level:
                 self.depth += 1
         return self._finding("valid")
 
     def _expand(self, state: State, index: int) -> None:
-        """Visit all successors of a state."""
-        budget = state[0]
-        known = self.cells.steps
-        for position in range(2, len(state)):
-            for step in known(state[position], budget):
-                self._label = step[0]
-                self._visit(self.successor(state, position - 2, step)[1], index, step[0])
+        """Visit all successors of the state that was found as number ``index``."""
+        budget = state[_BUDGET]
+        for position, cell in enumerate(state[_FIRST_CELL:]):
+            for transition in self.cells.transitions(cell, budget):
+                _, successor = self.successor(state, position, transition)
+                self._visit(successor, index, transition.label)
 
-    def successor(self, state: State, position: int, step: Step) -> tuple[int, State]:
-        """Return the renaming and canonical state that result from ``step`` at the node at ``position``.
+    def successor(self, state: State, position: int, transition: Transition) -> tuple[int, State]:
+        """Apply a transition of the node at ``position`` to a global state.
+
+        Returns:
+            The renaming that makes the next state canonical, and that canonical state.
 
         Raises:
-            _Broken: The step violates a rule.
+            _ViolationFound: The transition violates a rule.
         """
-        _, budget, cell, sent, observation, broken, read = step
         self.transitions += 1
-        if broken is not None:
-            raise _ViolationFound(*broken)
-        history = state[1]
-        cells = list(state[2:])
-        crashes = budget & _CRASHES > 0
-        if not crashes and state[0] & _CRASHES:
-            cells = [self.cells.without_crashes(each) for each in cells]
-        cells[position] = cell
-        if read:
-            history = self.interner.with_read(history, read)
-        if observation >= 0:
-            history = self._check_observation(history, observation, position, cells)
-        for message in sent:
-            self.cells.put(message, cells, crashes)
-        return self._canonicalizer.canonical(budget, history, cells)
+        if transition.violation is not None:
+            raise _ViolationFound(transition.violation, transition)
+        history = state[_HISTORY]
+        cells = list(state[_FIRST_CELL:])
+        may_crash = (transition.budget & _CRASHES_MASK) != 0
+        if not may_crash and state[_BUDGET] & _CRASHES_MASK:  # this transition is the last crash
+            cells = [self.cells.without_crashes(cell) for cell in cells]
+        cells[position] = transition.next_cell
+        if transition.read_context:
+            history = self.interner.with_read(history, transition.read_context)
+        if transition.observation is not None:
+            history = self._checked_history(history, transition, position, cells)
+        for message in transition.sent:
+            self.cells.send(message, cells, may_crash)
+        return self._canonicalizer.canonical(transition.budget, history, cells)
 
-    def _check_observation(self, history: int, observation: int, position: int, cells: list[int]) -> int:
-        """Check an observation and return the updated history."""
-        remembered = self.interner.after_observation(history, observation)
-        if not isinstance(remembered, int):
-            raise _ViolationFound(*remembered)
-        nodes = self.cells.nodes
-        violation = self.interner.compare(observation, position, tuple([nodes[cell] for cell in cells]))
+    def _checked_history(self, history: int, transition: Transition, position: int, cells: list[int]) -> int:
+        """Return the history after the observation of a transition of the node at ``position``.
+
+        Raises:
+            _ViolationFound: The observation contradicts the history or another node in ``cells``.
+        """
+        observation = transition.observation
+        assert observation is not None
+        result = self.interner.after_observation(history, observation)
+        if isinstance(result, Violation):
+            raise _ViolationFound(result, transition)
+        node_of_cell = self.cells.nodes
+        nodes = tuple([node_of_cell[cell] for cell in cells])
+        violation = self.interner.check_against_peers(observation, position, nodes)
         if violation is not None:
-            raise _ViolationFound(*violation)
-        return remembered
+            raise _ViolationFound(violation, transition)
+        return result
 
     def _visit(self, state: State, parent: int, label: int) -> None:
-        if self._seen.add(hash(state)):
+        """Add a state to the next level if it is new, and remember how it was reached."""
+        is_new = self._seen.add(hash(state))
+        if is_new:
             self._parents.append(parent)
-            self._labels.append(self._label_numbers.setdefault(label, len(self._label_numbers)))
-            self._next.extend(state)
+            self._labels.append(label)
+            self._next_level.extend(state)
 
-    def canonical(self, budget: int, history: int, cells: list[int]) -> tuple[int, State]:
-        """See ``Canonicalizer.canonical``."""
-        return self._canonicalizer.canonical(budget, history, cells)
-
-    def follow(self, state: State, label: int) -> tuple[int, State]:
-        """Return the renaming and canonical state that a label leads to."""
-        position = label >> 8 & 255
-        for step in self.cells.steps(state[2 + position], state[0]):
-            if step[0] == label:
-                return self.successor(state, position, step)
+    def follow(self, state: State, label: Label) -> tuple[int, State]:
+        """Return the result of ``successor`` for the transition of ``state`` that has this label."""
+        cell = state[_FIRST_CELL + label.position]
+        for transition in self.cells.transitions(cell, state[_BUDGET]):
+            if self.cells.labels[transition.label] == label:
+                return self.successor(state, label.position, transition)
         raise ValueError(f"need a label of this search, got {label}")
 
-    def _path(self, index: int) -> tuple[int, ...]:
-        """Return the labels on the path from the initial state to a state."""
-        known = list(self._label_numbers)
+    def _path(self, index: int) -> tuple[Label, ...]:
+        """Return the labels on the path from the initial state, which has index 0, to a state."""
         labels = []
-        while index:
-            labels.append(known[self._labels[index]])
+        while index != 0:
+            labels.append(self.cells.labels[self._labels[index]])
             index = self._parents[index]
         return tuple(reversed(labels))
 
     # --- limits and results ----------------------------------------------------------------------------
 
-    def _check_limits(self, left: int) -> None:
-        used = time.process_time() - self._begun
-        memory = _memory_mb()
-        memory_mb, cpu_seconds, max_states = self.limits
+    def _report_progress_and_check_limits(self, left_in_level: int) -> None:
+        """Call ``progress``, and then raise ``_LimitReached`` if a limit is exceeded."""
+        cpu_seconds = time.process_time() - self._start_cpu_seconds
+        memory_mb = _memory_mb()
+        states = len(self._seen)
         if self.progress is not None:
-            waiting = left + len(self._next) // self._width
-            self.progress(Progress(len(self._seen), self.transitions, self.depth, waiting, used, memory))
-        if memory_mb is not None and memory > memory_mb:
-            raise _Limit(f"memory: {memory} MB of {memory_mb}")
-        if cpu_seconds is not None and used > cpu_seconds:
-            raise _Limit(f"time: {used:.0f} s of {cpu_seconds:g}")
-        if max_states is not None and len(self._seen) > max_states:
-            raise _Limit(f"states: {len(self._seen)} of {max_states}")
+            waiting = left_in_level + len(self._next_level) // self._state_length
+            self.progress(Progress(states, self.transitions, self.depth, waiting, cpu_seconds, memory_mb))
+        if self._max_memory_mb is not None and memory_mb > self._max_memory_mb:
+            raise _LimitReached(f"memory: {memory_mb} MB of {self._max_memory_mb}")
+        if self._max_cpu_seconds is not None and cpu_seconds > self._max_cpu_seconds:
+            raise _LimitReached(f"time: {cpu_seconds:.0f} s of {self._max_cpu_seconds:g}")
+        if self._max_states is not None and states > self._max_states:
+            raise _LimitReached(f"states: {states} of {self._max_states}")
 
     def _finding(
-        self, verdict: str, *, reason: str = "", rule: str = "", text: str = "", labels: Sequence[int] = ()
+        self, verdict: str, *, reason: str = "", rule: str = "", text: str = "", labels: Sequence[Label] = ()
     ) -> Finding:
+        """Return a result with the statistics of the search so far."""
         return Finding(
-            self.scope,
-            verdict,
-            len(self._seen),
-            self.transitions,
-            self.depth,
-            self.interner.classes,
-            len(self.interner.messages),
-            time.process_time() - self._begun,
-            _memory_mb(),
-            reason,
-            rule,
-            text,
-            tuple(labels),
+            scope=self.scope,
+            verdict=verdict,
+            states=len(self._seen),
+            transitions=self.transitions,
+            depth=self.depth,
+            node_states=self.interner.class_count,
+            messages=len(self.interner.messages),
+            cpu_seconds=time.process_time() - self._start_cpu_seconds,
+            memory_mb=_memory_mb(),
+            reason=reason,
+            rule=rule,
+            text=text,
+            labels=tuple(labels),
         )
 
 
@@ -261,23 +281,23 @@ def _memory_mb() -> int:
     return portable.peak_memory_bytes() >> 20
 
 
-_MASK = (1 << 64) - 1
+_DIGEST_MASK = (1 << 64) - 1
 _SHARDS = 256
 _FIRST_SIZE = 16  # initial slots per shard; a power of two
 
 
 class Digests:
-    """The digests seen so far.
+    """A compact set of 64-bit digests, with 11 to 22 bytes for each.
 
     Python's ``set`` uses about 90, because integers are objects and most slots are empty. This one uses open
-    addressing in 256 arrays, sharded by the top byte, so that each resize copies little data.
+    addressing with linear probing in 256 arrays, sharded by the top byte, so that a resize copies little.
 
     Source: Knuth, The Art of Computer Programming 3, section 6.4, algorithm L.
     """
 
     def __init__(self) -> None:
         self._shards = [array("Q", bytes(8 * _FIRST_SIZE)) for _ in range(_SHARDS)]
-        self._free = [_FIRST_SIZE * 3 // 4] * _SHARDS  # insertions left before each shard grows
+        self._insertions_left = [_FIRST_SIZE * 3 // 4] * _SHARDS  # by shard, until it is 3/4 full
         self._count = 0
 
     def __len__(self) -> int:
@@ -285,24 +305,25 @@ class Digests:
 
     def add(self, digest: int) -> bool:
         """Add the low 64 bits of an integer. Return False if they were already present."""
-        digest = digest & _MASK or 1  # 0 marks an empty slot
-        number = digest >> 56
-        shard = self._shards[number]
+        digest = (digest & _DIGEST_MASK) or 1  # 0 marks an empty slot
+        shard_index = digest >> 56
+        shard = self._shards[shard_index]
         mask = len(shard) - 1
         slot = digest & mask
-        while found := shard[slot]:
-            if found == digest:
+        while occupant := shard[slot]:
+            if occupant == digest:
                 return False
             slot = (slot + 1) & mask
         shard[slot] = digest
         self._count += 1
-        self._free[number] -= 1
-        if not self._free[number]:
-            self._grow(number)
+        self._insertions_left[shard_index] -= 1
+        if not self._insertions_left[shard_index]:
+            self._grow(shard_index)
         return True
 
-    def _grow(self, number: int) -> None:
-        old = self._shards[number]
+    def _grow(self, shard_index: int) -> None:
+        """Double the size of a shard, and insert its digests again."""
+        old = self._shards[shard_index]
         size = 2 * len(old)
         mask = size - 1
         shard = array("Q", bytes(8 * size))
@@ -312,5 +333,5 @@ class Digests:
                 while shard[slot]:
                     slot = (slot + 1) & mask
                 shard[slot] = digest
-        self._shards[number] = shard
-        self._free[number] = size * 3 // 4 - len(old) * 3 // 4
+        self._shards[shard_index] = shard
+        self._insertions_left[shard_index] = size * 3 // 4 - len(old) * 3 // 4

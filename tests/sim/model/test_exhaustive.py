@@ -83,14 +83,14 @@ class RecordingSearch(Search):
         self.visited: set[tuple[bytes, ...]] = set()
 
     def _visit(self, state: tuple[int, ...], parent: int, label: int) -> None:
-        nodes = [digest_of(self.interner.node(self.cells.nodes[cell])) for cell in state[2:]]
+        nodes = [digest_of(self.interner.model(self.cells.nodes[cell])) for cell in state[2:]]
         self.visited.add((repr(self.interner.histories[state[1]]).encode(), *nodes))
         super()._visit(state, parent, label)
 
 
 def without_echoes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Interner, "normal", lambda _self, message, _node: message)
-    patch.setattr(Interner, "echoes", lambda *_: ())
+    patch.setattr(Interner, "normalized_message", lambda _self, message, _node: message)
+    patch.setattr(Interner, "echo_responses", lambda *_: ())
     patch.setattr(node_states, "is_echo", lambda *_: False)
 
 
@@ -211,11 +211,11 @@ def test_message_renamings_are_distinct_and_compose() -> None:
     vote = VoteRequest(sender=1, to=2, term=1, last_log_index=0, last_log_term=0)
     number = every.message_number(vote)
     assert len(every.messages) == len(list(permutations((1, 2, 3), 2)))
-    for first in range(every.count):
-        for second in range(every.count):
+    for first in range(every.renaming_count):
+        for second in range(every.renaming_count):
             once = every.renamed_messages[first][number]
             twice = every.renamed_messages[second][once]
-            assert twice == every.renamed_messages[every.after[second][first]][number]
+            assert twice == every.renamed_messages[every.composed[second][first]][number]
 
 
 def test_history_detects_safety_violations() -> None:
