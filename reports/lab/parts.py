@@ -111,7 +111,7 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
         fewest = settings.nodes if LabAction.RECONFIGURE in part.acts else 3
         failures = [failure]
         with suppress(KeyboardInterrupt):
-            shrink(failure, 1000, plain=plain, fewest=fewest, run=run, on_smaller=failures.append)
+            shrink(failure, 1000, defaults=plain, min_nodes=fewest, run=run, on_smaller=failures.append)
         return runner.with_line(failures[-1])
 
 

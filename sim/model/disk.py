@@ -8,6 +8,7 @@ Transcripts and tests that time their own writes use only the durable state, thr
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import IntEnum
 
 from tercet.core.raft import (
     Change,
@@ -25,7 +26,15 @@ from tercet.core.raft import (
     restart,
 )
 
-__all__ = ["Batch", "Disk"]
+__all__ = ["Batch", "Disk", "Survival"]
+
+
+class Survival(IntEnum):
+    """How much of the write in flight is durable after a crash."""
+
+    NOTHING = 0
+    ALL = 1
+    HALF = 2
 
 
 class Batch:
@@ -34,6 +43,7 @@ class Batch:
     __slots__ = ("messages", "steps", "term")
 
     def __init__(self) -> None:
+        #: For each step of the core: its hard state, its entries and the snapshot that it installs.
         self.steps: list[tuple[HardState | None, tuple[Entry, ...], SnapshotMeta | None]] = []
         self.messages: list[Message] = []
         self.term = 0  # the core's term when the write began
@@ -54,20 +64,20 @@ class Disk:
         self.waiting: Batch | None = None
 
     def bootstrap(self, voters: int) -> None:
-        """A log that begins with the first members, as a new cluster's does: nodes 1 .. ``voters``."""
+        """Write the log with which a new cluster starts: committed entries that add nodes 1 to ``voters``."""
         for node in range(1, voters + 1):
             change = ConfChange((Change(ChangeKind.ADD_VOTER, node),))
             self.entries.append(Entry(1, node, encode_conf_change(change), EntryKind.CONF_CHANGE))
-        self.hard_state = HardState(1, 0, voters)
+        self.hard_state = HardState(current_term=1, voted_for=0, commit_index=voters)
 
     def add(self, effects: Effects) -> bool:
         """Queue the effects' writes and messages. Return False if the messages can be sent immediately."""
-        nothing = effects.hard_state is None and not effects.entries and effects.install is None
-        if nothing and self.in_flight is None and self.waiting is None:
+        has_update = effects.hard_state is not None or bool(effects.entries) or effects.install is not None
+        if not has_update and self.in_flight is None and self.waiting is None:
             return False
         if self.waiting is None:
             self.waiting = Batch()
-        if not nothing:
+        if has_update:
             self.waiting.steps.append((effects.hard_state, effects.entries, effects.install))
         self.waiting.messages += effects.send_after_persist
         return True
@@ -99,8 +109,8 @@ class Disk:
         """Return the term of a durable entry, or -1 outside the log."""
         if index == self.base_index:
             return self.base_term
-        held = self.base_index < index <= self.last_index
-        return self.entries[index - self.base_index - 1].term if held else -1
+        is_in_log = self.base_index < index <= self.last_index
+        return self.entries[index - self.base_index - 1].term if is_in_log else -1
 
     def save(self, meta: SnapshotMeta, release: int) -> None:
         """Persist a snapshot described by ``meta`` and compact the log up to ``release``."""
@@ -110,18 +120,19 @@ class Disk:
             del self.entries[: release - self.base_index]
             self.base_index = release
 
-    def crash(self, survives: int) -> None:
-        """Drop queued writes. ``survives`` keeps none (0), all (1) or half (2) of the write in flight."""
+    def crash(self, survival: Survival) -> None:
+        """Drop the queued writes, and make as much of the write in flight durable as ``survival`` says."""
         batch = self.in_flight
         self.in_flight = None
         self.waiting = None
-        if batch is None or survives == 0:
+        if batch is None or not batch.steps or survival == Survival.NOTHING:
             return
-        steps = batch.steps if survives == 1 else batch.steps[: len(batch.steps) // 2 + 1]
-        for position, (hard_state, entries, install) in enumerate(steps):
-            if survives == 2 and position == len(steps) - 1:
-                entries = entries[: len(entries) // 2]
-                install = None
+        steps = batch.steps
+        if survival == Survival.HALF:  # the write ends in the middle of its middle step
+            middle = len(steps) // 2
+            hard_state, entries, _ = steps[middle]
+            steps = [*steps[:middle], (hard_state, entries[: len(entries) // 2], None)]
+        for hard_state, entries, install in steps:
             self.persist(hard_state, entries, install)
 
     def restart(self, config: Config, applied: int = 0) -> RaftState:

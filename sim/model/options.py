@@ -11,7 +11,7 @@ from ..output_files import OutputFile
 
 __all__ = ["SearchCommand", "search_options"]
 
-_ANY = "Common options"
+_COMMON = "Common options"
 _RANDOM = "Random schedules (the default)"
 _EXHAUSTIVE = "Exhaustive search"
 _COUNT = click.IntRange(0, 15)
@@ -34,7 +34,7 @@ class SearchCommand(click.Command):
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx)
             if record is not None:
-                sections.setdefault(getattr(parameter, "section", _ANY), []).append(record)
+                sections.setdefault(getattr(parameter, "section", _COMMON), []).append(record)
         for title, records in sections.items():
             with formatter.section(title):
                 formatter.write_dl(records)
@@ -44,33 +44,33 @@ def _option(section: str, *declarations: str, **settings: Any) -> Callable[..., 
     return click.option(*declarations, cls=_Option, section=section, **settings)
 
 
-def _count(name: str, text: str) -> Callable[..., Any]:
+def _count_option(name: str, text: str) -> Callable[..., Any]:
     return _option(_EXHAUSTIVE, f"--{name}", type=_COUNT, default=0, show_default=True, help=text)
 
 
 _OPTIONS = (
     _option(
-        _ANY,
+        _COMMON,
         "--nodes",
         type=click.IntRange(1, 9),
         help="Initial number of voters [default: 5, or 3 with --exhaustive].",
     ),
-    _option(_ANY, "--minutes", type=click.FloatRange(min=0.0), help="CPU time limit."),
-    _option(_ANY, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term."),
+    _option(_COMMON, "--minutes", type=click.FloatRange(min=0.0), help="CPU time limit."),
+    _option(_COMMON, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term."),
     _option(
-        _ANY,
+        _COMMON,
         "--consequences",
         is_flag=True,
         help="Skip the durability check on outgoing messages; report only the violations that result.",
     ),
     _option(
-        _ANY,
+        _COMMON,
         "--trace",
         type=OutputFile(),
         metavar="FILE",
         help="Write the failing (or replayed) run as a trace for 'tercet trace'.",
     ),
-    _option(_ANY, "--json", "as_json", is_flag=True, help="Print one JSON object per line."),
+    _option(_COMMON, "--json", "as_json", is_flag=True, help="Print one JSON object per line."),
     _option(
         _RANDOM, "--random", "at_random", is_flag=True, help="Run long random schedules with all fault kinds."
     ),
@@ -133,14 +133,14 @@ _OPTIONS = (
         is_flag=True,
         help="Enable PreVote. Without it, the search covers more behaviors and is faster.",
     ),
-    _count("duplicates", "Duplicated messages: any with --once, otherwise only forwarded reads."),
-    _count("crashes", "Crashes, each followed by a restart."),
-    _count("slow-writes", "Writes that overlap with other events."),
-    _count("stalls", "State machine stalls."),
-    _count("beats", "Heartbeats."),
-    _count("reads", "Reads."),
-    _count("transfers", "Leadership transfers."),
-    _count("batch", "Maximum entries per AppendEntries; 0 means unlimited."),
+    _count_option("duplicates", "Duplicated messages: any with --once, otherwise only forwarded reads."),
+    _count_option("crashes", "Crashes, each followed by a restart."),
+    _count_option("slow-writes", "Writes that overlap with other events."),
+    _count_option("stalls", "State machine stalls."),
+    _count_option("beats", "Heartbeats."),
+    _count_option("reads", "Reads."),
+    _count_option("transfers", "Leadership transfers."),
+    _count_option("batch", "Maximum entries per AppendEntries; 0 means unlimited."),
     _option(
         _EXHAUSTIVE,
         "--memory-mb",

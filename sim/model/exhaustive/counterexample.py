@@ -72,6 +72,7 @@ class _Cluster:
     """The nodes of a replay, with their real timers. ``chunks`` holds the encoded trace so far."""
 
     def __init__(self, scope: Scope, comment: str) -> None:
+        """Start the nodes with empty disks, and begin the trace with ``comment`` in its header."""
         node_count = scope.nodes + scope.joining
         self.scope = scope
         self.history = History()

@@ -63,6 +63,7 @@ class Interner:
     """
 
     def __init__(self, scope: Scope) -> None:
+        """Enumerate the scope's renamings. Everything else is interned when the search first meets it."""
         self.scope = scope
         self.node_count = scope.nodes + scope.joining
 

@@ -84,6 +84,7 @@ class NodeStates:
     """
 
     def __init__(self, interner: Interner) -> None:
+        """Start without cells. ``interner`` numbers their node states and messages, and has the scope."""
         self.interner = interner
         self.nodes: list[int] = []
         self.symmetry_classes: list[int] = []

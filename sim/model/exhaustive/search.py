@@ -97,6 +97,7 @@ class Search:
         max_states: int | None = None,
         progress: Callable[[Progress], None] | None = None,
     ) -> None:
+        """Prepare the tables of the search. The limit on CPU time counts from this call."""
         self.scope = scope
         self.interner = Interner(scope)
         self._max_memory_mb = memory_mb

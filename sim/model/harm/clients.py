@@ -41,6 +41,11 @@ class Request:
     index: int | None = None  # of a write's entry, or the read index; None until it is known
     result: tuple[str, ...] = ()  # the writes that a read has returned
 
+    @property
+    def is_write(self) -> bool:
+        """Whether the request is a write, not a read."""
+        return bool(self.data)
+
 
 class Harm(msgspec.Struct, frozen=True):
     """A request that has received a wrong response, or none."""
@@ -76,7 +81,7 @@ class Clients:
     @property
     def last_read(self) -> Request | None:
         """The read that was called last, or None if there is none."""
-        return next((request for request in reversed(self.requests) if not request.data), None)
+        return next((request for request in reversed(self.requests) if not request.is_write), None)
 
     def is_pending(self, request: Request) -> bool:
         """Return whether a request has no response, and its member has not restarted since the call."""
@@ -86,7 +91,7 @@ class Clients:
         """Start a request at a running member. The caller must then run its ``command``."""
         data = ""
         if is_write:
-            count = sum(1 for request in self.requests if request.data)
+            count = sum(1 for request in self.requests if request.is_write)
             data = f"{ascii_lowercase[count % len(ascii_lowercase)]}={count + 1}"
         request = Request(member, data, called=len(self._env.records))
         self.requests.append(request)
@@ -95,7 +100,7 @@ class Clients:
 
     def command(self, request: Request) -> str:
         """Return the transcript command that sends a request, for the first time or again."""
-        if request.data:
+        if request.is_write:
             return f"propose {request.member} {request.data}"
         return f"read {request.member} {self._context_of(request)}"
 
@@ -112,30 +117,34 @@ class Clients:
 
     def is_behind(self, member: int) -> bool:
         """Return whether a member has not applied some write that has been acknowledged."""
-        acknowledged = {request.data for request in self.requests if request.returned is not None} - {""}
+        writes = [request for request in self.requests if request.is_write]
+        acknowledged = {write.data for write in writes if write.returned is not None}
         return not acknowledged <= set(self._servers[member].applied)
 
     def _context_of(self, read: Request) -> int:
+        """Return the ReadIndex context of a read: its position in the history, from 1."""
         return self.requests.index(read) + 1
 
     def _apply(self, server: _Server, step: Step) -> None:
+        """Apply the entries that a step commits, and complete the requests whose index is now applied."""
         for entry in step.effects.committed:
             server.applied.append(entry.data.decode() if entry.kind == EntryKind.NORMAL else "")
         read_indexes = {read.context: read.read_index for read in step.effects.reads}
         for request in tuple(server.pending):
-            if request.index is None and not request.data:
+            if request.index is None and not request.is_write:
                 request.index = read_indexes.get(self._context_of(request))
-            elif request.data and request.data in server.applied:
+            elif request.is_write and request.data in server.applied:
                 request.index = server.applied.index(request.data) + 1
             if request.index is not None and request.index <= len(server.applied):
                 server.pending.remove(request)
                 self._complete(server, request)
 
     def _complete(self, server: _Server, request: Request) -> None:
+        """Record the response to a request. A read returns all applied writes, and is then checked."""
         env = self._env
         name = env.name(request.member)
         request.returned = len(env.records)
-        if request.data:
+        if request.is_write:
             env.note(
                 "client", "{0} acknowledges {1} to its client", name, request.data, node_id=request.member
             )
@@ -144,12 +153,13 @@ class Clients:
         keys = "{" + ", ".join(request.result) + "}"
         env.note("client", "{0} responds to the read with {1}", name, keys, node_id=request.member)
         if self.harm is None:
-            self.harm = self._check(request, len(server.applied))
+            self.harm = self._harm_of(request, len(server.applied))
 
-    def _check(self, read: Request, last_applied: int) -> Harm | None:
+    def _harm_of(self, read: Request, last_applied: int) -> Harm | None:
+        """Return the harm if a read lacks a write that was acknowledged before its call, or else None."""
         for write in self.requests:
             is_earlier = write.returned is not None and write.returned < read.called
-            if write.data and is_earlier and write.data not in read.result:
+            if write.is_write and is_earlier and write.data not in read.result:
                 assert write.index is not None
                 kind = HarmKind.LOST_WRITE if write.index <= last_applied else HarmKind.STALE_READ
                 return Harm(kind, read, write)

@@ -63,6 +63,7 @@ class Run:
     """
 
     def __init__(self, scope: Scope, seed: int, without: Without, rule: str, *, watch: bool = False) -> None:
+        """Start the cluster, run the scope's ``start`` commands, and then disable the rule."""
         self.env = InteractionEnv(watch=watch)
         self.clients = Clients(self.env)
         self.spans: list[tuple[str, range]] = []
@@ -124,10 +125,16 @@ class Run:
         return state is not None and state.role == Role.LEADER
 
     def _dispatch(self, event: str) -> None:
+        """Execute an event from the module's list, or a transcript command.
+
+        Raises:
+            BadCommand: The event is impossible in the current state.
+        """
         match event.split():
             case ["write" | "read" as operation, node]:
-                self.env.running(int(node))
-                self.has_request_at_follower |= not self.is_leader(int(node))
+                self.env.running(int(node))  # raises if the node is down
+                if not self.is_leader(int(node)):
+                    self.has_request_at_follower = True
                 request = self.clients.call(int(node), is_write=operation == "write")
                 self._command(self.clients.command(request))
             case ["deliver" | "duplicate" as verb, link, kind, *age]:
@@ -143,10 +150,17 @@ class Run:
                 self._command(event)
 
     def _command(self, command: str) -> None:
+        """Run a transcript command, and let the members respond to their clients."""
         self._transcript.run([command])
         self.clients.respond()
 
     def _deliver(self, name: str, age: int, *, is_copy: bool) -> None:
+        """Deliver the message that is the ``age``-th newest with this name, if there is one.
+
+        Args:
+            name: A link and a message class, such as "1->2 VoteRequest".
+            is_copy: Leave the message in flight.
+        """
         link = name.split()[0]
         on_link = [_name_of(message) for message in self.env.in_flight if _link_of(message) == link]
         positions = [position for position, other in enumerate(on_link, 1) if other == name]
@@ -167,10 +181,11 @@ class Run:
                 self._command(f"tick {node}")
 
     def _retry(self, node: int, *, is_write: bool) -> None:
-        self.env.running(node)
+        self.env.running(node)  # raises if the node is down
         self._repeat(self.clients.call(node, is_write=is_write))
 
     def _repeat(self, request: Request) -> None:
+        """Send a request again and again while time passes. At the deadline, record a lack of progress."""
         node = request.member
         deadline_ticks = self.scope.deadline_ticks
         for tick in range(deadline_ticks):

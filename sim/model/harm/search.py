@@ -89,6 +89,7 @@ class _Attempt:
         self._nodes = list(self._run.env.peers)
 
     def play(self) -> Run:
+        """Play the scope's prefix, random rounds and its ending. Stop after a round that causes harm."""
         scope = self._scope
         for event in scope.prefix:
             self._run.apply(event)
@@ -104,10 +105,12 @@ class _Attempt:
         return self._run
 
     def _fill(self, template: str, node: int) -> str:
+        """Return an event with ``node`` for each ``N``, and a random number of ticks for each ``T``."""
         values = {"N": str(node), "T": str(self._random.randint(1, _MAX_TICKS))}
         return " ".join(values.get(word, word) for word in template.split())
 
     def _play_round(self) -> None:
+        """Let one random event or one delayed message happen, and deliver some of the resulting messages."""
         run = self._run
         template = self._random.choice(self._scope.events)
         nodes = self._nodes_for(template)
@@ -118,12 +121,13 @@ class _Attempt:
         event = self._fill(template, node)
         if event.startswith("campaign") and self._random.random() < _P_CAMPAIGN_TWICE:
             run.apply(event)
-        old = self._old_messages(node)
+        delayed = self._messages_to_delay(node)
         run.apply(event)
         if self._random.random() >= _P_NO_EXCHANGE:
-            self._exchange(self._group_with({node}), old, may_stop=True)
+            self._exchange(self._group_with({node}), delayed, may_stop=True)
 
     def _deliver_delayed_message(self) -> None:
+        """Deliver a random message in flight, and let a group around its link exchange the responses."""
         run = self._run
         old = list(run.env.in_flight)
         if not old:
@@ -138,11 +142,12 @@ class _Attempt:
         for node in self._nodes:
             may_serve = self._scope.followers_serve or run.is_leader(node)
             if may_serve and run.clients.is_behind(node) and self._random.random() < _P_READ:
-                old = self._old_messages(node)
+                delayed = self._messages_to_delay(node)
                 run.apply(f"read {node}")
-                self._exchange(self._group_with({node}), old, may_stop=False)
+                self._exchange(self._group_with({node}), delayed, may_stop=False)
 
     def _nodes_for(self, template: str) -> list[int]:
+        """Return the nodes at which an event makes sense."""
         leaders = [node for node in self._nodes if self._run.is_leader(node)]
         if template.startswith(("write", "tick")):
             return leaders
@@ -150,7 +155,7 @@ class _Attempt:
             return [node for node in self._nodes if node not in leaders]
         return self._nodes
 
-    def _old_messages(self, node: int) -> list[Message]:
+    def _messages_to_delay(self, node: int) -> list[Message]:
         """Return the messages that stay delayed in a round: all in flight, or those of other terms."""
         in_flight = self._run.env.in_flight
         state = self._run.env.peers[node].state
@@ -184,6 +189,7 @@ class _Attempt:
                 return
 
     def _count_successes(self) -> int:
+        """Return a number that increases when a node wins an election or a client gets a response."""
         leaders = sum(1 for node in self._nodes if self._run.is_leader(node))
         responses = sum(1 for request in self._run.clients.requests if request.returned is not None)
         return leaders + responses
@@ -215,6 +221,7 @@ class _Shrinker:
         return events
 
     def shrink(self, events: list[str]) -> list[str]:
+        """Return a subsequence of harmful ``events`` from which no event and no pair can be removed."""
         while True:
             events = ddmin(events, lambda remaining, _: self.if_harmful(remaining))
             shorter = self._without_a_pair(events)

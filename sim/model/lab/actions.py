@@ -1,7 +1,6 @@
 """The actions that the lab adds to those of the model checker, and their random generation.
 
-An action is a fault or a client's request that takes effect at the time ``at``, in microseconds. A part is
-one stage of the lab, and ``acts`` are the kinds of action that it allows.
+An action takes effect at the time ``at``, in microseconds. ``acts`` are the kinds of action of a part.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ __all__ = [
     "Replay",
     "Split",
     "random_call",
-    "server_bit_mask",
 ]
 
 CLIENTS = 3  # in the fault phase
@@ -118,11 +116,6 @@ class Reconfigure(Action, frozen=True, kw_only=True):
     server: int
 
 
-def server_bit_mask(servers: Iterable[int]) -> int:
-    """Return the bit mask by which the model checker's PARTITION and FINALE actions name their servers."""
-    return sum(1 << server for server in servers)
-
-
 def random_call(rng: random.Random, at: int, node: int) -> ClientCall:
     """Return a random client's call to ``node`` at the time ``at``.
 
@@ -202,9 +195,9 @@ class LabChoices(RandomChoices):
         others: list[int] = [*range(node + 1, node_count + 1), *range(1, node)]
         return self._rng.choice(others)
 
-    def _change(self, at: int, leader: int) -> Action:
+    def _random_change(self, at: int, leader: int) -> Action:
         """Return a random membership change. The lab changes one server at a time, unlike the base class."""
-        node = self._node(leader)  # often the leader, and otherwise a random node
+        node = self._random_node(leader)
         server = self._rng.randint(1, self.settings.nodes)
         return Reconfigure(at=at, node=node, server=server)
 
@@ -221,6 +214,6 @@ class LabChoices(RandomChoices):
             delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
             at = self._unique_time(now + delay_us)  # no two actions may have the same time
             action = self._random_lab_action(at, leader)
-            self._take(action)  # records it, so that the run can be replayed
+            self._record(action)  # so that the run can be replayed
             reactions.append(action)
         return tuple(reactions)

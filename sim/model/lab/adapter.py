@@ -3,9 +3,7 @@
 The invariant checker and the trace player can then treat it like the production core. A handler runs
 atomically, and ``save`` is synchronous. The checks see the state in memory. A restart restores the saved one.
 
-A lab server is a student's Raft implementation, and "the core" is Tercet's own. A step is one call of a
-handler; the steps of a run are numbered across all servers. A mistake of the student is reported as a
-``RuleViolation``.
+A mistake of the student is reported as a ``RuleViolation``.
 """
 
 from __future__ import annotations
@@ -161,6 +159,7 @@ class Incarnation:
     student_server: Server
 
     def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: PersistentState) -> None:
+        """Load ``saved`` as a follower's state. The student's code does not run until ``start``."""
         # The server's state.
         self.me = config.node_id
         self.saved = saved

@@ -1,10 +1,7 @@
-"""The rules for responses to clients. ``rules`` describes strict runs.
+"""The rules for responses to clients.
 
 The lab executes the committed log on a store of its own, so it knows the result of every write. The
 linearizability checker verifies the values of gets.
-
-A ``node`` is one run of a student's server, from its start until it crashes. A step is one call of a handler,
-and the steps are numbered across all servers.
 
 Source: sections 6.3 and 6.4 of Ongaro's thesis.
 """

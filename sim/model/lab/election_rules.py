@@ -1,13 +1,11 @@
 """The rules for terms, votes and the election timer.
 
-A *strict* run reports a broken rule at once. Other runs let it pass, to show the damage that it causes.
-
 The checks allow two extensions. With PreVote, an election starts some time after the timeout, or not at all.
 A server that may have a live leader can ignore RequestVote.
 
-A ``node`` is a student's server, and a step is one call of one of its handlers. ``before`` is its state
-before the step. During the step, ``node.state`` still equals that; afterward, it is the new state.
-``node.incoming`` is the message of the step, or None. In a state, 0 means "no vote" or "no known leader".
+A ``node`` is a student's server, and ``before`` is its state before the step. During the step, ``node.state``
+still equals that; afterward, it is the new state. ``node.incoming`` is the message of the step, or None. In a
+state, 0 means "no vote" or "no known leader".
 
 Source: Ongaro and Ousterhout 2014, sections 5.1, 5.2 and 5.4.1; sections 4.2.3 and 9.6 of Ongaro's thesis.
 """
@@ -39,6 +37,7 @@ class ElectionRules:
     """
 
     def __init__(self, *, strict: bool, has_crashes: bool) -> None:
+        """Start without any votes. How the solution handles its timer is learned during the run."""
         self._strict = strict  # report a broken rule before it causes damage
         self._has_crashes = has_crashes  # the run can crash servers, so they must save their votes
         self._votes: dict[tuple[int, int], int] = {}  # by voter and term, the candidate

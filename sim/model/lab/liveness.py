@@ -4,9 +4,8 @@ A majority keeps running. With membership changes, these are the members of the 
 configuration, so a removed server cannot disrupt them (thesis 4.2.3). Each goal has a generous time limit,
 because a correct server may send one entry per heartbeat and may lose many elections in a row.
 
-A part is one stage of the lab, and ``world.acts`` are the kinds of action that it requires: PROPOSE for
-commands, CALL for the key-value store, READ for ReadIndex, and RECONFIGURE for membership changes. A tick is
-one heartbeat interval.
+``world.acts`` determines the goals: PROPOSE for commands, CALL for the key-value store, READ for ReadIndex,
+and RECONFIGURE for membership changes.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from msgspec.structs import replace
 from tercet.core.raft.log import Log
 from tercet.sim.checkers.invariants import RuleViolation
 
-from ..random.schedule import ActionKind, members_of
+from ..random.schedule import ActionKind, mask_of, members_of
 from ..random.world import TICK_US
-from .actions import CLIENTS, LabAction, server_bit_mask
+from .actions import CLIENTS, LabAction
 from .adapter import names
 from .clients import KEYS, describe_request
 from .world import MIN_MEMBERS, LabWorld
@@ -140,7 +139,7 @@ class _LivenessPhase:
         finale = world.choices.liveness_phase(world.now)
         survivors = self._choose_survivors(planned=members_of(finale.node))
         # The trace shows the servers that really keep running, which may differ from the planned ones.
-        world.note(replace(finale, node=server_bit_mask(survivors)))
+        world.note(replace(finale, node=mask_of(survivors)))
         self._end_faults()
         self._run_only(survivors)
 
@@ -159,7 +158,7 @@ class _LivenessPhase:
     def _end_faults(self) -> None:
         """Inject no more faults, heal all links, drop all messages in flight, and end all pauses."""
         world = self._world
-        world.faults = False
+        world.in_fault_phase = False
         world.links.heal()
         world.drop_in_flight(lambda event: True)
         for node in world.nodes:

@@ -5,10 +5,10 @@ reports the broken rule. Other runs continue, so that the student sees the damag
 Every rule here is stated in a handout, and must hold for every correct style of solution. This module checks
 leaders, logs and snapshots, and calls ``election_rules``, ``follower_rules`` and ``client_rules``.
 
-A ``node`` or ``sender`` is a student's server, and a step is one call of one of its handlers. ``before`` is
-its state before the step, and ``node.state`` the state after it. ``node.in_memory`` has its term, vote,
-snapshot and log, and ``node.saved`` the same on disk; ``persistent_before`` is ``in_memory`` before the step.
-Their ``log`` is a list that starts after the snapshot: ``log[0]`` has the index ``snapshot.last_index + 1``.
+A ``node`` or ``sender`` is a student's server. ``before`` is its state before the step, and ``node.state``
+the state after it. ``node.in_memory`` has its term, vote, snapshot and log, and ``node.saved`` the same on
+disk; ``persistent_before`` is ``in_memory`` before the step. Their ``log`` is a list that starts after the
+snapshot: ``log[0]`` has the index ``snapshot.last_index + 1``.
 
 Source: Ongaro and Ousterhout 2014, figures 2 and 13; sections 4.1 and 6.4 of Ongaro's thesis.
 """
@@ -83,6 +83,7 @@ class Rules:
         has_crashes: bool,
         requires_read_index: bool,
     ) -> None:
+        """Start with ``members`` as the committed configuration at index 0, and nothing acknowledged."""
         self.committed_configurations = [CommittedConfiguration(0, members)]
         self.clients = ClientRules(invariants, requires_read_index=requires_read_index)
         # Checks the Raft paper's safety properties (figure 3), and knows the leaders and the committed log.

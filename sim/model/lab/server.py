@@ -153,6 +153,7 @@ class Server:
     """
 
     def __init__(self, me: int, others: tuple[int, ...], server_io: ServerIo) -> None:
+        """Create a follower with an empty log. Do not override this method; use ``on_start``."""
         self.me = me
         self.others = others
         self.current_term = 0

@@ -1,7 +1,6 @@
 """Run a student's code: interrupt endless loops, detect shared state, and find the line that is to blame.
 
-The student's code defines a subclass of ``Server``, whose methods are called handlers. A step is one call of
-a handler. All servers of a run are objects in one process.
+All servers of a run are objects in one process.
 """
 
 from __future__ import annotations
@@ -210,6 +209,7 @@ class SharedState:
     """
 
     def __init__(self, server_class: ServerClass) -> None:
+        """Record the current value of every shared variable, to detect and undo later changes."""
         self._namespaces = _student_namespaces(server_class)  # the globals of the student's modules
         self._module_names = {namespace.get("__name__") for namespace in self._namespaces}
         self._classes = self._find_classes(server_class)

@@ -1,8 +1,7 @@
 """Record a lab run as a trace: translate the lab's messages, steps and actions to those of the core.
 
-The core is Tercet's own Raft implementation, whose trace format the lab reuses. It describes a step as an
-``Event`` (the cause), its ``Effects`` and the resulting state. In the lab, a step is one call of a handler of
-a student's server, and ``in_memory`` has that server's term, vote, snapshot and log.
+The lab reuses the core's trace format, which describes a step as an ``Event`` (the cause), its ``Effects``
+and the resulting state. A server's ``in_memory`` has its term, vote, snapshot and log.
 """
 
 from __future__ import annotations

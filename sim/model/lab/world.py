@@ -3,9 +3,7 @@
 The event heap, the network, the faults and the invariants are those of ``random.world``. This subclass adds
 clients, the lab's actions and the lab's rules.
 
-A step is one call of a server's handler, followed by the checks and by its I/O. An ``Incarnation`` wraps a
-student's server from its start until it crashes. A ``Node`` is the model checker's record of that server,
-whose ``state`` is None while it is down. A strict run reports a broken rule before it causes damage.
+A ``Node`` is the model checker's record of a server. Its ``state`` is None while the server is down.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from tercet.core.raft import Applied, Config, Event, RaftState, Receive, Tick
 from tercet.sim.checkers.invariants import RuleViolation
 
 from ..random.choices import Choices
-from ..random.schedule import Action, ActionKind, Settings
+from ..random.schedule import Action, ActionKind, Settings, link_number
 from ..random.world import Node, World
 from .actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split
 from .adapter import Envelope, Incarnation, PersistentState, trace_label
@@ -51,11 +49,6 @@ class SentMessage(msgspec.Struct, gc=False):
     envelope: Envelope
 
 
-def _link_number(sender: int, receiver: int) -> int:
-    """Return the position of a link in the tables of ``random.world.Links``."""
-    return sender * 16 + receiver  # IDs are less than 16
-
-
 class LabWorld(World):
     """A cluster of a student's servers.
 
@@ -83,6 +76,7 @@ class LabWorld(World):
         check_history: HistoryCheck,
         recorder: LabRecorder | None = None,
     ) -> None:
+        """Create the clients and the rules of the part. The servers start in ``run``."""
         super().__init__(settings, choices, recorder)
         # Violations name the servers "n1", "n2" and so on, as the rest of the lab does.
         self.invariants.name = "n{}".format
@@ -220,7 +214,7 @@ class LabWorld(World):
         self._check_reaction(server, event, before, has_reset_timer=server.timer_reset_count != resets_before)
 
         has_saved = server.save_count != saves_before
-        if has_saved and self.faults:
+        if has_saved and self.in_fault_phase:
             has_crashed = self._maybe_crash_after_save(node)
             if has_crashed:
                 return  # its messages are never sent
@@ -272,8 +266,8 @@ class LabWorld(World):
         """Hand a server's outbox to the network, and remember the messages for ``Replay``."""
         envelopes = sender.outbox
         sender.outbox = []
-        # ``faults`` is True until the liveness phase begins, in which no old message is delivered again.
-        if self.faults and LabAction.REPLAY in self.acts:
+        # The liveness phase delivers no old message again.
+        if self.in_fault_phase and LabAction.REPLAY in self.acts:
             for envelope in envelopes:
                 link_history = self.sent_messages.setdefault((sender.me, envelope.to), [])
                 link_history.append(SentMessage(self.now, envelope))
@@ -302,8 +296,8 @@ class LabWorld(World):
 
     def propose(self, leader: int) -> str:
         """Give a leader a new command, and return it."""
-        self._proposals += 1
-        command = str(self._proposals)
+        self._proposal_count += 1
+        command = str(self._proposal_count)
         trace_event = raft.Propose((trace_label(command),))
         self._run_step(self.nodes[leader], trace_event, Incarnation.call_handler, "on_command", command)
         return command
@@ -441,7 +435,7 @@ class LabWorld(World):
         for side in action.sides(self.ids):
             for sender in side:
                 for receiver in self.ids:
-                    link = _link_number(sender, receiver)
+                    link = link_number(sender, receiver)
                     self.links.cut_until[link] = _NOT_CUT if receiver in side else _CUT_FOREVER
 
     def _replay(self, action: Replay) -> None:
@@ -512,7 +506,7 @@ class LabWorld(World):
         # A trace must not show a message that arrives over a cut link. So heal the link for this one message,
         # and cut it again afterward. Update the trace before and after, so that it shows both changes.
         self._trace_link_states()
-        link = _link_number(envelope.sender, envelope.to)
+        link = link_number(envelope.sender, envelope.to)
         original_cut_until = self.links.cut_until[link]
         self.links.cut_until[link] = _NOT_CUT
         self.note(action)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import combinations
 
 from tercet.core.raft import Entry, EntryKind, RaftState
 from tercet.core.raft.membership import ImpossibleChange, apply_change, decode_change
@@ -16,6 +17,7 @@ from tercet.core.raft.quorum import Configuration, VoteResult, configuration_of,
 from tercet.sim.checkers.invariants import RuleViolation
 
 from ..disk import Disk
+from .schedule import members_of
 
 __all__ = ["Configurations", "after_change", "quorums_intersect"]
 
@@ -25,67 +27,83 @@ class Configurations:
 
     def __init__(self, voters: Sequence[int], committed: list[Entry]) -> None:
         self._committed = committed
-        self._read = 0
+        self._entries_read = 0
+        #: Each configuration, preceded by the index of its entry. The initial one has index 0.
         self._chain: list[tuple[int, Configuration]] = [(0, configuration_of(voters))]
-        self._voted = dict.fromkeys(voters)
+        self._past_voters = dict.fromkeys(voters)
+
+    @property
+    def _latest(self) -> Configuration:
+        _, configuration = self._chain[-1]
+        return configuration
 
     def _catch_up(self) -> None:
-        for entry in self._committed[self._read :]:
+        """Extend the chain with the newly committed changes.
+
+        Raises:
+            RuleViolation: Two consecutive configurations have disjoint quorums.
+        """
+        for entry in self._committed[self._entries_read :]:
             if entry.kind == EntryKind.CONF_CHANGE:
-                before = self._chain[-1][1]
+                before = self._latest
                 configuration = after_change(before, entry)
                 if not quorums_intersect(before, configuration):
                     description = f"{before} and {configuration} (entry {entry.index}) have disjoint quorums"
                     raise RuleViolation("joint safety", description)
                 self._chain.append((entry.index, configuration))
-                self._voted.update(dict.fromkeys(configuration.voters))
-        self._read = len(self._committed)
+                self._past_voters.update(dict.fromkeys(configuration.voters))
+        self._entries_read = len(self._committed)
 
     def was_voter(self, node: int) -> bool:
         """Return whether the node has ever been a voter."""
         self._catch_up()
-        return node in self._voted
+        return node in self._past_voters
 
     def is_member(self, node: int) -> bool:
         """Return whether the node is in the latest committed configuration."""
         self._catch_up()
-        return node in self._chain[-1][1].members
+        return node in self._latest.members
 
     def is_quorum(self, nodes: Sequence[int]) -> bool:
         """Return whether ``nodes`` form a quorum of the latest committed configuration."""
         self._catch_up()
-        return vote_result(self._chain[-1][1], nodes) == VoteResult.WON
+        return vote_result(self._latest, nodes) == VoteResult.WON
 
     def extend_to_quorum(self, mask: int, nodes: Iterable[tuple[Disk, RaftState | None]], size: int) -> int:
-        """Extend ``mask`` with nodes up to ``size`` until it is a quorum of every possible configuration.
+        """Add nodes to the bit mask ``mask`` until it is a quorum of every possible configuration.
 
         A node may not have applied the latest configurations yet, and uncommitted changes may still commit.
+
+        Args:
+            nodes: The disk of each node, and its state, which is None while it is down.
+            size: The highest node ID. The lowest IDs are added first.
         """
         self._catch_up()
-        possible = self._possible(tuple(nodes))
+        possible = self._possibly_in_effect(tuple(nodes))
         for node in range(1, size + 1):
-            chosen = [each for each in range(1, size + 1) if mask >> each & 1]
-            if all(vote_result(each, chosen) == VoteResult.WON for each in possible):
+            chosen = [member for member in members_of(mask) if member <= size]
+            if all(vote_result(configuration, chosen) == VoteResult.WON for configuration in possible):
                 break
             mask |= 1 << node
         return mask
 
-    def _possible(self, nodes: tuple[tuple[Disk, RaftState | None], ...]) -> list[Configuration]:
+    def _possibly_in_effect(self, nodes: tuple[tuple[Disk, RaftState | None], ...]) -> list[Configuration]:
+        """Return the configurations that some node may use now or later, even without new proposals."""
         newest_index, newest = self._chain[-1]
-        if not newest_index and all(_no_changes(disk, state) for disk, state in nodes):
+        if newest_index == 0 and all(_has_no_changes(disk, state) for disk, state in nodes):
             return [newest]
-        known = min(_known(disk, state) for disk, state in nodes)
-        current = max(index for index, _ in self._chain if index <= known)
-        found = [configuration for index, configuration in self._chain if index >= current]
+        lowest_applied = min(_applied_index(disk, state) for disk, state in nodes)
+        oldest_in_use = max(index for index, _ in self._chain if index <= lowest_applied)
+        possible = [configuration for index, configuration in self._chain if index >= oldest_in_use]
         for disk, state in nodes:
-            found += _ahead(newest, _log(disk, state), len(self._committed))
+            possible += _uncommitted_configurations(newest, _current_log(disk, state), len(self._committed))
             if state is not None and state.configuration.members:
-                found.append(state.configuration)
-        return found
+                possible.append(state.configuration)
+        return possible
 
 
 @lru_cache(maxsize=4096)
-def quorums_intersect(one: Configuration, other: Configuration) -> bool:
+def quorums_intersect(first: Configuration, second: Configuration) -> bool:
     """Return whether every quorum of one configuration intersects every quorum of the other.
 
     This must hold for consecutive configurations (section 6), but not for the configurations of any two
@@ -93,20 +111,21 @@ def quorums_intersect(one: Configuration, other: Configuration) -> bool:
     subsets instead of using the core's quorum arithmetic, so that a bug there cannot mask itself. A
     configuration without voters has no quorum.
     """
-    if not one.voters or not other.voters:
+    if not first.voters or not second.voters:
         return True
-    either = sorted({*one.voters, *one.outgoing, *other.voters, *other.outgoing})
-    bit = {node: 1 << number for number, node in enumerate(either)}
-    groups, others = (
-        [(sum([bit[node] for node in group]), len(group)) for group in (each.voters, each.outgoing) if group]
-        for each in (one, other)
-    )
-    full = (1 << len(either)) - 1
-    return not any(
-        all(2 * (side & mask).bit_count() > size for mask, size in groups)
-        and all(2 * (~side & mask).bit_count() > size for mask, size in others)
-        for side in range(full + 1)
-    )
+    nodes = {*first.voters, *first.outgoing, *second.voters, *second.outgoing}
+    for size in range(len(nodes) + 1):
+        for subset in combinations(nodes, size):
+            side = set(subset)
+            if _contains_quorum(side, first) and _contains_quorum(nodes - side, second):
+                return False
+    return True
+
+
+def _contains_quorum(nodes: set[int], configuration: Configuration) -> bool:
+    """Return whether ``nodes`` has a majority of the voters, and of the outgoing voters if there are any."""
+    groups = [group for group in (configuration.voters, configuration.outgoing) if group]
+    return all(2 * len(nodes.intersection(group)) > len(group) for group in groups)
 
 
 def after_change(configuration: Configuration, entry: Entry) -> Configuration:
@@ -117,26 +136,35 @@ def after_change(configuration: Configuration, entry: Entry) -> Configuration:
         return configuration
 
 
-def _log(disk: Disk, state: RaftState | None) -> Sequence[Entry]:
+def _current_log(disk: Disk, state: RaftState | None) -> Sequence[Entry]:
+    """Return a node's log in memory, or the one on its disk while it is down."""
     if state is None:
         return disk.entries
     return state.log.entries(state.log.base_index + 1, state.log.last_index)
 
 
-def _no_changes(disk: Disk, state: RaftState | None) -> bool:
-    return not any(entry.kind for entry in _log(disk, state)) and disk.snapshot is None
+def _has_no_changes(disk: Disk, state: RaftState | None) -> bool:
+    """Return whether a node has no configuration change in its log, and no snapshot that could hide one."""
+    return (
+        not any(entry.kind == EntryKind.CONF_CHANGE for entry in _current_log(disk, state))
+        and disk.snapshot is None
+    )
 
 
-def _known(disk: Disk, state: RaftState | None) -> int:
+def _applied_index(disk: Disk, state: RaftState | None) -> int:
+    """Return a node's applied index or, while it is down, the index that it will apply after a restart."""
     if state is not None:
         return state.applied_index
     return max(disk.hard_state.commit_index, 0 if disk.snapshot is None else disk.snapshot.index)
 
 
-def _ahead(newest: Configuration, log: Iterable[Entry], committed: int) -> list[Configuration]:
-    found = []
+def _uncommitted_configurations(
+    newest: Configuration, log: Iterable[Entry], commit_index: int
+) -> list[Configuration]:
+    """Return the configurations that follow ``newest`` if the changes after ``commit_index`` commit."""
+    configurations = []
     for entry in log:
-        if entry.kind == EntryKind.CONF_CHANGE and entry.index > committed:
+        if entry.kind == EntryKind.CONF_CHANGE and entry.index > commit_index:
             newest = after_change(newest, entry)
-            found.append(newest)
-    return found
+            configurations.append(newest)
+    return configurations

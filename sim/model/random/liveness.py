@@ -10,9 +10,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from tercet.core.raft import AppendRequest, Event, Propose, ProposeRequest, Receive
+from tercet.core.raft import AppendRequest, EntryKind, Event, Propose, ProposeRequest, Receive
 from tercet.sim.checkers.invariants import RuleViolation
 
+from ..disk import Survival
+from .schedule import link_number, members_of
 from .world import Node, World
 
 __all__ = ["check_progress"]
@@ -21,19 +23,19 @@ _LIVENESS_US = 30_000_000  # a majority alone must commit within this time
 # Without PreVote, progress is only probabilistic: a voter whose log is too short to win can repeatedly raise
 # the term before an eligible voter campaigns.
 _LIVENESS_NO_PRE_VOTE_US = 180_000_000
-_FINAL_PROPOSALS_US = 400_000
+_POLL_INTERVAL_US = 400_000
 _SETTLE_US = 1_000_000  # after the last commit, before one follower is cut off from the leader
-_BRIDGE_US = 4_000_000  # duration of the partial partition; longer than any election timeout
+_PARTIAL_PARTITION_US = 4_000_000  # duration of the partial partition; longer than any election timeout
 
 
 def check_progress(world: World) -> None:
     """Stop faults, keep only a majority running, and check that it commits a new entry in time."""
-    chosen, test_bridge = _keep_majority(world)
-    bound = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_NO_PRE_VOTE_US
-    _check_commit(world, chosen, bound)
-    _catch_up(world, chosen, bound)
-    if test_bridge:
-        _bridge(world, chosen)
+    chosen, tests_stability = _keep_majority(world)
+    limit_us = _LIVENESS_US if world.settings.pre_vote else _LIVENESS_NO_PRE_VOTE_US
+    _check_commit(world, chosen, limit_us)
+    _check_catch_up(world, chosen, limit_us)
+    if tests_stability:
+        _check_stable_leader(world, chosen)
 
 
 def _keep_majority(world: World) -> tuple[list[Node], bool]:
@@ -42,16 +44,16 @@ def _keep_majority(world: World) -> tuple[list[Node], bool]:
     states = [(node.disk, node.state) for node in world.nodes[1:]]
     mask = world.configurations.extend_to_quorum(phase.node, states, world.settings.nodes)
     world.note(msgspec.structs.replace(phase, node=mask))
-    world.faults = False
+    world.in_fault_phase = False
     world.links.heal()
     world.drop_in_flight(_carries_conf_change)
-    chosen = [node for node in world.nodes[1:] if mask >> node.node_id & 1]
+    chosen = [node for node in world.nodes[1:] if node.node_id in members_of(mask)]
     for node in world.nodes[1:]:
         node.paused_until = 0
         if node not in chosen:
-            world.stop(node, 1)
+            world.stop(node, extra=Survival.ALL)
         elif node.state is None:
-            node.incarnation += 1
+            node.incarnation += 1  # cancels its scheduled restart
             world.start(node)
     return chosen, bool(phase.extra)
 
@@ -61,34 +63,37 @@ def _carries_conf_change(event: Event) -> bool:
     message = event.message if isinstance(event, Receive) else None
     if isinstance(message, ProposeRequest):
         return bool(message.conf_changes)
-    return isinstance(message, AppendRequest) and any(entry.kind for entry in message.entries)
+    if isinstance(message, AppendRequest):
+        return any(entry.kind == EntryKind.CONF_CHANGE for entry in message.entries)
+    return False
 
 
-def _check_commit(world: World, chosen: Sequence[Node], bound: int) -> None:
-    base = len(world.invariants.committed)
-    end = world.now + bound
-    while not any(entry.data == b"final" for entry in world.invariants.committed[base:]):
+def _check_commit(world: World, chosen: Sequence[Node], limit_us: int) -> None:
+    """Propose at all chosen nodes until a proposal commits. Raise ``RuleViolation`` after ``limit_us``."""
+    committed_before = len(world.invariants.committed)
+    end = world.now + limit_us
+    while not any(entry.data == b"final" for entry in world.invariants.committed[committed_before:]):
         if world.now >= end:
             side = ", ".join(str(node.node_id) for node in chosen)
-            waited = f"{bound // 1000} ms"
+            waited = f"{limit_us // 1000} ms"
             raise RuleViolation("liveness", f"majority {side} committed nothing in {waited}")
         for node in chosen:
             world.step(node, Propose((b"final",)))
-        world.run_until(world.now + _FINAL_PROPOSALS_US)
+        world.run_until(world.now + _POLL_INTERVAL_US)
 
 
-def _catch_up(world: World, chosen: Sequence[Node], bound: int) -> None:
+def _check_catch_up(world: World, chosen: Sequence[Node], limit_us: int) -> None:
     """Check that every chosen member learns the commit index in time."""
     goal = len(world.invariants.committed)
-    end = world.now + bound
+    end = world.now + limit_us
     while True:
         behind = [node.node_id for node in chosen if _is_behind(world, node, goal)]
         if not behind:
             return
         if world.now >= end:
-            description = f"nodes {behind} did not commit entry {goal} in {bound // 1000} ms"
+            description = f"nodes {behind} did not commit entry {goal} in {limit_us // 1000} ms"
             raise RuleViolation("liveness", description)
-        world.run_until(world.now + _FINAL_PROPOSALS_US)
+        world.run_until(world.now + _POLL_INTERVAL_US)
 
 
 def _is_behind(world: World, node: Node, goal: int) -> bool:
@@ -96,7 +101,7 @@ def _is_behind(world: World, node: Node, goal: int) -> bool:
     return node.state.commit_index < goal and world.configurations.is_member(node.node_id)
 
 
-def _bridge(world: World, chosen: Sequence[Node]) -> None:
+def _check_stable_leader(world: World, chosen: Sequence[Node]) -> None:
     """Cut the link between the leader and one follower. With PreVote and CheckQuorum the leader must stay.
 
     In-flight messages from the fault phase are dropped first, because a late leadership transfer, or a vote
@@ -111,14 +116,14 @@ def _bridge(world: World, chosen: Sequence[Node]) -> None:
     if leader is None or leader.state is None or leader.state.applied_index < leader.state.commit_index:
         return  # an unapplied configuration change may be about to remove this leader
     voters = [node.node_id for node in chosen if node.node_id in leader.state.configuration.voters]
-    cut = next((node for node in voters if node != leader.node_id), 0)
-    if not cut or not world.configurations.is_quorum([node for node in voters if node != cut]):
-        return
+    follower = next((node for node in voters if node != leader.node_id), None)
+    if follower is None or not world.configurations.is_quorum([node for node in voters if node != follower]):
+        return  # the leader would lose its quorum
     term = leader.state.current_term
-    for link in (cut * 16 + leader.node_id, leader.node_id * 16 + cut):
-        world.links.cut_until[link] = world.now + _BRIDGE_US
-    world.bridged = True
-    world.run_until(world.now + _BRIDGE_US)
+    for link in (link_number(follower, leader.node_id), link_number(leader.node_id, follower)):
+        world.links.cut_until[link] = world.now + _PARTIAL_PARTITION_US
+    world.has_late_cuts = True
+    world.run_until(world.now + _PARTIAL_PARTITION_US)
     if leader.state.leadership is None or leader.state.current_term != term:
-        description = f"leader {leader.node_id} was deposed although only node {cut} could not reach it"
+        description = f"leader {leader.node_id} was deposed although only node {follower} could not reach it"
         raise RuleViolation("stable leader", description)

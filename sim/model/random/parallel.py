@@ -15,7 +15,7 @@ from .search import Exploration, explore
 
 __all__ = ["explore_in_processes"]
 
-_BLOCK = 100  # seeds
+_SEEDS_PER_BLOCK = 100
 
 
 def explore_in_processes(
@@ -36,38 +36,43 @@ def explore_in_processes(
         progress: Called after each block with the number of schedules done and the CPU seconds used.
     """
     work = partial(_explore_block, nodes=nodes, seconds=seconds, strict=strict)
-    found = Exploration(first_seed, 0, 0.0, 0.0, 0, "0" * 16, None)
+    total = Exploration(
+        first_seed, schedules=0, cpu_seconds=0.0, virtual_seconds=0.0, steps=0, digest="0" * 16, failure=None
+    )
     with closing(parallel_map(work, _blocks(first_seed, schedules), jobs)) as blocks:
         for block in blocks:
-            found = _merge(found, block)
+            total = _merge(total, block)
             if progress is not None:
-                progress(found.schedules, found.cpu_seconds)
-            if found.failure is not None or (cpu_seconds is not None and found.cpu_seconds >= cpu_seconds):
+                progress(total.schedules, total.cpu_seconds)
+            is_out_of_time = cpu_seconds is not None and total.cpu_seconds >= cpu_seconds
+            if total.failure is not None or is_out_of_time:
                 break
-    return found
+    return total
 
 
 def _blocks(first_seed: int, schedules: int | None) -> Iterator[tuple[int, int]]:
     """Yield (first seed, number of seeds) for each block."""
-    done = 0
-    while schedules is None or done < schedules:
-        size = _BLOCK if schedules is None else min(_BLOCK, schedules - done)
-        yield first_seed + done, size
-        done += size
+    offset = 0
+    while schedules is None or offset < schedules:
+        size = _SEEDS_PER_BLOCK if schedules is None else min(_SEEDS_PER_BLOCK, schedules - offset)
+        yield first_seed + offset, size
+        offset += size
 
 
 def _explore_block(block: tuple[int, int], nodes: int, seconds: float, strict: bool) -> Exploration:
-    return explore(first_seed=block[0], schedules=block[1], nodes=nodes, seconds=seconds, strict=strict)
+    first_seed, schedules = block
+    return explore(first_seed=first_seed, schedules=schedules, nodes=nodes, seconds=seconds, strict=strict)
 
 
-def _merge(one: Exploration, other: Exploration) -> Exploration:
-    digest = (int(one.digest, 16) + int(other.digest, 16)) & (1 << 64) - 1
+def _merge(earlier: Exploration, later: Exploration) -> Exploration:
+    """Return the totals of two consecutive searches. The earlier one must not have failed."""
+    digest = (int(earlier.digest, 16) + int(later.digest, 16)) % 2**64
     return Exploration(
-        one.first_seed,
-        one.schedules + other.schedules,
-        one.cpu_seconds + other.cpu_seconds,
-        one.virtual_seconds + other.virtual_seconds,
-        one.steps + other.steps,
+        earlier.first_seed,
+        earlier.schedules + later.schedules,
+        earlier.cpu_seconds + later.cpu_seconds,
+        earlier.virtual_seconds + later.virtual_seconds,
+        earlier.steps + later.steps,
         f"{digest:016x}",
-        other.failure,
+        later.failure,
     )

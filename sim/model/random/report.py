@@ -46,7 +46,8 @@ def schedule_from_text(text: str) -> Schedule:
         ValueError: The text is not an encoded schedule.
     """
     try:
-        data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+        padding = "=" * (-len(text) % 4)
+        data = base64.b64decode(text + padding, altchars=b"-_", validate=True)
         return msgspec.msgpack.decode(data, type=Schedule)
     except (binascii.Error, msgspec.DecodeError) as error:
         raise ValueError(f"not a schedule: {error}") from error
@@ -79,8 +80,8 @@ def random_search(
         click.echo(f"seed {seed}", err=True)
     if schedules is None and minutes is None:
         schedules = _DEFAULT_SCHEDULES
-    with _progress(schedules, output.as_json) as progress:
-        found = explore_in_processes(
+    with _progress(schedules, quiet=output.as_json) as progress:
+        exploration = explore_in_processes(
             jobs,
             first_seed=seed,
             schedules=schedules,
@@ -91,14 +92,14 @@ def random_search(
             progress=progress,
         )
     shrunk = None
-    if found.failure is not None:
-        _announce(found.failure, output, nodes=nodes, seconds=seconds, strict=strict)
-        shrunk = _shrink_until_interrupted(found.failure)
+    if exploration.failure is not None:
+        _announce(exploration.failure, output, nodes=nodes, seconds=seconds, strict=strict)
+        shrunk = _shrink_until_interrupted(exploration.failure)
         _write_trace(shrunk.schedule, output)
     if output.as_json:
-        click.echo(msgspec.json.encode(_as_dict(found, shrunk, output)).decode())
+        click.echo(msgspec.json.encode(_as_dict(exploration, shrunk, output)).decode())
     else:
-        _print_result(found, shrunk, output)
+        _print_result(exploration, shrunk, output)
     return 0 if shrunk is None else 1
 
 
@@ -136,7 +137,7 @@ def replay_schedule(schedule: Schedule, output: Output) -> int:
             "mutation": output.mutation,
             "verdict": verdict,
             "violation": f"{outcome.rule}: {outcome.text}" if outcome.rule else None,
-            "trace": [describe(each) for each in schedule.actions],
+            "trace": [describe(action) for action in schedule.actions],
         }
         click.echo(msgspec.json.encode(row).decode())
     else:
@@ -164,34 +165,35 @@ def _replay_command(schedule: Schedule, output: Output) -> str:
 
 
 @contextmanager
-def _progress(schedules: int | None, quiet: bool) -> Iterator[Callable[[int, float], None] | None]:
+def _progress(schedules: int | None, *, quiet: bool) -> Iterator[Callable[[int, float], None] | None]:
     """Report progress on standard error: a bar on a terminal, otherwise periodic lines."""
     if quiet:
         yield None
     elif not sys.stderr.isatty():
-        yield _line
+        yield _print_progress_line
     else:
         with ProgressBar("exploring", schedules) as bar:
-            yield lambda done, used: bar.update(done, _speed(done, used))
+            yield lambda count, cpu_seconds: bar.update(count, _progress_text(count, cpu_seconds))
 
 
-def _line(done: int, used: float) -> None:
-    if done % _LINE_EVERY == 0:
-        click.echo(_speed(done, used), err=True)
+def _print_progress_line(count: int, cpu_seconds: float) -> None:
+    if count % _LINE_EVERY == 0:
+        click.echo(_progress_text(count, cpu_seconds), err=True)
 
 
-def _speed(done: int, used: float) -> str:
-    return f"{done} schedules, {done / max(used, 1e-9):.0f} per CPU second"
+def _progress_text(count: int, cpu_seconds: float) -> str:
+    return f"{count} schedules, {count / max(cpu_seconds, 1e-9):.0f} per CPU second"
 
 
-def _as_dict(found: Exploration, shrunk: SearchResult | None, output: Output) -> dict[str, object]:
+def _as_dict(exploration: Exploration, shrunk: SearchResult | None, output: Output) -> dict[str, object]:
+    """Return the output of ``--json``. ``shrunk`` is the shrunk failure, or None if all runs are valid."""
     return {
-        "schedules": found.schedules,
-        "seed": found.first_seed,
-        "cpu_seconds": round(found.cpu_seconds, 3),
-        "virtual_seconds": round(found.virtual_seconds, 3),
-        "steps": found.steps,
-        "digest": found.digest,
+        "schedules": exploration.schedules,
+        "seed": exploration.first_seed,
+        "cpu_seconds": round(exploration.cpu_seconds, 3),
+        "virtual_seconds": round(exploration.virtual_seconds, 3),
+        "steps": exploration.steps,
+        "digest": exploration.digest,
         "mutation": output.mutation,
         "verdict": "valid" if shrunk is None else "invalid",
         "failing_seed": None if shrunk is None else shrunk.seed,
@@ -201,19 +203,20 @@ def _as_dict(found: Exploration, shrunk: SearchResult | None, output: Output) ->
     }
 
 
-def _print_result(found: Exploration, shrunk: SearchResult | None, output: Output) -> None:
-    speed = found.schedules / max(found.cpu_seconds, 1e-9)
+def _print_result(exploration: Exploration, shrunk: SearchResult | None, output: Output) -> None:
+    """Print the totals and the verdict. For a failure, add the ``shrunk`` schedule and how to replay it."""
+    speed = exploration.schedules / max(exploration.cpu_seconds, 1e-9)
     click.echo(
-        f"{found.schedules} schedules, {found.virtual_seconds:.0f} virtual seconds in "
-        f"{found.cpu_seconds:.1f} CPU seconds ({speed:.0f} schedules/s), digest {found.digest}"
+        f"{exploration.schedules} schedules, {exploration.virtual_seconds:.0f} virtual seconds in "
+        f"{exploration.cpu_seconds:.1f} CPU seconds ({speed:.0f} schedules/s), digest {exploration.digest}"
     )
     if shrunk is None:
         click.echo("valid")
         return
-    assert found.failure is not None
+    assert exploration.failure is not None
     click.echo(f"invalid: seed {shrunk.seed} violates {shrunk.rule}")
     click.echo(f"  {shrunk.text}")
-    before = len(found.failure.schedule.actions)
+    before = len(exploration.failure.schedule.actions)
     after = len(shrunk.schedule.actions)
     click.echo(f"shrunk from {before} actions to {after}:")
     for action in shrunk.schedule.actions:

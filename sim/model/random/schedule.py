@@ -10,30 +10,48 @@ Times are integer microseconds of virtual time.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 
 import msgspec
 
 from tercet.core.raft import Change, ChangeKind
 
+from ..disk import Survival
+
 __all__ = [
     "ARMED_ACTIONS",
+    "CUT_FROM_SIDE",
+    "CUT_TO_SIDE",
+    "ID_LIMIT",
+    "MESSAGE_FAULTS",
     "Action",
     "ActionKind",
     "Schedule",
     "Settings",
     "describe",
     "describe_action",
+    "link_ends",
+    "link_number",
+    "mask_of",
     "members_of",
     "pack_changes",
     "unpack_changes",
 ]
 
 
+ID_LIMIT = 16  # node IDs are less than this
+# The ``extra`` of a one-way PARTITION. 0 cuts both ways.
+CUT_FROM_SIDE = 1
+CUT_TO_SIDE = 2
+
+
 class ActionKind(IntEnum):
+    """The values of ``Action.act``. Each comment lists the fields that the action uses."""
+
     PROPOSE = 0  # at, node, amount: how many entries (0: one)
     READ = 1  # at, node
-    CRASH = 2  # at, node, amount: downtime, extra: what survives of the write in flight (see Disk.crash)
+    CRASH = 2  # at, node, amount: downtime, extra: what survives (see ``World.stop``)
     PARTITION = 3  # at, node: bit mask of one side, amount: duration, extra: 0 both ways, 1 from, 2 to it
     PAUSE = 4  # at, node, amount: duration
     HURRY = 5  # at, node, amount: ticks delivered at once (a clock jump), extra: a second node or 0
@@ -50,6 +68,9 @@ class ActionKind(IntEnum):
     PRIORITY = 16  # at, node, amount: extra delay of messages to it from now on
     STALL = 17  # at, node, amount: how long its state machine is stalled
 
+
+#: The actions whose ``node`` is the result of ``link_number``.
+MESSAGE_FAULTS = (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY)
 
 #: Armed actions, which affect the first message on a link, or the first write or apply on a node, that starts
 #: at or after ``at``. ``extra`` is the number of events to skip among those that start exactly at ``at``.
@@ -110,8 +131,10 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 def pack_changes(changes: tuple[Change, ...]) -> int:
     """Pack up to six configuration changes into an integer. No changes means leaving joint consensus."""
     packed = 0
+    # Each change is one byte, the first in the lowest: 3 bits for its kind plus 1, and 5 bits for the node.
     for change in reversed(changes):
-        packed = packed << 8 | (change.kind + 1) << 5 | change.node_id
+        byte = ((change.kind + 1) << 5) | change.node_id
+        packed = (packed << 8) | byte
     return packed
 
 
@@ -119,8 +142,8 @@ def unpack_changes(packed: int) -> tuple[Change, ...]:
     """Unpack the result of ``pack_changes``."""
     changes = []
     while packed:
-        changes.append(Change(ChangeKind((packed >> 5 & 7) - 1), packed & 31))
-        packed >>= 8
+        packed, byte = divmod(packed, 256)
+        changes.append(Change(ChangeKind((byte >> 5) - 1), node_id=byte & 0b11111))
     return tuple(changes)
 
 
@@ -138,9 +161,24 @@ def _describe_changes(packed: int) -> str:
     return ", ".join(_CHANGES[change.kind].format(change.node_id) for change in changes)
 
 
+def link_number(sender: int, receiver: int) -> int:
+    """Return the number by which actions and tables identify a directed link."""
+    return sender * ID_LIMIT + receiver
+
+
+def link_ends(link: int) -> tuple[int, int]:
+    """Return the sender and the receiver of a link."""
+    return divmod(link, ID_LIMIT)
+
+
+def mask_of(nodes: Iterable[int]) -> int:
+    """Return the bit mask by which a PARTITION or FINALE action names these distinct nodes."""
+    return sum(1 << node for node in nodes)
+
+
 def members_of(mask: int) -> tuple[int, ...]:
     """Return the nodes in the bit mask of a PARTITION or FINALE action."""
-    return tuple([node for node in range(1, 16) if mask >> node & 1])
+    return tuple([node for node in range(1, ID_LIMIT) if mask & (1 << node)])
 
 
 def describe(action: Action) -> str:
@@ -151,33 +189,59 @@ def describe(action: Action) -> str:
 def describe_action(action: Action) -> str:
     """Return a one-line description of an action."""
     act = ActionKind(action.act)
-    too = f" and n{action.extra}" if act == ActionKind.HURRY and action.extra else ""
-    node = action.node
-    amount = action.amount
-    extra = action.extra
-    ms = f"{amount / 1000:g} ms"
-    link = f"the next message from n{node // 16} to n{node % 16}"
-    sides = {0: "both ways", 1: "its messages are lost", 2: "messages to it are lost"}.get(extra, "")
-    side = ", ".join(f"n{each}" for each in members_of(node))
-    survives = {0: "nothing", 1: "all", 2: "half"}.get(extra % 3, "")
+    if act in MESSAGE_FAULTS:
+        return _describe_message_fault(action)
+    if act in (ActionKind.PARTITION, ActionKind.FINALE):
+        return _describe_group_action(action)
+    node = f"n{action.node}"
     if act == ActionKind.CHANGE:
-        return f"proposed at n{node}: {_describe_changes(amount)}"
+        return f"proposed at {node}: {_describe_changes(action.amount)}"
+    if act == ActionKind.PROPOSE:
+        entries = f" {action.amount} entries" if action.amount > 1 else ""
+        return f"a client proposes{entries} at {node}"
+    if act == ActionKind.HURRY:
+        nodes = f"{node} and n{action.extra}" if action.extra else node
+        return f"the clock jumps by {action.amount} ticks at {nodes}"
+    if act == ActionKind.TRANSFER:
+        target = f"n{action.amount}" if action.amount else "another"
+        return f"{node} is asked to make {target} the leader"
+    duration = _duration_of(action)
+    survivor = Survival(action.extra % len(Survival)).name.lower()  # applies only to a crash
     return {
-        ActionKind.PROPOSE: f"a client proposes{f' {amount} entries' * (amount > 1)} at n{node}",
-        ActionKind.READ: f"a client reads at n{node}",
-        ActionKind.CRASH: f"n{node} crashes for {ms}; {survives} of the write in flight survives",
-        ActionKind.PARTITION: f"{side} cut off for {ms}, {sides}",
-        ActionKind.PAUSE: f"n{node} is paused for {ms}",
-        ActionKind.HURRY: f"the clock jumps by {amount} ticks at n{node}{too}",
-        ActionKind.DROP: f"{link} is lost",
-        ActionKind.DUPLICATE: f"{link} arrives twice, the second time after {ms}",
-        ActionKind.DELAY: f"{link} takes {ms}",
-        ActionKind.SLOW_WRITE: f"the next write of n{node} takes {ms}",
-        ActionKind.CRASH_WRITE: f"n{node} crashes for {ms} in its next write, {survives} survives",
-        ActionKind.SLOW_APPLY: f"the next apply on n{node} takes {ms}",
-        ActionKind.FINALE: f"faults end; only {side} keep running",
-        ActionKind.TRANSFER: f"n{node} is asked to make {f'n{amount}' if amount else 'another'} the leader",
-        ActionKind.WIPE: f"non-member n{node} loses its disk",
-        ActionKind.STALL: f"n{node}'s state machine stalls for {ms}",
-        ActionKind.PRIORITY: f"messages to n{node} take {ms} longer from now on",
+        ActionKind.READ: f"a client reads at {node}",
+        ActionKind.CRASH: f"{node} crashes for {duration}; {survivor} of the write in flight survives",
+        ActionKind.PAUSE: f"{node} is paused for {duration}",
+        ActionKind.SLOW_WRITE: f"the next write of {node} takes {duration}",
+        ActionKind.CRASH_WRITE: f"{node} crashes for {duration} in its next write, {survivor} survives",
+        ActionKind.SLOW_APPLY: f"the next apply on {node} takes {duration}",
+        ActionKind.WIPE: f"non-member {node} loses its disk",
+        ActionKind.STALL: f"{node}'s state machine stalls for {duration}",
+        ActionKind.PRIORITY: f"messages to {node} take {duration} longer from now on",
     }[act]
+
+
+def _describe_message_fault(action: Action) -> str:
+    sender, receiver = link_ends(action.node)
+    message = f"the next message from n{sender} to n{receiver}"
+    if action.act == ActionKind.DROP:
+        return f"{message} is lost"
+    if action.act == ActionKind.DUPLICATE:
+        return f"{message} arrives twice, the second time after {_duration_of(action)}"
+    return f"{message} takes {_duration_of(action)}"
+
+
+def _describe_group_action(action: Action) -> str:
+    """Describe a PARTITION or a FINALE, whose ``node`` is a bit mask."""
+    nodes = ", ".join(f"n{node}" for node in members_of(action.node))
+    if action.act == ActionKind.FINALE:
+        return f"faults end; only {nodes} keep running"
+    directions = {
+        0: "both ways",
+        CUT_FROM_SIDE: "its messages are lost",
+        CUT_TO_SIDE: "messages to it are lost",
+    }
+    return f"{nodes} cut off for {_duration_of(action)}, {directions.get(action.extra, '')}"
+
+
+def _duration_of(action: Action) -> str:
+    return f"{action.amount / 1000:g} ms"

@@ -49,9 +49,7 @@ class Exploration(msgspec.Struct, frozen=True):
 def run_seed(
     seed: int, *, nodes: int = 5, seconds: float = 8.0, strict: bool = True, recorder: Recorder | None = None
 ) -> SearchResult:
-    """Run the random schedule of ``seed``: ``seconds`` of virtual time with faults, then the liveness
-    phase.
-    """
+    """Run the schedule of ``seed``: ``seconds`` of virtual time with faults, then the liveness phase."""
     settings = generate_settings(seed, nodes, seconds, strict)
     return _run(settings, RandomChoices(settings), recorder)
 
@@ -75,8 +73,16 @@ def run_world(world: World, end: Callable[[World], None] = check_progress) -> Se
         rule = violation.rule
         text = violation.text
     schedule = Schedule(world.settings, tuple(world.choices.taken))
-    digest = f"{world.digest:016x}"
-    return SearchResult(world.settings.seed, not rule, rule, text, digest, world.now, world.steps, schedule)
+    return SearchResult(
+        seed=world.settings.seed,
+        valid=not rule,
+        rule=rule,
+        text=text,
+        digest=f"{world.digest:016x}",
+        virtual_us=world.now,
+        steps=world.steps,
+        schedule=schedule,
+    )
 
 
 def explore(
@@ -98,24 +104,28 @@ def explore(
         progress: Called after each schedule with the number done and the CPU seconds used.
     """
     start = time.process_time()
-    done = steps = virtual_us = mixed = 0
+    count = 0
+    steps = 0
+    virtual_us = 0
+    digest = 0
     failure = None
     for seed in _seeds(first_seed, schedules):
         outcome = run_seed(seed, nodes=nodes, seconds=seconds, strict=strict)
-        done += 1
+        count += 1
         steps += outcome.steps
         virtual_us += outcome.virtual_us
-        mixed = (mixed + int(outcome.digest, 16) * (2 * seed + 1)) & (1 << 64) - 1
-        used = time.process_time() - start
+        # A sum does not depend on the order of the runs. An odd factor adds the seed, and loses no bits.
+        digest = (digest + int(outcome.digest, 16) * (2 * seed + 1)) % 2**64
+        used_seconds = time.process_time() - start
         if progress is not None:
-            progress(done, used)
+            progress(count, used_seconds)
         if not outcome.valid:
             failure = outcome
             break
-        if cpu_seconds is not None and used >= cpu_seconds:
+        if cpu_seconds is not None and used_seconds >= cpu_seconds:
             break
-    used = time.process_time() - start
-    return Exploration(first_seed, done, used, virtual_us / 1e6, steps, f"{mixed:016x}", failure)
+    used_seconds = time.process_time() - start
+    return Exploration(first_seed, count, used_seconds, virtual_us / 1e6, steps, f"{digest:016x}", failure)
 
 
 def _seeds(first_seed: int, schedules: int | None) -> Iterator[int]:

@@ -12,11 +12,21 @@ sequence of candidates ends, so a larger budget never gives a longer schedule.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import combinations
 
 from msgspec.structs import replace
 
 from ...ddmin import ddmin
-from .schedule import Action, ActionKind, Schedule, Settings
+from .schedule import (
+    MESSAGE_FAULTS,
+    Action,
+    ActionKind,
+    Schedule,
+    Settings,
+    link_ends,
+    members_of,
+    unpack_changes,
+)
 from .search import SearchResult, replay
 
 __all__ = ["shrink"]
@@ -40,7 +50,7 @@ _RESETTABLE = (
     "max_uncommitted_bytes",
 )
 _DEFAULTS = Settings(seed=0)
-_MERGED = (
+_MERGEABLE = (
     ActionKind.PROPOSE,
     ActionKind.PARTITION,
     ActionKind.PAUSE,
@@ -50,20 +60,30 @@ _MERGED = (
 )
 
 
-class _Search:
+class _Shrinker:
+    """The shortest failure so far, and the remaining budget. The arguments are those of ``shrink``."""
+
     def __init__(
-        self, failure: SearchResult, max_runs: int, plain: Settings, fewest: int,
-        run: Callable[[Schedule], SearchResult], on_smaller: Callable[[SearchResult], None],
-    ) -> None:  # fmt: skip
+        self,
+        failure: SearchResult,
+        max_runs: int,
+        defaults: Settings,
+        min_nodes: int,
+        run: Callable[[Schedule], SearchResult],
+        on_smaller: Callable[[SearchResult], None],
+    ) -> None:
         self.best = failure
         self.runs_left = max_runs
-        self.plain = plain
-        self.fewest = fewest
+        self.defaults = defaults
+        self.min_nodes = min_nodes
         self.run = run
         self.on_smaller = on_smaller
 
-    def accepts(self, settings: Settings, actions: tuple[Action, ...]) -> bool:
-        """Return whether a candidate violates the same rule and is no longer. If so, it is the new best."""
+    def try_candidate(self, settings: Settings, actions: tuple[Action, ...]) -> bool:
+        """Run a candidate. If it violates the same rule and is no longer, keep it as ``best``.
+
+        Return whether it was kept. After the budget is spent, no candidate is.
+        """
         if self.runs_left <= 0:
             return False
         self.runs_left -= 1
@@ -78,18 +98,22 @@ class _Search:
 
 
 def shrink(
-    failure: SearchResult, max_runs: int = 3000, *, plain: Settings = _DEFAULTS, fewest: int = 1,
+    failure: SearchResult,
+    max_runs: int = 3000,
+    *,
+    defaults: Settings = _DEFAULTS,
+    min_nodes: int = 1,
     run: Callable[[Schedule], SearchResult] = replay,
     on_smaller: Callable[[SearchResult], None] = lambda smaller: None,
-) -> SearchResult:  # fmt: skip
+) -> SearchResult:
     """Find a short schedule that violates the same rule as ``failure``.
 
     Any planted bug must still be active during this call.
 
     Args:
         max_runs: Maximum number of schedules to try.
-        plain: The default settings to shrink toward.
-        fewest: Minimum number of nodes.
+        defaults: The settings to shrink toward.
+        min_nodes: Minimum number of nodes.
         run: Runs a schedule.
         on_smaller: Receives each new best result, so that the caller has it after Ctrl-C.
 
@@ -101,93 +125,101 @@ def shrink(
     """
     if failure.valid or run(failure.schedule).rule != failure.rule:
         raise ValueError(f"need a reproducible failure, got seed {failure.seed}: {failure.rule or 'valid'}")
-    search = _Search(failure, max_runs, plain, fewest, run, on_smaller)
-    _remove_actions(search)
-    _reset_settings(search)
-    length = len(search.best.schedule.actions) + 1
-    while len(search.best.schedule.actions) < length and search.runs_left > 0:
-        length = len(search.best.schedule.actions)
-        _remove_actions(search)
-        _merge(search)
-    return search.best
+    shrinker = _Shrinker(failure, max_runs, defaults, min_nodes, run, on_smaller)
+    _remove_actions(shrinker)
+    _reset_settings(shrinker)
+    _remove_nodes(shrinker)
+    while shrinker.runs_left > 0:
+        length_before = len(shrinker.best.schedule.actions)
+        _remove_actions(shrinker)
+        _merge_actions(shrinker)
+        if len(shrinker.best.schedule.actions) >= length_before:
+            break
+    return shrinker.best
 
 
-def _remove_actions(search: _Search) -> None:
+def _remove_actions(shrinker: _Shrinker) -> None:
+    """Remove groups of actions by delta debugging, as long as the failure persists."""
+
     def attempt(rest: list[Action], _: list[Action]) -> tuple[Action, ...] | None:
-        accepted = search.accepts(search.best.schedule.settings, tuple(rest))
-        return search.best.schedule.actions if accepted else None
+        accepted = shrinker.try_candidate(shrinker.best.schedule.settings, tuple(rest))
+        return shrinker.best.schedule.actions if accepted else None
 
-    ddmin(search.best.schedule.actions, attempt)
+    ddmin(shrinker.best.schedule.actions, attempt)
 
 
-def _reset_settings(search: _Search) -> None:
-    plain = search.plain
+def _reset_settings(shrinker: _Shrinker) -> None:
+    """Reset each setting to its default, if the failure persists."""
     for name in _RESETTABLE:
-        schedule = search.best.schedule
-        value = getattr(plain, name)
-        if getattr(schedule.settings, name) != value:
-            search.accepts(replace(schedule.settings, **{name: value}), schedule.actions)
-    while (nodes := search.best.schedule.settings.nodes) > search.fewest:
-        schedule = search.best.schedule
-        rest = tuple([act for act in schedule.actions if not _involves(act, nodes)])
-        settings = replace(schedule.settings, nodes=nodes - 1)
-        if settings.voters >= nodes or not search.accepts(settings, rest):
+        schedule = shrinker.best.schedule
+        default = getattr(shrinker.defaults, name)
+        if getattr(schedule.settings, name) != default:
+            shrinker.try_candidate(replace(schedule.settings, **{name: default}), schedule.actions)
+
+
+def _remove_nodes(shrinker: _Shrinker) -> None:
+    """Remove the node with the highest ID and its actions, as long as the failure persists."""
+    while shrinker.best.schedule.settings.nodes > shrinker.min_nodes:
+        schedule = shrinker.best.schedule
+        last_node = schedule.settings.nodes
+        if last_node <= schedule.settings.voters:  # the initial configuration names it
+            return
+        actions = tuple([action for action in schedule.actions if not _involves(action, last_node)])
+        if not shrinker.try_candidate(replace(schedule.settings, nodes=last_node - 1), actions):
             return
 
 
 def _involves(action: Action, node: int) -> bool:
+    """Return whether an action happens at ``node``, or names it in a link, a side or a change."""
     act = action.act
-    if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
-        return node in (action.node // 16, action.node % 16)
+    if act in MESSAGE_FAULTS:
+        return node in link_ends(action.node)
     if act in (ActionKind.PARTITION, ActionKind.FINALE):
-        return bool(action.node >> node & 1)
-    if act == ActionKind.CHANGE and any(
-        (action.amount >> 8 * position & 31) == node for position in range(6)
-    ):
+        return node in members_of(action.node)
+    if act == ActionKind.CHANGE and any(change.node_id == node for change in unpack_changes(action.amount)):
         return True
     return action.node == node or (act == ActionKind.HURRY and action.extra == node)
 
 
-def _merge(search: _Search) -> None:
+def _merge_actions(shrinker: _Shrinker) -> None:
     """Merge pairs of actions as long as the failure persists."""
     merged = True
-    while merged and search.runs_left > 0:
+    while merged and shrinker.runs_left > 0:
         merged = False
-        schedule = search.best.schedule
-        for fewer in _pairs_merged(schedule.actions):
-            if search.accepts(schedule.settings, fewer):
+        schedule = shrinker.best.schedule
+        for fewer in _with_one_pair_merged(schedule.actions):
+            if shrinker.try_candidate(schedule.settings, fewer):
                 merged = True
                 break
 
 
-def _pairs_merged(acts: tuple[Action, ...]) -> Iterator[tuple[Action, ...]]:
-    for first, one in enumerate(acts):
-        if one.act not in _MERGED:
+def _with_one_pair_merged(actions: tuple[Action, ...]) -> Iterator[tuple[Action, ...]]:
+    """Yield each variant of ``actions`` in which one action replaces two of the same kind."""
+    for (first_index, first), (second_index, second) in combinations(enumerate(actions), 2):
+        if first.act not in _MERGEABLE or second.act != first.act:
             continue
-        for second in range(first + 1, len(acts)):
-            other = acts[second]
-            if other.act != one.act:
-                continue
-            rest = acts[:first] + acts[first + 1 : second] + acts[second + 1 :]
-            for single in _merged(one, other):
-                yield (*rest[:first], single, *rest[first:])
+        for replacement in _replacements_for(first, second):
+            variant = list(actions)
+            variant[first_index] = replacement
+            del variant[second_index]
+            yield tuple(variant)
 
 
-def _merged(one: Action, other: Action) -> Iterator[Action]:
-    if one.act == ActionKind.PROPOSE:
-        count = max(1, one.amount) + max(1, other.amount)
-        for position in (one, other):
-            yield replace(position, amount=count)
-    elif one.act == ActionKind.HURRY:
-        if one.extra == other.extra == 0:
-            for at in (one.at, other.at):
-                yield Action(ActionKind.HURRY, at, one.node, max(one.amount, other.amount), other.node)
-    else:
-        lasts = max(one.at + one.amount, other.at + other.amount) - one.at
-        masks = [one.node]
-        if one.act == ActionKind.PARTITION:
-            masks += [one.node | other.node, other.node]
-        elif one.node != other.node:
-            return
-        for mask in masks:
-            yield replace(one, node=mask, amount=lasts)
+def _replacements_for(first: Action, second: Action) -> Iterator[Action]:
+    """Yield single actions that may have the effect of two actions of the same kind."""
+    if first.act == ActionKind.PROPOSE:
+        entry_count = max(1, first.amount) + max(1, second.amount)  # an amount of 0 stands for one
+        yield replace(first, amount=entry_count)
+        yield replace(second, amount=entry_count)
+    elif first.act == ActionKind.HURRY:
+        if first.extra == second.extra == 0:  # one clock jump can affect at most two nodes
+            ticks = max(first.amount, second.amount)
+            for at in (first.at, second.at):
+                yield Action(ActionKind.HURRY, at, first.node, amount=ticks, extra=second.node)
+    else:  # a fault with a duration, which is extended to the end of both
+        duration_us = max(first.at + first.amount, second.at + second.amount) - first.at
+        if first.act == ActionKind.PARTITION:
+            for mask in (first.node, first.node | second.node, second.node):
+                yield replace(first, node=mask, amount=duration_us)
+        elif first.node == second.node:
+            yield replace(first, amount=duration_us)

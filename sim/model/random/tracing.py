@@ -6,18 +6,29 @@ trace recorded with a planted bug fails verification against the production core
 
 from __future__ import annotations
 
+from itertools import product
+
 from msgspec.structs import replace
 
 from tercet.core.raft import Effects, Event, RaftState
 from tercet.core.trace import Conditions, Header, Note, TraceEncoder
 
-from .schedule import Action, ActionKind, Schedule, Settings, describe_action
+from .schedule import (
+    MESSAGE_FAULTS,
+    Action,
+    ActionKind,
+    Schedule,
+    Settings,
+    describe_action,
+    link_ends,
+    link_number,
+)
 from .search import SearchResult, replay
 from .world import World
 
 __all__ = ["ScheduleRecorder", "trace_schedule"]
 
-_KINDS = {
+_NOTE_KINDS = {
     ActionKind.PROPOSE: "client",
     ActionKind.READ: "client",
     ActionKind.CRASH: "crash",
@@ -40,7 +51,7 @@ class ScheduleRecorder:
         header = Header(program=program, world=world, seed=settings.seed, members=members, comment=comment)
         self.chunks = [self._encoder.begin(header)]
         self._updated_us = 0
-        self._fault: Note | None = None  # the last record, if it announces a fault or its end
+        self._announced_fault: Note | None = None  # the last record, if it announces a fault or its end
 
     def attach(self, world: World) -> None:
         self._world = world
@@ -54,44 +65,56 @@ class ScheduleRecorder:
         self._note(now_us, "other", text, node)
 
     def note(self, now_us: int, action: Action) -> None:
+        """Record that an action takes effect. A message fault is attributed to the sender."""
         act = ActionKind(action.act)
-        node = action.node if act not in (ActionKind.PARTITION, ActionKind.FINALE) else 0
-        if act in (ActionKind.DROP, ActionKind.DUPLICATE, ActionKind.DELAY):
-            node = action.node // 16
-        self._note(now_us, _KINDS.get(act, "fault"), describe_action(action), node)
+        node = action.node
+        if act in (ActionKind.PARTITION, ActionKind.FINALE):
+            node = 0  # the note concerns several nodes
+        elif act in MESSAGE_FAULTS:
+            node, _ = link_ends(action.node)
+        self._note(now_us, _NOTE_KINDS.get(act, "fault"), describe_action(action), node)
 
     def _note(
         self, now_us: int, kind: str, text: str, node: int = 0, arguments: tuple[str, ...] = ()
     ) -> None:
+        """Record a note. If it announces a fault or its end, the next ``update`` adds the new conditions."""
         self.update(now_us)
         note = Note(node, now_us * 1000, kind, text, arguments)
         self.chunks.append(self._encoder.encode(note))
         if kind in ("fault", "crash", "heal"):
-            self._fault = note
+            self._announced_fault = note
 
     def update(self, now_us: int) -> None:
-        if self._fault is not None:  # the world announces an action first, and performs it afterward
+        """Record every change of the cut links and of the stopped nodes up to ``now_us``, at its own time."""
+        if (
+            self._announced_fault is not None
+        ):  # the world announces an action first, and performs it afterward
             conditions = self._conditions(self._updated_us)
-            self.chunks[-1] = self._encoder.encode(replace(self._fault, conditions=conditions))
-            self._fault = None
+            self.chunks[-1] = self._encoder.encode(replace(self._announced_fault, conditions=conditions))
+            self._announced_fault = None
         # Cuts and pauses expire without an event.
         ends = {*self._world.links.cut_until, *(node.paused_until for node in self._world.nodes)}
-        for time_us in (*sorted(end for end in ends if self._updated_us < end < now_us), now_us):
-            if change := self._encoder.update(time_us * 1000, self._conditions(time_us)):
+        expirations = sorted(end for end in ends if self._updated_us < end < now_us)
+        for time_us in (*expirations, now_us):
+            change = self._encoder.update(time_us * 1000, self._conditions(time_us))
+            if change:
                 self.chunks.append(change)
         self._updated_us = now_us
 
     def _conditions(self, time_us: int) -> Conditions:
+        """Return the nodes that are down now, and the pauses and cuts that last beyond ``time_us``."""
         nodes = self._world.nodes
         cut_until = self._world.links.cut_until
-        ids = range(1, len(nodes))
-        down = {each for each in ids if nodes[each].incarnation and nodes[each].state is None}
+        node_ids = range(1, len(nodes))
+        down = {
+            node_id for node_id in node_ids if nodes[node_id].incarnation and nodes[node_id].state is None
+        }
         down.update(self._encoder.conditions.down)  # a node is down until its start is recorded
-        return Conditions(
-            down=tuple(sorted(down)),
-            paused=tuple(each for each in ids if nodes[each].paused_until > time_us and each not in down),
-            cut=tuple((one, other) for one in ids for other in ids if cut_until[one * 16 + other] > time_us),
-        )
+        paused = [
+            node_id for node_id in node_ids if nodes[node_id].paused_until > time_us and node_id not in down
+        ]
+        cut = [link for link in product(node_ids, node_ids) if cut_until[link_number(*link)] > time_us]
+        return Conditions(down=tuple(sorted(down)), paused=tuple(paused), cut=tuple(cut))
 
 
 def trace_schedule(schedule: Schedule, comment: str = "") -> tuple[SearchResult, bytes]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import count
+from itertools import count, product
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -53,20 +53,41 @@ from tercet.core.raft import (
 from tercet.core.trace import Raised
 from tercet.sim.checkers.invariants import Invariants, RuleViolation, voted_for
 
-from ..disk import Disk
+from ..disk import Disk, Survival
 from .choices import Choices
 from .configurations import Configurations
-from .schedule import Action, ActionKind, Settings, unpack_changes
+from .schedule import (
+    CUT_FROM_SIDE,
+    CUT_TO_SIDE,
+    ID_LIMIT,
+    Action,
+    ActionKind,
+    Settings,
+    link_number,
+    members_of,
+    unpack_changes,
+)
 
 __all__ = ["TICK_US", "Links", "Node", "Recorder", "World"]
 
 TICK_US = 100_000
-_MASK = (1 << 64) - 1
-_TICK, _DELIVER, _WRITTEN, _APPLIED, _RESTART, _POWER_CUT, _REACTION, _ACT, _END = range(9)
+_DIGEST_MASK = (1 << 64) - 1
+
+# The kinds of event, each with its payload. Those before ``_REACTION`` wait while their node is paused.
+_TICK = 0  # the core's event
+_DELIVER = 1  # the core's event
+_WRITTEN = 2  # the incarnation that began the write
+_APPLIED = 3  # the incarnation, and the last applied index
+_RESTART = 4  # the incarnation to start
+_POWER_CUT = 5  # the incarnation, and its CRASH_WRITE action
+_REACTION = 6  # an action that reacts to an election
+_ACTION = 7  # an action from ``Choices.next_action``
+_END = 8  # nothing; ends ``run_until``
+
 _TRANSFER_FACTOR = 5  # snapshot transfer time, in message latencies
-_MIX = 0x9E3779B97F4A7C15
-_SPECIAL = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # need more than plain delivery
-_TICKED = Tick()
+_DIGEST_MULTIPLIER = 0x9E3779B97F4A7C15
+_SPECIAL_MESSAGES = (AppendReply, VoteReply, VoteRequest, SnapshotRequest)  # need more than plain delivery
+_TICK_EVENT = Tick()
 
 
 class Recorder(Protocol):
@@ -103,19 +124,22 @@ class Node:
     )
 
     def __init__(self, node_id: int) -> None:
+        """Create a node that is down and has an empty disk."""
         self.node_id = node_id
         self.state: RaftState | None = None
         self.disk = Disk()
-        self.incarnation = 0  # incarnation number; events of earlier incarnations are ignored
-        self.applied = 0
+        self.incarnation = 0  # counts crashes; events of earlier incarnations are ignored
+        self.applied = 0  # the last index that its state machine has applied
         self.apply_end = 0  # when the last apply in flight completes
         self.paused_until = 0
         self.promise_ms = 0  # the longest promise not to vote of all incarnations; it is durable
         self.tick_us = TICK_US
-        self.digest_mixed = self.digest_added = 0  # the node's contribution to the digest
+        # The node's contribution to the run's digest: a part before the multiplication, and one after it.
+        self.digest_mixed = 0
+        self.digest_added = 0
 
     def update_digest(self, state: RaftState) -> None:
-        """Update the node's contribution to the digest from ``state``."""
+        """Pack the fields of ``state`` that the run's digest covers into separate bits of two integers."""
         self.digest_mixed = (self.node_id << 52) + (state.log.last_index << 32)
         self.digest_added = state.current_term + (state.commit_index << 20) + (state.role << 56)
 
@@ -124,24 +148,26 @@ class World:
     """The nodes, event heap and clock of one run."""
 
     def __init__(self, settings: Settings, choices: Choices, recorder: Recorder | None = None) -> None:
+        """Create the nodes, which stay down until ``run``, and attach the recorder."""
         self.settings = settings
         self.choices = choices
         self.recorder = recorder
         self.invariants = Invariants()
+        # With spare nodes, the first entries of the log name the voters, and the nodes start without any.
         self._voters = () if settings.voters else tuple(range(1, settings.nodes + 1))
         self.configurations = Configurations(self._voters, self.invariants.committed)
         self.now = 0
         self.steps = 0
-        self.digest = settings.seed & _MASK
+        self.digest = settings.seed & _DIGEST_MASK
         self.nodes = [Node(node_id) for node_id in range(settings.nodes + 1)]  # position 0 is unused
-        self._heap: list[tuple[int, int, int, int, Any]] = []
+        self._heap: list[tuple[int, int, int, int, Any]] = []  # time, sequence, kind, node ID, payload
         self._next_sequence = count(1).__next__  # tie-breaker for simultaneous events
         self.links = Links()
         self._leader = 0  # the most recently elected leader
-        self._proposals = 0
-        self._reads = 0
-        self.faults = True
-        self.bridged = False  # links are cut during the liveness phase
+        self._proposal_count = 0
+        self._read_count = 0
+        self.in_fault_phase = True
+        self.has_late_cuts = False  # links are cut during the liveness phase
         if recorder is not None:
             recorder.attach(self)
 
@@ -153,20 +179,31 @@ class World:
         Raises:
             RuleViolation: A property was violated. The world is left in the state at the violation.
         """
-        drift = self.settings.drift_permille
         for node in self.nodes[1:]:
-            off = (node.node_id * 7919 + self.settings.seed) % (2 * drift + 1) - drift
-            node.tick_us = TICK_US * (1000 + off) // 2000 * 2
+            node.tick_us = self._drifting_tick_us(node.node_id)
             if node.node_id <= self.settings.voters:
                 node.disk.bootstrap(self.settings.voters)
             self.start(node)
-            self._push(node.node_id * 14_000, _TICK, node.node_id, _TICKED)
+            first_tick_us = node.node_id * 14_000  # the clocks do not tick in unison
+            self._push(first_tick_us, _TICK, node.node_id, _TICK_EVENT)
         self._schedule_next_action()
         self.run_until(self.settings.duration_us)
 
-    def drop_in_flight(self, which: Callable[[Event], bool]) -> None:
-        """Drop all in-flight messages that match ``which``, including delayed ones."""
-        self._heap[:] = [event for event in self._heap if event[2] != _DELIVER or not which(event[4])]
+    def _drifting_tick_us(self, node_id: int) -> int:
+        """Return a node's tick interval, which deviates from ``TICK_US`` by at most the run's drift."""
+        max_drift = self.settings.drift_permille
+        scrambled = node_id * 7919 + self.settings.seed  # a cheap hash
+        drift = scrambled % (2 * max_drift + 1) - max_drift
+        return _even(TICK_US * (1000 + drift) // 1000)
+
+    def drop_in_flight(self, should_drop: Callable[[Event], bool]) -> None:
+        """Drop all in-flight messages for which ``should_drop`` is true, including delayed ones."""
+        kept = []
+        for event in self._heap:
+            _, _, kind, _, payload = event
+            if kind != _DELIVER or not should_drop(payload):
+                kept.append(event)
+        self._heap[:] = kept
         heapify(self._heap)
 
     def run_until(self, end: int) -> None:
@@ -174,17 +211,17 @@ class World:
         heap = self._heap
         nodes = self.nodes
         next_sequence = self._next_sequence
-        heappush(heap, (end, -1, _END, 0, None))
+        heappush(heap, (end, -1, _END, 0, None))  # sequence -1 precedes the other events at that time
         while True:
             now, _, kind, node_id, payload = heappop(heap)
             self.now = now
             node = nodes[node_id]
             if kind == _TICK:
-                heappush(heap, (now + node.tick_us, next_sequence(), _TICK, node_id, _TICKED))
+                heappush(heap, (now + node.tick_us, next_sequence(), _TICK, node_id, _TICK_EVENT))
             if node.paused_until > now and kind < _REACTION:
-                if kind != _TICK:
+                if kind != _TICK:  # a paused node misses its ticks, and gets other events later
                     self._push(node.paused_until, kind, node_id, payload)
-            elif kind <= _DELIVER:
+            elif kind <= _DELIVER:  # a tick or a delivery
                 if node.state is not None:
                     self.step(node, payload)
             elif kind == _END:
@@ -193,10 +230,10 @@ class World:
                 self._dispatch(kind, node, payload)
 
     def _dispatch(self, kind: int, node: Node, payload: Any) -> None:
-        """Process an event other than a tick or a delivery."""
+        """Process an event other than a tick or a delivery. Ignore those of an earlier incarnation."""
         if kind == _WRITTEN:
             if payload == node.incarnation and node.state is not None:
-                self._written(node)
+                self._complete_write(node)
         elif kind == _APPLIED:
             incarnation, index = payload
             if incarnation == node.incarnation:
@@ -206,10 +243,10 @@ class World:
                 self.start(node)
         elif kind == _POWER_CUT:
             incarnation, action = payload
-            if incarnation == node.incarnation and self.faults:
+            if incarnation == node.incarnation and self.in_fault_phase:
                 self._crash(node, action)
-        elif self.faults:
-            if kind == _ACT:
+        elif self.in_fault_phase:  # an action or a reaction
+            if kind == _ACTION:
                 self._schedule_next_action()
             self.perform(payload)
 
@@ -238,7 +275,9 @@ class World:
         )
         if changed:
             node.update_digest(after)
-        self.digest = ((self.digest ^ (self.now + node.digest_mixed)) * _MIX + node.digest_added) & _MASK
+        self.digest = (
+            (self.digest ^ (self.now + node.digest_mixed)) * _DIGEST_MULTIPLIER + node.digest_added
+        ) & _DIGEST_MASK
         if self.recorder is not None:
             self.recorder.step(self.now, event, effects, after)
         if effects is not NO_EFFECTS:
@@ -252,10 +291,12 @@ class World:
             self.invariants.observe(node.node_id, after, effects)
 
     def _run_effects(self, node: Node, effects: Effects) -> None:
+        """Send a step's messages, start its write and its apply, and check its reads."""
         if effects.send:
             self._send(node.node_id, effects.send)
         if effects.send_after_persist or effects.hard_state is not None or effects.install is not None:
-            if node.disk.add(effects):
+            is_queued = node.disk.add(effects)
+            if is_queued:
                 self._begin_write(node)
             else:
                 self._send(node.node_id, effects.send_after_persist)
@@ -267,29 +308,35 @@ class World:
             self._elected(node)
 
     def _elected(self, node: Node) -> None:
+        """Remember a new leader, and schedule the actions that react to its election."""
         self._leader = node.node_id
-        if self.faults:
+        if self.in_fault_phase:
             for reaction in self.choices.elected(self.now, node.node_id):
                 heappush(self._heap, (reaction.at, 0, _REACTION, 0, reaction))
 
     def _begin_write(self, node: Node) -> None:
+        """Start the node's queued write, unless one is in flight. Schedule its end, or a crash during it."""
         state = node.state
         assert state is not None
         if not node.disk.begin(state.current_term):
             return
         latency = self.settings.write_us
-        if self.faults:
+        if self.in_fault_phase:
             action = self.choices.write(node.node_id, self.now)
             if action is not None:
                 self.note(action)
                 if action.act == ActionKind.CRASH_WRITE:
-                    half = latency // 4 * 2
-                    self._push(self.now + half, _POWER_CUT, node.node_id, (node.incarnation, action))
+                    halfway = self.now + _even(latency // 2)
+                    self._push(halfway, _POWER_CUT, node.node_id, (node.incarnation, action))
                 else:
                     latency = action.amount
         self._push(self.now + latency, _WRITTEN, node.node_id, node.incarnation)
 
-    def _written(self, node: Node) -> None:
+    def _complete_write(self, node: Node) -> None:
+        """Make the write in flight durable, send the messages that waited for it, and start the next one.
+
+        The core learns only of the last entries or snapshot in the write, which imply the earlier ones.
+        """
         batch = node.disk.complete()
         self._send(node.node_id, batch.messages)
         self._begin_write(node)
@@ -303,14 +350,16 @@ class World:
                 break
 
     def _apply(self, node: Node, last: Entry) -> None:
+        """Schedule the apply of the entries up to ``last``. Raise ``RuleViolation`` if it is not durable."""
         if node.disk.term_at(last.index) != last.term:
             raise RuleViolation("applied before durable", f"node {node.node_id} may apply entry {last.index}")
         self._schedule_apply(node, last.index)
 
     def _schedule_apply(self, node: Node, index: int) -> None:
+        """Schedule the end of an apply up to ``index``, after the applies that are already in flight."""
         latency = self.settings.apply_us
-        if self.faults:
-            nth = self.links.begin(node.node_id * 16, self.now)
+        if self.in_fault_phase:
+            nth = self.links.begin(link_number(node.node_id, receiver=0), self.now)
             action = self.choices.apply(node.node_id, self.now, nth)
             if action is not None:
                 self.note(action)
@@ -328,9 +377,10 @@ class World:
         self.step(node, Applied(index))
         state = node.state
         assert state is not None
-        every = self.settings.snapshot_every
-        newest = 0 if state.snapshot is None else state.snapshot.index
-        if not every or index - newest < every or state.installing is not None:
+        interval = self.settings.snapshot_every
+        snapshot_index = 0 if state.snapshot is None else state.snapshot.index
+        is_snapshot_due = interval != 0 and index - snapshot_index >= interval
+        if not is_snapshot_due or state.installing is not None:
             return
         meta = snapshot_meta(state)
         release = max(state.log.base_index, meta.index - self.settings.snapshot_keep)
@@ -339,10 +389,10 @@ class World:
 
     def _send_snapshot(self, message: SnapshotRequest) -> None:
         """Send a snapshot on a separate connection, and report the result to the sender."""
-        link = message.sender * 16 + message.to
-        took = self.settings.latency_us * _TRANSFER_FACTOR
-        lost = False
-        if self.faults:
+        link = link_number(message.sender, message.to)
+        duration_us = self.settings.latency_us * _TRANSFER_FACTOR
+        is_lost = False
+        if self.in_fault_phase:
             nth = self.links.begin(link, self.now)
             if self.choices.fault_free_messages:
                 self.choices.fault_free_messages -= 1
@@ -351,89 +401,92 @@ class World:
                 action = self.choices.message(link, self.now, nth)
             if action is not None:
                 self.note(action)
-                lost = action.act == ActionKind.DROP
-                took += action.amount
-            lost = lost or self.links.cut_until[link] > self.now + took // 2
-        at = self.now + took
-        to = self.nodes[message.to]
-        lost = lost or to.state is None
-        if not lost:
-            self._push(at, _DELIVER, message.to, Receive(message))
-        self._push(at, _DELIVER, message.sender, SnapshotSent(message.to, not lost))
+                is_lost = action.act == ActionKind.DROP
+                duration_us += action.amount
+            is_lost = is_lost or self.links.cut_until[link] > self.now + duration_us // 2
+        arrival = self.now + duration_us
+        is_lost = is_lost or self.nodes[message.to].state is None
+        if not is_lost:
+            self._push(arrival, _DELIVER, message.to, Receive(message))
+        self._push(arrival, _DELIVER, message.sender, SnapshotSent(message.to, ok=not is_lost))
 
     # --- the network -----------------------------------------------------------------------------------
 
     def _send(self, node_id: int, messages: Sequence[Message]) -> None:
+        """Schedule the delivery of a node's messages, except those that a cut link or a fault drops.
+
+        This runs for most steps, so it keeps attributes in local variables and inlines small functions.
+        """
         now = self.now
         links = self.links
         choices = self.choices
         arrival = now + self.settings.latency_us
         cut_until = links.cut_until
-        slower = links.extra_delay
-        faults = self.faults
+        extra_delay = links.extra_delay
+        in_fault_phase = self.in_fault_phase
         begun = links.begun(now)
         heap = self._heap
         next_sequence = self._next_sequence
         for message in messages:
             to = message.to
-            if type(message) in _SPECIAL:
+            if type(message) in _SPECIAL_MESSAGES:
                 if type(message) is SnapshotRequest:
                     self._send_snapshot(message)
                     continue
                 if self.settings.strict:
                     self._check_promise(self.nodes[node_id], message)
-            link = node_id * 16 + to
-            if faults:
+            link = node_id * ID_LIMIT + to  # ``link_number``
+            if in_fault_phase:
                 begun.append(link)
                 if choices.fault_free_messages:
                     choices.fault_free_messages -= 1
                     action = None
                 else:
-                    action = choices.message(link, now, begun.count(link) - 1)
+                    action = choices.message(link, now, nth=begun.count(link) - 1)
                 if cut_until[link] > now:
                     continue
                 if action is not None:
                     self.note(action)
                     if action.act == ActionKind.DROP:
                         continue
+                    # A delayed message has only this late copy. A duplicate also has the normal one below.
                     self._push(now + action.amount, _DELIVER, to, Receive(message))
                     if action.act == ActionKind.DELAY:
                         continue
-            elif self.bridged and cut_until[link] > now:
+            elif self.has_late_cuts and cut_until[link] > now:
                 continue
-            heappush(heap, (arrival + slower[to], next_sequence(), _DELIVER, to, Receive(message)))
+            heappush(heap, (arrival + extra_delay[to], next_sequence(), _DELIVER, to, Receive(message)))
 
     def _check_promise(self, node: Node, message: Message) -> None:
         """Check that an outgoing vote or acknowledgment is backed by durable state."""
         disk = node.disk
         durable = disk.hard_state
-        if vote := voted_for(message):
-            kept = durable.current_term > message.term or (
-                durable.current_term == message.term and durable.voted_for == vote
-            )
+        vote = voted_for(message)
+        if vote:
+            is_on_disk = durable.current_term == message.term and durable.voted_for == vote
         elif type(message) is AppendReply and message.success:
-            kept = durable.current_term > message.term or (
-                durable.current_term == message.term and _is_durable(node, message)
-            )
+            is_on_disk = durable.current_term == message.term and _is_durable(node, message)
         else:
             return
-        if not kept:
-            what = f"its vote for {vote}"
+        if not is_on_disk and durable.current_term <= message.term:  # a later term supersedes the promise
+            promise = f"its vote for {vote}"
             if isinstance(message, AppendReply):
-                what = f"entries up to {message.match_index}"
-            held = f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
-            claim = f"node {message.sender} confirmed {what} to node {message.to} in term {message.term}"
-            raise RuleViolation("promise before disk", f"{claim}, but has {held} on disk")
+                promise = f"entries up to {message.match_index}"
+            on_disk = (
+                f"term {durable.current_term}, vote {durable.voted_for} and a log up to {disk.last_index}"
+            )
+            claim = f"node {message.sender} confirmed {promise} to node {message.to} in term {message.term}"
+            raise RuleViolation("promise before disk", f"{claim}, but has {on_disk} on disk")
 
     # --- actions ---------------------------------------------------------------------------------------
 
     def _schedule_next_action(self) -> None:
         action = self.choices.next_action(self.now, self._leader)
         if action is not None:
-            heappush(self._heap, (action.at, 0, _ACT, 0, action))
+            heappush(self._heap, (action.at, 0, _ACTION, 0, action))
 
     def perform(self, action: Action) -> None:
-        """Let an action take effect now."""
+        """Let an action take effect now. A node that is down or paused ignores requests and clock jumps."""
         self.note(action)
         act = action.act
         if act == ActionKind.PARTITION:
@@ -443,20 +496,17 @@ class World:
         if act == ActionKind.PRIORITY:
             self.links.extra_delay[action.node] = action.amount
         elif act == ActionKind.STALL:
-            node.apply_end = max(node.apply_end, self.now - 1 + action.amount)
+            node.apply_end = max(node.apply_end, self.now - 1 + action.amount)  # an even time
         elif act == ActionKind.WIPE:
             self._wipe(node, action)
         elif act == ActionKind.PAUSE:
-            node.paused_until = max(node.paused_until, self.now - 1 + action.amount)
+            node.paused_until = max(node.paused_until, self.now - 1 + action.amount)  # an even time
         elif act == ActionKind.CRASH:
             self._crash(node, action)
         elif node.state is None or node.paused_until > self.now:
             return
         elif act == ActionKind.PROPOSE:
-            first = self._proposals + 1
-            count = max(1, action.amount)
-            self._proposals += count
-            self.step(node, Propose(tuple([b"%d" % number for number in range(first, first + count)])))
+            self._propose(node, entry_count=max(1, action.amount))
         elif act == ActionKind.CHANGE:
             change = ConfChange(unpack_changes(action.amount), TransitionKind(action.extra))
             self.step(node, ProposeConfChange(change))
@@ -470,6 +520,16 @@ class World:
             if other is not node and other.state is not None and other.paused_until <= self.now:
                 self._jump_clock(other, action.amount)
 
+    def _end_of(self, action: Action) -> int:
+        """Return the time at which a fault ends that starts now. It is even, like that of every event."""
+        return _even(self.now) + action.amount
+
+    def _propose(self, node: Node, entry_count: int) -> None:
+        """Propose entries whose data are the next numbers, so that each is unique in the run."""
+        first = self._proposal_count + 1
+        self._proposal_count += entry_count
+        self.step(node, Propose(tuple([b"%d" % number for number in range(first, first + entry_count)])))
+
     def note(self, action: Action) -> None:
         """Notify the recorder that an action takes effect."""
         if self.recorder is not None:
@@ -477,17 +537,17 @@ class World:
 
     def _jump_clock(self, node: Node, ticks: int) -> None:
         for _ in range(ticks):
-            self.step(node, _TICKED)
+            self.step(node, _TICK_EVENT)
 
     def _read(self, node: Node) -> None:
-        self._reads += 1
-        self.invariants.read_requested(node.node_id, self._reads)
-        self.step(node, ReadIndex(self._reads))
+        self._read_count += 1
+        self.invariants.read_requested(node.node_id, self._read_count)
+        self.step(node, ReadIndex(self._read_count))
 
     def _crash(self, node: Node, action: Action) -> None:
         if node.state is not None:
             self.stop(node, action.extra)
-            self._push((self.now | 1) - 1 + action.amount, _RESTART, node.node_id, node.incarnation)
+            self._push(self._end_of(action), _RESTART, node.node_id, node.incarnation)
 
     def _wipe(self, node: Node, action: Action) -> None:
         """Wipe a node's disk, unless it is a member, was ever a voter, or a leader still tracks it."""
@@ -498,26 +558,28 @@ class World:
             other.state is not None and node_id in _tracked_members(other.state) for other in self.nodes[1:]
         ):
             return
-        self.stop(node, 0)
+        self.stop(node, extra=Survival.NOTHING)
         node.disk = Disk()
         node.applied = 0
-        self._push((self.now | 1) - 1 + action.amount, _RESTART, node.node_id, node.incarnation)
+        self._push(self._end_of(action), _RESTART, node.node_id, node.incarnation)
 
     def stop(self, node: Node, extra: int) -> None:
-        """Crash ``node``. ``extra`` is as for CRASH."""
+        """Crash ``node``, and report it as unreachable to the others. No restart is scheduled.
+
+        Args:
+            extra: 0 to 2 is the ``Survival`` of the write in flight, with a state machine that falls back to
+                its snapshot. 3 to 5 is the same with a durable state machine.
+        """
         if node.state is not None:
+            noticed_at = _even(self.now) + self.settings.latency_us
             for other in self.nodes[1:]:
                 if other is not node:
-                    self._push(
-                        self.now // 2 * 2 + self.settings.latency_us,
-                        _DELIVER,
-                        other.node_id,
-                        Unreachable(node.node_id),
-                    )
+                    self._push(noticed_at, _DELIVER, other.node_id, Unreachable(node.node_id))
         node.state = None
         node.incarnation += 1
-        node.disk.crash(extra % 3)
-        if extra < 3:  # the state machine was in memory; otherwise it is as durable as the log
+        node.disk.crash(Survival(extra % len(Survival)))
+        is_state_machine_durable = extra >= len(Survival)
+        if not is_state_machine_durable:
             node.applied = 0 if node.disk.snapshot is None else node.disk.snapshot.index
         if self.recorder is not None:  # the node may restart before any other node takes a step
             self.recorder.update(self.now)
@@ -539,7 +601,7 @@ class World:
             read_only_lease=settings.lease,
         )
         if settings.lease and settings.mixed_timing:
-            config = _with_own_timing(config, node)
+            config = _with_individual_timing(config, node)
             node.promise_ms = max(node.promise_ms, leader_lease.promise_ms(config))
         disk = node.disk
         try:
@@ -558,6 +620,11 @@ class World:
         self.invariants.restarted(node.node_id, node.state)
         if self.recorder is not None:
             self.recorder.step(self.now, None, NO_EFFECTS, node.state)
+
+
+def _even(time_us: int) -> int:
+    """Round down to an even time."""
+    return time_us - time_us % 2
 
 
 def _is_durable(node: Node, reply: AppendReply) -> bool:
@@ -583,21 +650,21 @@ def _violation_from(node_id: int, event: Event, error: Exception) -> RuleViolati
 class Links:
     """State of all links; ``cut_until`` and ``extra_delay`` are read for every message.
 
-    A link's number is 16 * sender + receiver. Receiver 0 stands for the node's own apply operations.
+    Links are indexed by ``link_number``. Receiver 0 stands for the node's own apply operations.
     """
 
-    __slots__ = ("_begun", "_moment", "cut_until", "extra_delay")
+    __slots__ = ("_begun", "_instant", "cut_until", "extra_delay")
 
     def __init__(self) -> None:
-        self.cut_until = [0] * 256  # by link
-        self.extra_delay = [0] * 16  # extra message delay, by receiver
-        self._moment = -1
+        self.cut_until = [0] * ID_LIMIT**2  # by link
+        self.extra_delay = [0] * ID_LIMIT  # extra message delay, by receiver
+        self._instant = -1
         self._begun: list[int] = []  # the link of each event started at that instant
 
     def begun(self, now: int) -> list[int]:
         """Return the links of the events started at this instant. The caller appends new ones."""
-        if self._moment != now:
-            self._moment = now
+        if self._instant != now:
+            self._instant = now
             self._begun = []
         return self._begun
 
@@ -609,19 +676,18 @@ class Links:
         return before
 
     def cut(self, action: Action, now: int, end: int) -> None:
-        """Apply a PARTITION action. Node IDs are less than ``end``."""
-        until = now + action.amount
-        mask = action.node
-        direction = action.extra
-        for one in range(1, end):
-            if not mask >> one & 1:
-                continue
-            for other in range(1, end):
-                if mask >> other & 1:
-                    continue
-                for cut, link in ((direction != 2, one * 16 + other), (direction != 1, other * 16 + one)):
-                    if cut and self.cut_until[link] < until:
-                        self.cut_until[link] = until
+        """Apply a PARTITION action. Node IDs are less than ``end``. No existing cut gets shorter."""
+        side = members_of(action.node)
+        insiders = [node for node in range(1, end) if node in side]
+        outsiders = [node for node in range(1, end) if node not in side]
+        links = []
+        for insider, outsider in product(insiders, outsiders):
+            if action.extra != CUT_TO_SIDE:
+                links.append(link_number(insider, outsider))
+            if action.extra != CUT_FROM_SIDE:
+                links.append(link_number(outsider, insider))
+        for link in links:
+            self.cut_until[link] = max(self.cut_until[link], now + action.amount)
 
     def heal(self) -> None:
         """Remove all cuts and delays."""
@@ -629,7 +695,7 @@ class Links:
         self.extra_delay = [0] * len(self.extra_delay)
 
 
-def _with_own_timing(config: Config, node: Node) -> Config:
+def _with_individual_timing(config: Config, node: Node) -> Config:
     """Give node 1 a long election timeout and the others a short one. A restart may change either."""
     rng = random.Random(f"{config.seed}/timing/{node.node_id}/{node.incarnation}")
     is_long = rng.random() < 0.3 if node.incarnation else node.node_id == 1

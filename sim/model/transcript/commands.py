@@ -41,7 +41,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from itertools import permutations
+from itertools import permutations, product
 from typing import TypeAlias
 
 import msgspec
@@ -151,6 +151,11 @@ class Transcript:
             yield
 
     def _run(self, command: str, word: str, rest: list[str]) -> None:
+        """Run one command, already split into ``word`` and ``rest``, without the disabled rules.
+
+        Raises:
+            BadCommand: The command is malformed or fails. The message quotes ``command``.
+        """
         check_syntax(word, rest, self._commands)
         with self.context():
             try:
@@ -173,12 +178,14 @@ class Transcript:
         return self.env.number(word) or int(word)
 
     def _take(self, word: str) -> Message:
+        """Remove and return the in-flight message that ``FROM->TO`` or ``FROM->TO#POSITION`` selects."""
         link, _, position = word.partition("#")
         return self.env.take(*self._link(link), int(position or 1))
 
     # --- nodes ----------------------------------------------------------------------------------------
 
     def _do_cluster(self, args: list[str]) -> None:
+        """Replace all nodes with a new cluster. The arguments are voter IDs and ``name=value`` settings."""
         voters = tuple(int(word) for word in args if "=" not in word)
         given = dict(word.split("=") for word in args if "=" in word)
         learners = tuple(int(word) for word in given.pop("learners", "").split(",") if word)
@@ -186,17 +193,7 @@ class Transcript:
         if given.pop("bootstrap", "no") == "yes":
             change = ConfChange(tuple(Change(ChangeKind.ADD_VOTER, voter) for voter in voters))
             bootstrap = (Entry(1, 1, encode_conf_change(change), EntryKind.CONF_CHANGE),)
-        for name, value in given.items():
-            if name not in Config.__struct_fields__:
-                raise BadCommand(unknown_name_message("setting", name, Config.__struct_fields__))
-            is_flag = isinstance(getattr(Config(node_id=1, voters=()), name), bool)
-            if is_flag and value not in ("yes", "no"):
-                raise BadCommand(f"{name}={value}: need yes or no")
-            if not is_flag and not value.isdecimal():
-                raise BadCommand(f"{name}={value}: need a number")
-        settings = {
-            name: value == "yes" if value in ("yes", "no") else int(value) for name, value in given.items()
-        }
+        settings = {name: _parse_setting(name, value) for name, value in given.items()}
         self.env.reset()
         for node_id in voters + learners:
             fields = {"node_id": node_id, "voters": voters, "learners": learners, **settings}
@@ -214,6 +211,7 @@ class Transcript:
         self.env.begin(node_id)
 
     def _do_join(self, args: list[str]) -> None:
+        """Start the named nodes with empty disks. They are not members until a change adds them."""
         peers = list(self.env.peers.values())
         initial = next((peer.config for peer in peers if peer.config.voters), None)
         first_entries = [entry for peer in peers for entry in peer.disk.entries[:1] if entry.index == 1]
@@ -227,9 +225,16 @@ class Transcript:
                 self._add(self._member_id(word), initial.voters, initial.learners)
 
     def _do_holds(self, args: list[str]) -> None:
+        """Restart nodes with given logs: ``NODE TERM ... [in=TERM] | NODE ... [writes=yes]``.
+
+        Raises:
+            ImpossibleLogs: Raft cannot produce these logs. No node has changed.
+        """
         env = self.env
         has_writes = args[-1] == "writes=yes"
-        parts = [part.split() for part in " ".join(args[:-1] if has_writes else args).split("|")]
+        if has_writes:
+            args = args[:-1]
+        parts = [part.split() for part in " ".join(args).split("|")]  # each is a node and its log
         logs = parse_logs({env.name(env.node(part[0])): part[1:] for part in parts})
         logs_by_node = {env.node(log.name): log for log in logs}
         voters = env.peers[env.node(logs[0].name)].config.voters
@@ -250,6 +255,7 @@ class Transcript:
         self.env.crash(self.env.node(args[0]), "{0} crashes")
 
     def _do_resume(self, args: list[str]) -> None:
+        """End the pause of a node, and complete the work that it had started."""
         node_id = self.env.node(args[0])
         peer = self.env.peers[node_id]
         if not peer.paused:
@@ -278,10 +284,11 @@ class Transcript:
 
     def _do_tick(self, args: list[str]) -> None:
         node_id = self.env.node(args[0])
-        for _ in range(_times(args[1]) if len(args) > 1 else 1):
+        for _ in range(_parse_repetitions(args[1]) if len(args) > 1 else 1):
             self.env.step(node_id, Tick())
 
     def _do_campaign(self, args: list[str]) -> None:
+        """Tick a node until its election timeout fires."""
         node_id = self.env.node(args[0])
         state = self.env.running(node_id)
         for _ in range(state.election_timeout - state.election_elapsed):
@@ -314,15 +321,17 @@ class Transcript:
         self.env.step(self.env.node(args[0]), TransferLeader(target))
 
     def _do_compact(self, args: list[str]) -> None:
+        """Take a snapshot of the applied state, and keep the given number of entries before it."""
         node_id = self.env.node(args[0])
         meta = snapshot_meta(self.env.running(node_id))
-        release = max(meta.index - (int(args[1]) if len(args) > 1 else 0), 0)
+        keep = int(args[1]) if len(args) > 1 else 0
+        release = max(meta.index - keep, 0)
         self.env.step(node_id, SnapshotReady(meta, release))
         self.env.peers[node_id].disk.save(meta, self.env.running(node_id).log.base_index)
 
     def _do_report(self, args: list[str]) -> None:
         sender, to = self._link(args[0])
-        self.env.step(sender, SnapshotSent(to, args[1] == "ok"))
+        self.env.step(sender, SnapshotSent(to, ok=args[1] == "ok"))
 
     def _do_unreachable(self, args: list[str]) -> None:
         self.env.step(self.env.node(args[0]), Unreachable(self.env.node(args[1])))
@@ -345,11 +354,11 @@ class Transcript:
         raise BadCommand("messages are still in flight after 1000 deliveries")
 
     def _do_go(self, args: list[str]) -> None:
-        for _ in range(_times(args[0]) if args else 1):
+        for _ in range(_parse_repetitions(args[0]) if args else 1):
             if not self.env.deliver_next():
-                self._wait()
+                self._tick_until_message()
 
-    def _wait(self) -> None:
+    def _tick_until_message(self) -> None:
         """Tick all running nodes until one sends a message, for at most 50 ticks."""
         waiting = len(self.env.in_flight)  # for paused nodes
         for _ in range(50):
@@ -363,14 +372,15 @@ class Transcript:
     def _report_lost_snapshots(self, node_id: int) -> None:
         """Report failed transfers, as a driver does. Until then, a leader sends the follower no entries."""
         leadership = self.env.running(node_id).leadership
-        for follower in () if leadership is None else leadership.progress:
+        if leadership is None:
+            return
+        for follower in leadership.progress:
             if follower.state != ProgressState.SNAPSHOT:
                 continue
-            links = [
-                (each.sender, each.to) for each in self.env.in_flight if isinstance(each, SnapshotRequest)
-            ]
+            snapshots = [message for message in self.env.in_flight if isinstance(message, SnapshotRequest)]
+            links = [(snapshot.sender, snapshot.to) for snapshot in snapshots]
             if (node_id, follower.node_id) not in links:
-                self.env.step(node_id, SnapshotSent(follower.node_id, False))
+                self.env.step(node_id, SnapshotSent(follower.node_id, ok=False))
 
     def _do_drop(self, args: list[str]) -> None:
         message = self._take(args[0])
@@ -398,6 +408,7 @@ class Transcript:
         )
 
     def _sides(self, args: list[str]) -> list[list[int]]:
+        """Parse ``1 2 | 3`` into lists of node IDs."""
         return [list(map(self.env.node, side.split())) for side in " ".join(args).split("|")]
 
     def _links(self, args: list[str]) -> set[tuple[int, int]]:
@@ -408,7 +419,9 @@ class Transcript:
             sides = self._sides(args)
             if len(sides) == 1:
                 sides.append(list(self.env.peers))
-            links = {(sender, to) for one, other in permutations(sides, 2) for sender in one for to in other}
+            links = set()
+            for senders, receivers in permutations(sides, 2):
+                links.update(product(senders, receivers))
         if not links:
             raise BadCommand("no link is selected; write 1, 1 | 2 3 or 1->2")
         return {(sender, to) for sender, to in links if sender != to}
@@ -416,13 +429,13 @@ class Transcript:
     def _do_cut(self, args: list[str]) -> None:
         self.env.cut |= self._links(args)
         if "->" in args[0]:
-            self.env.note("fault", "")
+            self.env.note("fault", "")  # the player describes the change
             return
         sides = [", ".join(map(self.env.name, side)) for side in self._sides(args)]
-        self.env.note("fault", "partition: {0}" if sides[1:] else "cut off: {0}", " | ".join(sides))
+        self.env.note("fault", "partition: {0}" if len(sides) > 1 else "cut off: {0}", " | ".join(sides))
 
     def _do_heal(self, args: list[str]) -> None:
-        self.env.cut = self.env.cut - self._links(args) if args else set()
+        self.env.cut = (self.env.cut - self._links(args)) if args else set()
         self.env.note("heal", "" if self.env.cut else "all links work")
 
     # --- disks, state machines, rules ---------------------------------------------------------------------
@@ -431,6 +444,7 @@ class Transcript:
         self.env.note("fault" if args[0] == "hold" else "heal", "", node_id=self.env.node(args[1]))
 
     def _do_disk(self, args: list[str]) -> None:
+        """``hold NODE`` delays the node's writes. ``release NODE`` completes them in order."""
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
         if args[0] == "hold":
@@ -444,30 +458,32 @@ class Transcript:
             self.env.write(node_id, effects, term)
 
     def _do_apply(self, args: list[str]) -> None:
+        """Hold or release a node's state machine, or let all of them ``refuse`` the change at an index."""
         if args[0] == "refuse":
             self.env.rejected_changes += (int(args[1]),)
             self.env.note("fault", "state machines reject the change in entry {0}", args[1])
             return
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
-        held = peer.held_applied
+        unreported_index = peer.held_applied
         peer.held_applied = 0 if args[0] == "hold" else None
         self._note_hold(args)
-        if held:
-            self.env.step(node_id, Applied(held, self.env.rejected_changes))
+        if unreported_index:
+            self.env.step(node_id, Applied(unreported_index, self.env.rejected_changes))
 
     def _do_install(self, args: list[str]) -> None:
+        """``hold NODE`` delays the installation of snapshots. ``release NODE`` completes a pending one."""
         node_id = self.env.node(args[1])
         peer = self.env.peers[node_id]
-        held = peer.held_install
+        pending_index = peer.held_install
         peer.held_install = 0 if args[0] == "hold" else None
         self._note_hold(args)
-        if held:
+        if pending_index:
             self.env.installed(node_id)
 
     def _do_without(self, args: list[str]) -> None:
         rule = " ".join(args)
-        with self._without(rule):
+        with self._without(rule):  # raises if the rule is unknown
             if rule in self.env.disabled_rules:
                 return
         self.env.disabled_rules += (rule,)
@@ -484,6 +500,7 @@ class Transcript:
     # --- inspection -------------------------------------------------------------------------------------
 
     def _do_log(self, args: list[str]) -> None:
+        """Print each node's log. For a node that is down, print the log on its disk."""
         for node_id, peer in self.env.peers.items():
             log = peer.disk if peer.state is None else peer.state.log
             entries = (
@@ -494,6 +511,7 @@ class Transcript:
             self.env.lines.append(f"{node_id}: " + (" ".join(shown) or "empty"))
 
     def _do_state(self, args: list[str]) -> None:
+        """Print one line for each node, in the form that a lesson's expectations use."""
         for node_id, peer in self.env.peers.items():
             state = peer.state
             if state is None:
@@ -511,6 +529,7 @@ class Transcript:
             self.env.lines.append(f"{node_id}: {text}")
 
     def _do_progress(self, args: list[str]) -> None:
+        """Print a leader's replication state for each of its peers."""
         state = self.env.running(self.env.node(args[0]))
         if state.leadership is None:
             raise BadCommand("only a leader tracks progress")
@@ -519,15 +538,33 @@ class Transcript:
                 continue
             line = f"{peer.node_id}: {ProgressState(peer.state).name.lower()} match={peer.match_index}"
             line += f" next={peer.next_index}"
-            line += f" in flight={len(peer.inflight)}" if peer.inflight else ""
-            line += " waits" if peer.probe_wait else ""
-            self.env.lines.append(line + ("" if peer.active else " silent"))
+            if peer.inflight:
+                line += f" in flight={len(peer.inflight)}"
+            if peer.probe_wait:
+                line += " waits"
+            if not peer.active:
+                line += " silent"
+            self.env.lines.append(line)
 
     def _do_digest(self, args: list[str]) -> None:
         self.env.lines.append(state_digest(self.env.running(self.env.node(args[0]))).hex())
 
 
-def _times(word: str) -> int:
+def _parse_setting(name: str, value: str) -> bool | int:
+    """Return the value for a field of ``Config``. Raise ``BadCommand`` for a wrong name or type."""
+    if name not in Config.__struct_fields__:
+        raise BadCommand(unknown_name_message("setting", name, Config.__struct_fields__))
+    default = getattr(Config(node_id=1, voters=()), name)
+    if isinstance(default, bool):
+        if value not in ("yes", "no"):
+            raise BadCommand(f"{name}={value}: need yes or no")
+        return value == "yes"
+    if not value.isdecimal():
+        raise BadCommand(f"{name}={value}: need a number")
+    return int(value)
+
+
+def _parse_repetitions(word: str) -> int:
     if not 0 <= int(word) <= MAX_STEPS:
         raise BadCommand(f"need 0 to {MAX_STEPS} times, got {word}")
     return int(word)

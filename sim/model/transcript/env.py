@@ -47,9 +47,10 @@ class Peer:
         self.disk = Disk(HardState(current_term=len(entries), commit_index=len(entries)), entries)
         self.state: RaftState | None = self.disk.restart(config, len(entries))
         self.sequence = 0  # steps in this incarnation
-        self.held: list[tuple[Effects, int]] | None = None  # held writes, each with its term
-        self.held_applied: int | None = None  # None: the state machine is not held
-        self.held_install: int | None = None
+        # The work that waits for a component. Each is None unless that component is held.
+        self.held: list[tuple[Effects, int]] | None = None  # the writes, each with its term
+        self.held_applied: int | None = None  # the index to apply up to; 0 if none
+        self.held_install: int | None = None  # the index of the snapshot to install; 0 if none
         self.paused = False
         self.unacknowledged: list[tuple[Effects, int]] = []  # durable writes that a fork has yet to report
 
@@ -69,7 +70,10 @@ class Peer:
 
     def crash(self) -> None:
         """Discard everything but the disk."""
-        self.state = self.held = self.held_applied = self.held_install = None
+        self.state = None
+        self.held = None
+        self.held_applied = None
+        self.held_install = None
         self.paused = False
         self.unacknowledged = []
 
@@ -139,11 +143,11 @@ class InteractionEnv:
 
     def node(self, word: str) -> int:
         """Return the ID of an existing node, given its name or number."""
-        found = self.number(word)
-        if found not in self.peers:
+        node_id = self.number(word)
+        if node_id not in self.peers:
             members = " ".join(map(self.name, self.peers))
             raise BadCommand(f"there is no member {word!r}; use one of {members}, or add one with `join`")
-        return found
+        return node_id
 
     def number(self, word: str) -> int:
         """Parse a name or number as a node ID, whether or not the node exists. Return 0 if it is neither."""
@@ -175,9 +179,14 @@ class InteractionEnv:
         self.note("crash", text, self.name(node_id), node_id=node_id)
 
     def note(
-        self, kind: str, text: str, *arguments: str, node_id: int = 0, lost: Message | None = None,
+        self,
+        kind: str,
+        text: str,
+        *arguments: str,
+        node_id: int = 0,
+        lost: Message | None = None,
         with_in_flight: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Record a ``Note`` with the current conditions. Call this after the event has taken effect."""
         in_flight = tuple(self.in_flight) if with_in_flight else None
         self.records.append(
@@ -193,10 +202,16 @@ class InteractionEnv:
 
     def take(self, sender: int, to: int, position: int = 1) -> Message:
         """Remove and return the oldest in-flight message on a link, or the ``position``-th oldest."""
-        on_link = [at for at, each in enumerate(self.in_flight) if (each.sender, each.to) == (sender, to)]
+        on_link = [
+            index
+            for index, message in enumerate(self.in_flight)
+            if (message.sender, message.to) == (sender, to)
+        ]
         if 0 < position <= len(on_link):
             return self.in_flight.pop(on_link[position - 1])
-        links = dict.fromkeys(f"{self.name(each.sender)}->{self.name(each.to)}" for each in self.in_flight)
+        links = dict.fromkeys(
+            f"{self.name(message.sender)}->{self.name(message.to)}" for message in self.in_flight
+        )
         link = f"{self.name(sender)}->{self.name(to)}"
         if on_link:
             raise BadCommand(f"there is no message #{position} on {link}; use #1 to #{len(on_link)}")
@@ -207,8 +222,8 @@ class InteractionEnv:
 
     def deliver(self, message: Message) -> None:
         """Deliver a message. It is lost if the receiver is down or the link is cut."""
-        gone = message.to not in self.peers or self.peers[message.to].state is None
-        if gone or (message.sender, message.to) in self.cut:
+        is_down = message.to not in self.peers or self.peers[message.to].state is None
+        if is_down or (message.sender, message.to) in self.cut:
             self.lose([message])
             self.lines.append(f"   {message_text(message)} is lost")
             return
@@ -233,7 +248,11 @@ class InteractionEnv:
     # --- steps and effects ----------------------------------------------------------------------------
 
     def step(self, node_id: int, event: Event) -> None:
-        """Apply an event to a node and execute the effects."""
+        """Apply an event to a node, and execute or hold the effects. If the core raises, crash the node.
+
+        Raises:
+            BadCommand: The node is down or paused.
+        """
         peer = self.peers[node_id]
         state = self.running(node_id)
         if peer.paused:
@@ -273,6 +292,7 @@ class InteractionEnv:
         self._acknowledge(node_id, effects, term)
 
     def _acknowledge(self, node_id: int, effects: Effects, term: int) -> None:
+        """Send the messages that waited for a durable write, and report the write to the core."""
         self.in_flight += effects.send_after_persist
         if effects.entries:
             last = effects.entries[-1]
@@ -309,14 +329,18 @@ class InteractionEnv:
     def check_start(self, node_id: int) -> None:
         """Check the state that a node starts with, and record the first violation."""
         state = self.running(node_id)
-        self._check(lambda seen: seen.restarted(node_id, state))
+        self._check(lambda invariants: invariants.restarted(node_id, state))
 
     def check_step(self, node_id: int, event: Event, effects: Effects) -> None:
         """Check the step that a node has just taken, and record the first violation."""
         state = self.running(node_id)
-        self._check(lambda seen: seen.observe(node_id, state, effects))
+        self._check(lambda invariants: invariants.observe(node_id, state, effects))
         if isinstance(event, ReadIndex):
-            self._check(lambda seen: seen.read_requested(node_id, self._read_number(node_id, event.context)))
+            self._check(
+                lambda invariants: invariants.read_requested(
+                    node_id, self._read_number(node_id, event.context)
+                )
+            )
         for read in effects.reads:
             self._check(partial(self._check_read, node_id, read))
 
@@ -328,6 +352,7 @@ class InteractionEnv:
         return self._reads.setdefault((node_id, context), len(self._reads) + 1)
 
     def _check(self, check: Callable[[Invariants], None]) -> None:
+        """Run a safety check, if checks are enabled. Record the first violation, and disable them."""
         if self._invariants is None:
             return
         try:

@@ -61,6 +61,7 @@ class _Replay:
         self._messages = MessageTracker(trace.header)
 
     def add(self, record: Record) -> None:
+        """Replay the next record of the trace, and follow its changes to the conditions and the messages."""
         env = self.env
         env.records.clear()  # the trace already reports a violation in an earlier record
         self._conditions = self._conditions.after(record)
@@ -77,6 +78,11 @@ class _Replay:
             self._update_disks()
 
     def _step(self, record: Step) -> None:
+        """Repeat a recorded step on the core, and write its effects to the node's disk unless that is held.
+
+        Raises:
+            BadCommand: The node has not started, or the core's effects differ from the recorded ones.
+        """
         peer = self.env.peers.get(record.node)
         event = record.event
         if peer is None or peer.state is None:
@@ -113,23 +119,18 @@ class _Replay:
             peer.held = None
 
     def finish(self, future: tuple[Record, ...]) -> None:
-        """Put the conditions and the messages in place, and complete the work that is not held."""
+        """Put the conditions and the messages in place, and complete the work that is not held.
+
+        Args:
+            future: The records after the fork. If the trace does not report losses, they show which
+                messages are still in flight.
+        """
         env = self.env
-        conditions = self._conditions
-        env.cut = set(conditions.cut)
-        env.rejected_changes = conditions.rejected_changes
+        env.cut = set(self._conditions.cut)
+        env.rejected_changes = self._conditions.rejected_changes
         for node, peer in env.peers.items():
-            state = env.running(node)
-            peer.paused = node in conditions.paused
-            if peer.held is None:
-                peer.unacknowledged = list(self._messages.writes[node])
-            if (node, "apply") in conditions.held:
-                peer.held_applied = state.released_index if state.applied_index < state.released_index else 0
-            if (node, "install") in conditions.held:
-                peer.held_install = 0 if state.installing is None else state.installing.meta.index
-            if node in conditions.down:
-                peer.crash()
-        is_unreported = bool(env.records)  # the last record violates a property
+            self._restore_conditions(node, peer)
+        has_unreported_violation = bool(env.records)  # the last record violates a property
         env.records.clear()
         if self._messages.complete:
             env.in_flight = list(self._messages.in_flight.values())
@@ -137,14 +138,31 @@ class _Replay:
             env.in_flight = self._not_lost_yet(future)
             env.note("branch", "the branch starts", with_in_flight=True)
             # The checks also fail if real members start from a snapshot, whose entries are unknown.
-            if env.violation and not is_unreported:
-                env.note("other", "safety is not checked, because the recorded steps fail a check: {0}",
-                         env.violation)  # fmt: skip
-        if is_unreported:
+            if env.violation and not has_unreported_violation:
+                env.note(
+                    "other",
+                    "safety is not checked, because the recorded steps fail a check: {0}",
+                    env.violation,
+                )
+        if has_unreported_violation:
             env.note("broken", env.violation)
         for node, peer in env.peers.items():
             if peer.is_active:
                 env.complete_pending(node)
+
+    def _restore_conditions(self, node: int, peer: Peer) -> None:
+        """Pause, hold or crash a node, as the conditions at the fork say."""
+        conditions = self._conditions
+        state = self.env.running(node)
+        peer.paused = node in conditions.paused
+        if peer.held is None:
+            peer.unacknowledged = list(self._messages.writes[node])
+        if (node, "apply") in conditions.held:
+            peer.held_applied = state.released_index if state.applied_index < state.released_index else 0
+        if (node, "install") in conditions.held:
+            peer.held_install = 0 if state.installing is None else state.installing.meta.index
+        if node in conditions.down:
+            peer.crash()
 
     def _not_lost_yet(self, future: tuple[Record, ...]) -> list[Message]:
         """Return the messages that ``future`` delivers, loses or leaves pending. Advance the tracker."""

@@ -13,6 +13,7 @@ from tercet.core.raft import (
     ConfChange,
     Effects,
     Entry,
+    EntryKind,
     Message,
     SnapshotMeta,
     TransitionKind,
@@ -54,7 +55,10 @@ def _text(data: bytes) -> str:
 
 def entry_text(entry: Entry) -> str:
     """Format an entry as ``index/term:data``. A configuration change is bracketed; empty data is a dash."""
-    text = f"[{change_text(decode_conf_change(entry.data))}]" if entry.kind else _text(entry.data) or "-"
+    if entry.kind == EntryKind.CONF_CHANGE:
+        text = f"[{change_text(decode_conf_change(entry.data))}]"
+    else:
+        text = _text(entry.data) or "-"
     return f"{entry.index}/{entry.term}:{text}"
 
 
@@ -84,7 +88,9 @@ def configuration_text(meta: SnapshotMeta) -> str:
     groups = {"voters": meta.voters, "outgoing": meta.outgoing, "learners": meta.learners}
     groups["learners_next"] = meta.learners_next
     parts = [f"{name}={','.join(map(str, ids)) or '-'}" for name, ids in groups.items() if ids]
-    return " ".join(parts + ["auto_leave"] * meta.auto_leave) or "nobody"
+    if meta.auto_leave:
+        parts.append("auto_leave")
+    return " ".join(parts) or "nobody"
 
 
 def message_text(message: Message) -> str:
@@ -94,8 +100,8 @@ def message_text(message: Message) -> str:
     for name, value in values.items():
         if name in ("sender", "to"):
             continue
-        always_shown = name == "prev_log_index" and isinstance(message, AppendRequest)  # shown even if 0
-        if value in (0, "", False, ()) and name != "term" and not always_shown:
+        is_always_shown = name == "term" or (name == "prev_log_index" and isinstance(message, AppendRequest))
+        if value in (0, "", False, ()) and not is_always_shown:
             continue
         if name == "entries":
             value = ",".join(entry_text(each) if isinstance(each, Entry) else _text(each) for each in value)

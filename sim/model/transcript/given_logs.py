@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import combinations, pairwise
+from typing import NamedTuple
 
 from .env import BadCommand
 
@@ -77,6 +78,7 @@ def _parse_term(name: str, word: str, lowest: int = 1) -> int:
 
 
 def _check_log(log: GivenLog) -> None:
+    """Raise ``ImpossibleLogs`` if a log is too long, or its terms decrease or exceed the current term."""
     if len(log.terms) > MAX_ENTRIES:
         raise ImpossibleLogs("{0} has {1} entries. Write at most {2}.", log.name, len(log.terms), MAX_ENTRIES)
     for index, (previous, term) in enumerate(pairwise(log.terms), 2):
@@ -95,6 +97,7 @@ def _check_log(log: GivenLog) -> None:
 
 
 def _check_log_matching(first: GivenLog, second: GivenLog) -> None:
+    """Raise ``ImpossibleLogs`` if two logs have the same term at an index, but differ before it."""
     differing_index = 0
     for index, (first_term, second_term) in enumerate(zip(first.terms, second.terms, strict=False), 1):
         if first_term != second_term:
@@ -108,6 +111,7 @@ def _check_log_matching(first: GivenLog, second: GivenLog) -> None:
 
 
 def _check_term_starts(first: GivenLog, second: GivenLog) -> None:
+    """Raise ``ImpossibleLogs`` if the entries of a term start at different indexes in two logs."""
     # The logs "1 2" and "1 1 2" share no entry of term 2, so Log Matching holds for them.
     for term in sorted(set(first.terms) & set(second.terms)):
         first_start = first.terms.index(term) + 1
@@ -135,20 +139,30 @@ def check_elections(voters: Sequence[GivenLog]) -> None:
                 "votes of a majority (5.2).",
                 term, len(reached), len(voters),
             )  # fmt: skip
+        # The end of the leader's log when it was elected.
         leader_end = next(_end_before(log, term) for log in voters if term in log.terms)
         # A member in a later term may have voted first, and have received the entries from a later leader,
         # like S3 in figure 8 (c).
-        ahead = [log for log in reached if log.current_term == term and _end_before(log, term) > leader_end]
-        if len(reached) - len(ahead) < majority:
+        more_up_to_date = [
+            log for log in reached if log.current_term == term and _end_before(log, term) > leader_end
+        ]
+        if len(reached) - len(more_up_to_date) < majority:
             raise ImpossibleLogs(
                 "The leader of term {0} cannot have won a majority: its log ended at index {1}, and was less "
                 "up to date than that of {2} (5.4.1). If a later leader has copied those entries, give "
                 "the members a higher current term.",
-                term, leader_end[1], ", ".join(log.name for log in ahead),
+                term, leader_end.last_index, ", ".join(log.name for log in more_up_to_date),
             )  # fmt: skip
 
 
-def _end_before(log: GivenLog, term: int) -> tuple[int, int]:
+class _LogEnd(NamedTuple):
+    """The last entry of a log. A greater value is more up to date."""
+
+    term: int
+    last_index: int
+
+
+def _end_before(log: GivenLog, term: int) -> _LogEnd:
     """Return the term and the index of the last entry from before ``term``, or (0, 0)."""
     earlier = [each for each in log.terms if each < term]
-    return max(earlier, default=0), len(earlier)
+    return _LogEnd(max(earlier, default=0), len(earlier))

@@ -68,7 +68,9 @@ class MessageTracker:
             self.writes.pop(record.node, None)
             self._terms[record.node] = record.hard_state.current_term
             return -1
-        return self._note(record, conditions) if isinstance(record, Note) else self._step(record, conditions)
+        if isinstance(record, Note):
+            return self._add_note(record, conditions)
+        return self._add_step(record, conditions)
 
     def pending(self, conditions: Conditions) -> set[int]:
         """Return the numbers of the messages that count as in flight if the trace ends in ``conditions``.
@@ -79,26 +81,30 @@ class MessageTracker:
             return set(self.in_flight)
         times = self._times
         latencies = [times[sent.arrived] - times[sent.left] for sent in self.sent if sent.arrived >= 0]
-        oldest = times[-1] - _LOST_LATENCIES * median_high(latencies) if latencies else times[0]
+        oldest: float = times[0]  # the earliest time at which a pending message can have been sent
+        if latencies:
+            oldest = times[-1] - _LOST_LATENCIES * median_high(latencies)
         return {
             number
             for number, message in self.in_flight.items()
             if times[self.sent[number].left] >= oldest or message.to in conditions.paused
         }
 
-    def _note(self, note: Note, conditions: Conditions) -> int:
+    def _add_note(self, note: Note, conditions: Conditions) -> int:
+        """Follow a note's crashes, released disks and messages. Return the lost message's number, or -1."""
         for node in conditions.down:
             self.writes.pop(node, None)
         for node in self.writes:
             self._release(node, conditions)
         if note.in_flight is not None:
-            self._replace(note.in_flight)
+            self._replace_in_flight(note.in_flight)
         number = -1 if note.lost is None else self._take(note.lost)
         if number >= 0:
             self.sent[number].lost = self._position
         return number
 
-    def _step(self, record: Step, conditions: Conditions) -> int:
+    def _add_step(self, record: Step, conditions: Conditions) -> int:
+        """Follow a step's delivery, writes and sends. Return the delivered message's number, or -1."""
         node = record.node
         event = record.event
         effects = record.effects
@@ -108,24 +114,37 @@ class MessageTracker:
         if record.error:
             self.writes.pop(node, None)
             return number
-        writes = self.writes[node]
-        while writes and isinstance(event, Persisted):
-            written, _ = writes.popleft()
-            self._send(written.send_after_persist)
-            if any((last.index, last.term) == (event.index, event.term) for last in written.entries[-1:]):
-                break
+        if isinstance(event, Persisted):
+            self._complete_writes(node, event)
         self._send(effects.send)
         if effects.hard_state is not None:
             self._terms[node] = effects.hard_state.current_term
-        writes.append((effects, self._terms.get(node, 0)))
+        self.writes[node].append((effects, self._terms.get(node, 0)))
         self._release(node, conditions)
         return number
 
+    def _complete_writes(self, node: int, persisted: Persisted) -> None:
+        """Send the messages of a node's writes, up to the write that ends with the persisted entry."""
+        writes = self.writes[node]
+        while writes:
+            effects, _ = writes.popleft()
+            self._send(effects.send_after_persist)
+            if effects.entries:
+                last = effects.entries[-1]
+                if last.index == persisted.index and last.term == persisted.term:
+                    return
+
     def _release(self, node: int, conditions: Conditions) -> None:
         """Complete the oldest writes if they have no entries, because no event reports their completion."""
+        if (node, "disk") in conditions.held:
+            return
         writes = self.writes[node]
-        while writes and not writes[0][0].entries and (node, "disk") not in conditions.held:
-            self._send(writes.popleft()[0].send_after_persist)
+        while writes:
+            effects, _ = writes[0]
+            if effects.entries:
+                return
+            writes.popleft()
+            self._send(effects.send_after_persist)
 
     def _send(self, messages: Iterable[Message]) -> None:
         for message in messages:
@@ -146,7 +165,8 @@ class MessageTracker:
         del self.in_flight[number]
         return number
 
-    def _replace(self, messages: tuple[Message, ...]) -> None:
+    def _replace_in_flight(self, messages: tuple[Message, ...]) -> None:
+        """Make ``messages`` the only ones in flight, in this order. Known messages keep their numbers."""
         numbers = [self._take(message) for message in messages]
         if self.complete:  # otherwise, the remaining messages were lost at an unknown time
             for number in self.in_flight:

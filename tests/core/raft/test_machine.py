@@ -27,7 +27,7 @@ from tercet.core.raft import (
     step,
 )
 from tercet.sim.checkers.invariants import Invariants
-from tercet.sim.model.disk import Disk
+from tercet.sim.model.disk import Disk, Survival
 
 NODES = st.integers(0, 4)
 PICKS = st.integers(0, 1 << 16)
@@ -149,7 +149,7 @@ class RaftMachine(RuleBasedStateMachine):
         peer = self._peer(pick)
         if peer.state is not None:
             peer.disk.begin(peer.state.current_term)
-            peer.disk.crash(survives)
+            peer.disk.crash(Survival(survives))
             peer.state = None
 
     @rule(pick=NODES)

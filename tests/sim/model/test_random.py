@@ -41,7 +41,7 @@ from tercet.core.trace import Note, read_trace, verify
 from tercet.jepsen_like.mutations import MUTATIONS, resolve_mutation
 from tercet.jepsen_like.mutations.mutation import rerouted
 from tercet.sim.model.commands import explore_command, schedule_from_text, schedule_to_text
-from tercet.sim.model.disk import Disk
+from tercet.sim.model.disk import Disk, Survival
 from tercet.sim.model.random.configurations import quorums_intersect
 from tercet.sim.model.random.parallel import explore_in_processes
 from tercet.sim.model.random.schedule import (
@@ -135,7 +135,7 @@ def test_disk_crash_drops_queued_writes_and_keeps_completed_ones() -> None:
     disk.add(Effects(hard_state=HardState(2, 0, 0), entries=(Entry(2, 2), Entry(2, 3))))
     assert disk.begin(2)
     disk.add(Effects(entries=(Entry(2, 4),)))
-    disk.crash(2)
+    disk.crash(Survival.HALF)
     assert disk.hard_state == HardState(2, 0, 0)
     assert disk.entries == [Entry(1, 1), Entry(2, 2)]
     assert not disk.begin(2)

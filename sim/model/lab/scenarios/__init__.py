@@ -4,8 +4,7 @@ A script watches the servers and decides on its next action, so it works for any
 nothing itself. If a server does not do what the script expects, the script continues or ends early, and the
 run is an ordinary run. Its actions form a ``Schedule`` that replays and shrinks like any other.
 
-A part is one stage of the lab, such as "election" or "snapshots". Each part is tested with many seeds. A run
-has a fault phase, which a script can steer, and then a liveness phase without faults.
+Each part is tested with many seeds. A script steers the fault phase of a run, but not its liveness phase.
 
 Source: Ongaro and Ousterhout 2014, figures 7 and 8; sections 4.1, 6.3 and 6.4 of Ongaro's thesis.
 """
@@ -19,8 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...random.schedule import Action, ActionKind
-from ..actions import server_bit_mask
+from ...random.schedule import Action, ActionKind, mask_of
 from ..world import LabWorld
 from . import elections, membership, replication, snapshots, store
 from .script import Abandoned, Script, ScriptedChoices, random_script
@@ -197,5 +195,5 @@ def _end_fault_phase(world: LabWorld, survivors: list[int]) -> None:
     next_even_time = (world.now // 2 + 1) * 2
     world.run_until(next_even_time)
     # The liveness phase reads the FINALE action from the end of the recorded actions.
-    finale = Action(ActionKind.FINALE, at=world.now, node=server_bit_mask(survivors))
+    finale = Action(ActionKind.FINALE, at=world.now, node=mask_of(survivors))
     world.choices.taken.append(finale)

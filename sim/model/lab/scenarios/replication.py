@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...random.schedule import ActionKind
-from ..actions import server_bit_mask
+from ...random.schedule import CUT_FROM_SIDE, ActionKind, mask_of
 from ..rules import MAX_COMMIT_DELAY_HEARTBEATS
 from ..server import AppendEntries, AppendReply, InstallSnapshot
 from .script import FOREVER_US, UNLIMITED, Script
@@ -28,9 +27,6 @@ __all__ = [
     "stale_requests",
     "uneven_followers",
 ]
-
-
-_OUTGOING_ONLY = 1  # the ``extra`` of a PARTITION action that loses only the messages from its side
 
 
 class _PlannedRequest(NamedTuple):
@@ -270,9 +266,7 @@ def lost_replies(script: Script) -> None:
 
 def _drop_messages_from(script: Script, senders: list[int]) -> None:
     """From now on, drop the messages from these servers to all others. They still receive messages."""
-    script.perform_now(
-        ActionKind.PARTITION, node=server_bit_mask(senders), amount=FOREVER_US, extra=_OUTGOING_ONLY
-    )
+    script.perform_now(ActionKind.PARTITION, node=mask_of(senders), amount=FOREVER_US, extra=CUT_FROM_SIDE)
 
 
 def repeated_rejections(script: Script) -> None:

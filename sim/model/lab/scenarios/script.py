@@ -75,6 +75,7 @@ class Script:
     """
 
     def __init__(self, world: LabWorld) -> None:
+        """Draw the order of the servers and the surviving majority from the run's seed."""
         self.world = world
         # The script has a generator of its own, so that its decisions depend only on the seed.
         self.rng = random.Random(f"{world.settings.seed}/script")
