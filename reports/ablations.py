@@ -76,5 +76,6 @@ def without(rule: str) -> AbstractContextManager[None]:
         raise BadCommand(f"unknown rule {rule!r}; {hint}: {'; '.join(WITHOUT)}")
     module, name = WITHOUT[rule]
     mutations = import_module(f"tercet.jepsen_like.mutations.{module}").MUTATIONS
-    found: AbstractContextManager[None] = next(each for each in mutations if each.name == name).apply()
-    return found
+    mutation = next(mutation for mutation in mutations if mutation.name == name)
+    planted: AbstractContextManager[None] = mutation.apply()
+    return planted

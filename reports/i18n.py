@@ -35,8 +35,8 @@ def catalog(language: str) -> dict[str, str]:
     import yaml
 
     text = (resources.files(__package__) / f"phrases.{language}.yaml").read_text("utf-8")
-    found: dict[str, str] = yaml.safe_load(text)
-    return found
+    translations: dict[str, str] = yaml.safe_load(text)
+    return translations
 
 
 def render_phrase(phrase: Phrase | int, language: str = "en") -> str:
@@ -46,16 +46,16 @@ def render_phrase(phrase: Phrase | int, language: str = "en") -> str:
         return translations.get(str(phrase), str(phrase))
     template, *values = phrase
     arguments = [render_phrase(value, language) for value in values]
-    return re.sub(
-        r"\{(\d+)\}", lambda field: arguments[int(field[1])], translations.get(str(template), str(template))
-    )
+    translated = translations.get(str(template), str(template))
+    return re.sub(r"\{(\d+)\}", lambda field: arguments[int(field[1])], translated)
 
 
 def join_phrases(phrases: list[Phrase]) -> Phrase:
     """Return a phrase that joins ``phrases`` with commas."""
     if len(phrases) == 1:
         return phrases[0]
-    return (", ".join(f"{{{field}}}" for field in range(len(phrases))), *phrases)
+    template = ", ".join(f"{{{field}}}" for field in range(len(phrases)))  # such as "{0}, {1}"
+    return (template, *phrases)
 
 
 def extract_numbers(text: str) -> Phrase:
@@ -68,4 +68,5 @@ def extract_numbers(text: str) -> Phrase:
     if not numbers:
         return text
     indexes = iter(range(len(numbers)))
-    return (_VALUE.sub(lambda _: f"{{{next(indexes)}}}", text), *numbers)
+    template = _VALUE.sub(lambda _: f"{{{next(indexes)}}}", text)
+    return (template, *numbers)

@@ -42,20 +42,21 @@ def new_command(file: Path) -> None:
     click.echo(f"Created {file}. Implement the handlers, then run: tercet lab check {file}")
 
 
-def _position(name: str) -> int:
+def _part_position(name: str) -> int:
+    """Return the position in ``PARTS`` of the part with this name or number."""
     for position, part in enumerate(PARTS):
         if name in (part.name, str(position + 1)):
             return position
     raise click.BadParameter(unknown_name_message("part", name, [part.name for part in PARTS]))
 
 
-def _select(text: str) -> list[Part]:
+def _select_parts(text: str) -> list[Part]:
     """Return the parts for a list of names, numbers and ranges, such as ``1-4,reads``."""
     parts: list[Part] = []
     for item in text.split(","):
         first, dash, last = item.strip().partition("-")
-        start = _position(first)
-        end = _position(last if dash else first)
+        start = _part_position(first)
+        end = _part_position(last if dash else first)
         if end < start:
             raise click.BadParameter(f"the range {item} is empty; write {last}-{first}")
         parts += PARTS[start : end + 1]
@@ -63,17 +64,19 @@ def _select(text: str) -> list[Part]:
 
 
 def _parse_parts(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> list[Part]:
-    selected = {part.name for value in values for part in _select(value)}
+    """Return the parts that the ``--part`` options select, in order; all parts without that option."""
+    selected = {part.name for value in values for part in _select_parts(value)}
     return [part for part in PARTS if part.name in selected or not values]
 
 
 def _parse_points(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
+    """Return the points that the ``--points`` options assign, by the name of the part."""
     points: dict[str, int] = {}
     for value in values:
         parts, _equals, number = value.partition("=")
         if not number.isdecimal():
             raise click.BadParameter(f"expected PARTS=N with a whole number, such as log=20; got {value!r}")
-        points |= {part.name: int(number) for part in _select(parts)}
+        points |= {part.name: int(number) for part in _select_parts(parts)}
     return points
 
 
@@ -111,15 +114,22 @@ def check_command(files: tuple[Path, ...], parts: list[Part], runs: int, seed: i
     Exit code: 0 if all parts pass, 1 if a part fails, 2 if the file could not be run.
     """
     if brief:
-        grades = _grade(files, Rules({part.name: 1 for part in parts}, runs, seed), None, None)
+        rules = Rules({part.name: 1 for part in parts}, runs, seed)
+        grades = _grade(files, rules, output=None, jobs=None)
         statuses = {part.status for grade in grades for part in grade.parts}
-        sys.exit(2 if "not run" in statuses else int(statuses != {"passed"}))
+        if "not run" in statuses:
+            sys.exit(2)
+        sys.exit(0 if statuses == {"passed"} else 1)
     if len(files) > 1:
         raise click.UsageError("to test several files, add --brief or use tercet lab grade")
-    _check(files[0], parts, runs, seed)
+    _check_file(files[0], parts, runs, seed)
 
 
-def _check(file: Path, parts: list[Part], runs: int, seed: int) -> None:
+def _check_file(file: Path, parts: list[Part], runs: int, seed: int) -> None:
+    """Test one file in this process and print the results.
+
+    At the first failure, write its page and exit with code 1. Exit with code 2 if the file has no server.
+    """
     sys.stdin = io.StringIO()  # input() raises EOFError instead of blocking
     page = file.with_suffix(".html")
     absolute_page = page.absolute()  # the server may change the working directory

@@ -17,7 +17,7 @@ import click
 import yaml
 from msgspec.structs import replace
 
-from tercet.core.trace import Step, Trace, read_trace
+from tercet.core.trace import Note, Step, Trace, read_trace
 from tercet.reports.i18n import Phrase, render_phrase
 from tercet.reports.player.page import ClientCall, FailureView, LocalizedText, Play, render_page
 from tercet.reports.trace.view import MESSAGES_ONLY, MILESTONE, STATE_CHANGE, StepView, View, view_of
@@ -42,7 +42,8 @@ _NONDETERMINISTIC: Final = (
 
 def headline(rule: str) -> str:
     """Return a one-line description of a violation of ``rule``."""
-    return str(_load("hints.yaml")[rule][0])
+    summary, _, _ = _load_hints("hints.yaml")[rule]
+    return str(summary)
 
 
 def write_failure(part: Part, server_class: ServerClass, failure: SearchResult, page: Path, file: str) -> str:
@@ -71,56 +72,65 @@ def write_failure(part: Part, server_class: ServerClass, failure: SearchResult, 
 
 def failure_play(trace: Trace, rule: str, detail: str, warning: str = "") -> Play:
     """Return the player's input for a trace whose last record reports a violation of ``rule``."""
-    summary, source, hint = _load("hints.yaml")[rule]
+    summary, source, hint = _load_hints("hints.yaml")[rule]
     kind, _, number = source.rpartition(" ")  # "5.2", "figure 2" or "thesis 6.4"
-    translated = _load("hints.zh.yaml").get(rule, (summary, hint))
+    chinese_summary, chinese_hint = _load_hints("hints.zh.yaml").get(rule, (summary, hint))
     view = view_of(trace)
-    cause = max((at for at, record in enumerate(trace.records) if isinstance(record, Step)), default=-1)
+    step_positions = [position for position, record in enumerate(trace.records) if isinstance(record, Step)]
+    cause = max(step_positions, default=-1)
     last = replace(view.steps[-1], kind="broken", weight=MILESTONE, title="the check fails")
-    view = replace(view, steps=(*_fold(view.steps[:-1], cause), last), facts=())
+    view = replace(view, steps=(*_fold_repetitions(view.steps[:-1], cause), last), facts=())
     failure = FailureView(
         detail=detail[:_MAX_DETAIL].encode(errors="replace").decode(),
-        hint={"en": hint, "zh": translated[1]} if hint else "",
+        hint={"en": hint, "zh": chinese_hint} if hint else "",
         source=(f"{kind or 'section'} {{0}}", number),
         warning=warning,
         command=trace.header.program,
-        calls=_calls(trace, view),
+        calls=_client_calls(trace, view),
     )
     return Play(
-        name="failure", title={"en": summary, "zh": translated[0]}, view=view, trace="", failure=failure
+        name="failure", title={"en": summary, "zh": chinese_summary}, view=view, trace="", failure=failure
     )
 
 
 def failure_text(play: Play) -> str:
     """Return the violation, the steps and client calls that led to it, and the hint."""
     failure = play.failure
-    view = play.view
     assert failure is not None
-    steps = [step for step in view.steps if step.weight >= STATE_CHANGE]
-    first = max(0, len(steps) - _LAST_STEPS)
-    lines = [f"{_english(play.title)}.", f"  {failure.detail}", ""]
-    lines.append(f"Last {_LAST_STEPS} of {len(steps)} steps:" if first else f"All {len(steps)} steps:")
-    for number, step in enumerate(steps[first:], first + 1):
-        name = view.nodes[step.node][0] if step.node >= 0 else ""
-        text = " · ".join(map(render_phrase, (step.title, *step.details))).removeprefix(f"{name} ")
-        lines.append(f"{number:6d} {(step.time_ns - view.steps[0].time_ns) / 1e6:10.1f} ms  {name:2}  {text}")
-    if calls := failure.calls[-_LAST_CALLS:]:
-        omitted = len(calls) < len(failure.calls)
-        lines += [
-            "",
-            f"Last {len(calls)} of {len(failure.calls)} client calls:" if omitted else "Client calls:",
-        ]
-        for call in calls:
-            result = f"{call.result} at step {call.returned}" if call.returned else "no result"
-            lines.append(f"  step {call.called}: client {call.client} calls {call.operation} -> {result}")
-        lines.append(_NOTATION)
+    paragraphs = [f"{_english(play.title)}.\n  {failure.detail}", _steps_text(play.view)]
+    if failure.calls:
+        paragraphs.append(_calls_text(failure.calls))
     if failure.hint:
-        lines += [
-            "",
-            click.wrap_text(f"Hint: {_english(failure.hint)} ({render_phrase(failure.source)})", 100),
-        ]
+        hint = f"Hint: {_english(failure.hint)} ({render_phrase(failure.source)})"
+        paragraphs.append(click.wrap_text(hint, width=100))
     if failure.warning:
-        lines += ["", click.wrap_text(failure.warning, 100)]
+        paragraphs.append(click.wrap_text(failure.warning, width=100))
+    return "\n\n".join(paragraphs)
+
+
+def _steps_text(view: View) -> str:
+    """Return a heading, and a numbered line for each of the last steps that the player shows."""
+    steps = [step for step in view.steps if step.weight >= STATE_CHANGE]
+    omitted = max(0, len(steps) - _LAST_STEPS)
+    lines = [f"Last {_LAST_STEPS} of {len(steps)} steps:" if omitted else f"All {len(steps)} steps:"]
+    for number, step in enumerate(steps[omitted:], omitted + 1):
+        name = view.name_at(step)
+        text = " · ".join(map(render_phrase, (step.title, *step.details))).removeprefix(f"{name} ")
+        milliseconds = (step.time_ns - view.steps[0].time_ns) / 1e6
+        lines.append(f"{number:6d} {milliseconds:10.1f} ms  {name:2}  {text}")
+    return "\n".join(lines)
+
+
+def _calls_text(calls: tuple[ClientCall, ...]) -> str:
+    """Return a heading, a line for each of the last calls, and the notation of calls in logs."""
+    shown = calls[-_LAST_CALLS:]
+    lines = [
+        f"Last {len(shown)} of {len(calls)} client calls:" if len(shown) < len(calls) else "Client calls:"
+    ]
+    for call in shown:
+        result = f"{call.result} at step {call.returned}" if call.returned else "no result"
+        lines.append(f"  step {call.called}: client {call.client} calls {call.operation} -> {result}")
+    lines.append(_NOTATION)
     return "\n".join(lines)
 
 
@@ -128,7 +138,7 @@ def _english(text: LocalizedText) -> str:
     return text if isinstance(text, str) else text["en"]
 
 
-def _fold(steps: tuple[StepView, ...], cause: int) -> list[StepView]:
+def _fold_repetitions(steps: tuple[StepView, ...], cause: int) -> list[StepView]:
     """Hide each step that repeats an earlier one without effect, and count it there.
 
     A step is a repetition only if its server's state and the network have not changed in between. The step
@@ -136,15 +146,16 @@ def _fold(steps: tuple[StepView, ...], cause: int) -> list[StepView]:
     """
     folded = list(steps)
     seen: dict[int, dict[Phrase, int]] = {}  # server -> title -> position; -1 for steps without a server
-    repeats: dict[int, int] = {}
+    repeats: dict[int, int] = {}  # by the position of the original
     for position, step in enumerate(steps):
         if position == cause:
             folded[position] = replace(step, weight=max(step.weight, STATE_CHANGE))
             break
-        if step.downs or step.cuts is not None:
+        if step.downs or step.cuts is not None:  # the network has changed
             seen.clear()
         elif step.change.keys() - {"applied"}:
-            seen[step.node], seen[-1] = {}, {}
+            seen[step.node] = {}
+            seen[-1] = {}
         if step.weight < STATE_CHANGE:
             continue
         titles = seen.setdefault(step.node, {})
@@ -160,23 +171,28 @@ def _fold(steps: tuple[StepView, ...], cause: int) -> list[StepView]:
     return folded
 
 
-def _calls(trace: Trace, view: View) -> tuple[ClientCall, ...]:
+def _client_calls(trace: Trace, view: View) -> tuple[ClientCall, ...]:
     """Pair each client's calls with their first results, in the order of the calls."""
-    calls: dict[tuple[str, str], ClientCall] = {}
-    number = 0
+    calls: dict[tuple[str, str], ClientCall] = {}  # by client and operation
+    step_number = 0
     for record, step in zip(trace.records, view.steps, strict=True):
-        number += step.weight >= STATE_CHANGE
-        text = getattr(record, "text", "") if step.kind == "client" else ""
-        if found := _CALL.fullmatch(text):
-            calls.setdefault((found[1], found[2]), ClientCall(found[1], found[2], number))
-        elif (found := _RESULT.fullmatch(text)) and (call := calls.get((found[1], found[3]))):
-            calls[found[1], found[3]] = (
-                call if call.returned else replace(call, result=found[2], returned=number)
-            )
+        if step.weight >= STATE_CHANGE:
+            step_number += 1
+        if not isinstance(record, Note) or step.kind != "client":
+            continue
+        if match := _CALL.fullmatch(record.text):
+            client, operation = match.groups()
+            calls.setdefault((client, operation), ClientCall(client, operation, called=step_number))
+        elif match := _RESULT.fullmatch(record.text):
+            client, result, operation = match.groups()
+            call = calls.get((client, operation))
+            if call is not None and not call.returned:
+                calls[client, operation] = replace(call, result=result, returned=step_number)
     return tuple(calls.values())
 
 
 @cache
-def _load(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = yaml.safe_load((resources.files(__package__) / name).read_text("utf-8"))
-    return found
+def _load_hints(name: str) -> dict[str, Any]:
+    """Return the texts of each rule. English has its summary, source and hint; Chinese has no source."""
+    hints: dict[str, Any] = yaml.safe_load((resources.files(__package__) / name).read_text("utf-8"))
+    return hints

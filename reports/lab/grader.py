@@ -33,6 +33,9 @@ _POLL_SECONDS: Final = 0.02
 _START_SECONDS: Final = 60.0  # limit for starting Python and importing Tercet
 _IMPORT_SECONDS: Final = 3.0  # limit for importing a submission
 _PAGE_SECONDS: Final = 60.0  # limit for shrinking a failure and writing its page
+#: A process reports its start, then the import of the submission, and then each part.
+_IMPORT_STAGE: Final = 1
+_FIRST_PART_STAGE: Final = 2
 _MAX_FILE_BYTES: Final = 256 << 20
 #: Wall-clock time counts at least at this rate, so that a process in an uninterruptible wait ends too.
 _MIN_RATE: Final = 0.01
@@ -87,7 +90,7 @@ def grade_all(
     """
     root = os.path.commonpath([os.path.dirname(os.path.abspath(file)) for file in files])
     pending = deque(files)
-    running = list[_Submission]()
+    running: list[_Submission] = []
     try:
         while pending or running:
             while pending and len(running) < jobs:
@@ -96,7 +99,8 @@ def grade_all(
                 running.append(_Submission(file, rules, output, page))
             time.sleep(_POLL_SECONDS)
             for submission in running.copy():
-                if (grade := submission.poll()) is not None:
+                grade = submission.poll()
+                if grade is not None:
                     running.remove(submission)
                     yield grade
     finally:
@@ -123,7 +127,7 @@ def _text_cell(path: str) -> str:
 
 
 def _printable(path: Path) -> str:
-    return "".join(each if each.isprintable() else "?" for each in str(path))
+    return "".join(char if char.isprintable() else "?" for char in str(path))
 
 
 class _Submission:
@@ -140,17 +144,20 @@ class _Submission:
         self._process = self._start()
 
     def poll(self) -> Grade | None:
-        """Enforce the time limit. Return the grade, or None if parts remain."""
+        """Record the results of a process that has ended or timed out, and start the next one if needed.
+
+        Returns:
+            The grade, or None if parts remain.
+        """
         ending = self._process.poll()
         if ending is None:
             return None
         reports = self._process.stop()
-        if len(reports) < 2 or reports[1].problem:
-            stage = "the import" if reports else "the grader's own process"
-            problem = reports[1].problem if reports[1:] else f"{stage} {ending.problem}"
+        problem = _problem_before_parts(reports, ending)
+        if problem:
             self._grades += [PartGrade(part, "not run", problem=problem) for part in self._remaining()]
         else:
-            self._record(reports[2:], ending)
+            self._record(reports[_FIRST_PART_STAGE:], ending)
         if not self._remaining():
             return self._grade()
         self._process = self._start()
@@ -164,20 +171,26 @@ class _Submission:
         return tuple(self._rules.points)[len(self._grades) :]
 
     def _start(self) -> _Process:
-        first_failure = all(grade.seed is None for grade in self._grades)
-        page = self._page_file if first_failure else ""
+        """Start a process for the remaining parts. Only the first failing run of a file gets a page."""
+        has_no_failed_run = all(grade.seed is None for grade in self._grades)
+        page = self._page_file if has_no_failed_run else ""
         return _Process(self._file, self._remaining(), self._rules, page)
 
     def _record(self, reports: list[Report], ending: _Ending) -> None:
+        """Grade the parts that a process has reported, and the one during which it has ended, if any."""
         for part, report in zip(self._remaining(), reports, strict=False):
             if report.problem:
-                return self._grades.append(PartGrade(part, "failed", 0, report.problem, report.seed))
-            self._grades.append(PartGrade(part, "passed", self._rules.points[part]))
-        for part in self._remaining()[:1]:  # the process ended during this part
-            self._grades.append(PartGrade(part, ending.status, 0, f"the process {ending.problem}"))
-        return None
+                self._grades.append(PartGrade(part, "failed", problem=report.problem, seed=report.seed))
+                return  # the process exits after a failure, so it has not begun another part
+            self._grades.append(PartGrade(part, "passed", points=self._rules.points[part]))
+        if self._remaining():
+            interrupted = self._remaining()[0]
+            self._grades.append(
+                PartGrade(interrupted, ending.status, problem=f"the process {ending.problem}")
+            )
 
     def _grade(self) -> Grade:
+        """Return the total of all parts, with the first problem."""
         problems = (
             grade.problem if grade.status == "not run" else f"{grade.part}: {grade.problem}"
             for grade in self._grades
@@ -185,9 +198,13 @@ class _Submission:
         )
         page = _printable(self._page) if os.path.isfile(self._page_file) else ""
         return Grade(
-            _printable(self._file), sum(grade.points for grade in self._grades),
-            sum(self._rules.points.values()), tuple(self._grades), next(problems, ""), page,
-        )  # fmt: skip
+            file=_printable(self._file),
+            points=sum(grade.points for grade in self._grades),
+            max_points=sum(self._rules.points.values()),
+            parts=tuple(self._grades),
+            problem=next(problems, ""),
+            page=page,
+        )
 
 
 class _Ending(msgspec.Struct, frozen=True):
@@ -197,30 +214,51 @@ class _Ending(msgspec.Struct, frozen=True):
     problem: str
 
 
+def _problem_before_parts(reports: list[Report], ending: _Ending) -> str:
+    """Return why a process has not reached its first part, or "" if it has."""
+    if not reports:
+        return f"the grader's own process {ending.problem}"
+    if len(reports) == _IMPORT_STAGE:
+        return f"the import {ending.problem}"
+    return reports[_IMPORT_STAGE].problem
+
+
 class _Process:
     """A running ``submission`` module in an empty working directory, and the timer of its current stage."""
 
     def __init__(self, file: Path, parts: tuple[str, ...], rules: Rules, page: str) -> None:
-        self._seconds = rules.seconds
+        """Start the process in a session of its own. ``page`` is the path for a failure page, or ""."""
+        self._part_limit_seconds = rules.seconds
         self._directory = TemporaryDirectory(prefix="tercet-grade-", ignore_cleanup_errors=True)
         self._reports = Path(self._directory.name, "reports")
         self._reports.touch()
-        (work := Path(self._directory.name, "work")).mkdir()
+        working_directory = Path(self._directory.name, "work")
+        working_directory.mkdir()
         job = Job(
-            os.path.abspath(file), parts, rules.runs, rules.first_seed, rules.memory_mib << 20,
-            str(self._reports), page,
-        )  # fmt: skip
+            file=os.path.abspath(file),
+            parts=parts,
+            runs=rules.runs,
+            first_seed=rules.first_seed,
+            memory_bytes=rules.memory_mib << 20,
+            reports=str(self._reports),
+            page=page,
+        )
         command = [sys.executable, "-B", "-P", "-m", f"{__package__}.submission", job.to_argument()]
         self._popen = subprocess.Popen(
-            [*portable.parent_death_prefix("KILL"), *command], cwd=work, start_new_session=True,
+            [*portable.parent_death_prefix("KILL"), *command],
+            cwd=working_directory,
+            start_new_session=True,
             env=os.environ | {"PYTHONHASHSEED": "0"},
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         with suppress(OSError, portable.UnsupportedPlatform):
             portable.limit_file_size(self._popen.pid, _MAX_FILE_BYTES)
         self._stage = 0  # the number of reports
-        self._used = self._cpu = 0.0  # seconds: counted in this stage; CPU time at the last poll
-        self._polled = time.monotonic()
+        self._stage_seconds = 0.0
+        self._cpu_seconds = 0.0  # at the last poll
+        self._last_poll_time = time.monotonic()
 
     def poll(self) -> _Ending | None:
         """Return why the process has ended or must end, or None if it may continue."""
@@ -228,16 +266,23 @@ class _Process:
         if status is not None:
             killed = f"was killed by {portable.signal_name(-status)}"
             return _Ending("crashed", killed if status < 0 else f"exited with status {status}")
-        self._used += self._elapsed()
+        self._stage_seconds += self._take_elapsed_seconds()
         reports = self._read_reports()
         if len(reports) != self._stage:
             self._stage = len(reports)
-            self._used = 0.0
-        if self._stage < 2:
-            limit = (_START_SECONDS, min(_IMPORT_SECONDS, self._seconds))[self._stage]
-        else:
-            limit = _PAGE_SECONDS if reports[-1].problem else self._seconds
-        return _Ending("timeout", f"exceeded the time limit of {limit:g} s") if self._used > limit else None
+            self._stage_seconds = 0.0
+        limit = self._limit_seconds(reports)
+        if self._stage_seconds > limit:
+            return _Ending("timeout", f"exceeded the time limit of {limit:g} s")
+        return None
+
+    def _limit_seconds(self, reports: list[Report]) -> float:
+        """Return the time limit of the stage that follows ``reports``."""
+        if not reports:
+            return _START_SECONDS
+        if len(reports) == _IMPORT_STAGE:
+            return min(_IMPORT_SECONDS, self._part_limit_seconds)
+        return _PAGE_SECONDS if reports[-1].problem else self._part_limit_seconds
 
     def stop(self) -> list[Report]:
         """Kill the process and its descendants, delete its directory, and return its reports."""
@@ -249,18 +294,19 @@ class _Process:
         self._directory.cleanup()
         return reports
 
-    def _elapsed(self) -> float:
+    def _take_elapsed_seconds(self) -> float:
         """Return the seconds since the last call in which the process ran or was blocked."""
         now = time.monotonic()
         # The cap ignores the time in which the grader itself was suspended or waited for a core.
-        wall = min(now - self._polled, 2 * _POLL_SECONDS)
-        self._polled = now
+        wall = min(now - self._last_poll_time, 2 * _POLL_SECONDS)
+        self._last_poll_time = now
         activity = portable.process_activity(self._popen.pid)
         if activity is None:
             return wall
-        cpu = activity[0] - self._cpu
-        self._cpu = activity[0]
-        return max(cpu, wall if activity[1] else wall * _MIN_RATE)
+        cpu_seconds, is_blocked = activity
+        cpu = cpu_seconds - self._cpu_seconds
+        self._cpu_seconds = cpu_seconds
+        return max(cpu, wall if is_blocked else wall * _MIN_RATE)
 
     def _read_reports(self) -> list[Report]:
         reports = []

@@ -44,19 +44,30 @@ def _conflicts(earlier: Call, latest: Call, calls: Sequence[Call]) -> bool:
         return False
     old = earlier.result or ""
     new = latest.result or ""
-    return not new.startswith(old) and not any(
-        new.startswith(put.request.value) and not old.startswith(put.request.value)
-        for put in calls
-        if put.request.operation == "put" and (put.returned is None or put.returned > earlier.invoked)
-    )
+    if new.startswith(old):
+        return False
+    for call in calls:
+        may_follow_earlier = call.returned is None or call.returned > earlier.invoked
+        if call.request.operation == "put" and may_follow_earlier:
+            value = call.request.value
+            if new.startswith(value) and not old.startswith(value):  # this put has replaced the old value
+                return False
+    return True
 
 
 def _operation(call: Call) -> Operation:
+    """Return a call in the checker's format. One without a response has an unknown outcome."""
     client, _, operation, key, value = call.request
     return Operation(
-        process=client, f=operation, invoke=call.invoked, returned=call.returned,
-        outcome="info" if call.returned is None else "ok", key=key, value=value or None, result=call.result,
-    )  # fmt: skip
+        process=client,
+        f=operation,
+        invoke=call.invoked,
+        returned=call.returned,
+        outcome="info" if call.returned is None else "ok",
+        key=key,
+        value=value or None,
+        result=call.result,
+    )
 
 
 def _describe(call: Call, verb: str = "gets") -> str:

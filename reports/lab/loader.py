@@ -6,6 +6,7 @@ import sys
 import traceback
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from types import ModuleType
 
 from tercet.sim.model.lab.server import Server
 
@@ -36,22 +37,23 @@ def load_server(file: Path) -> type[Server]:
         exec(compile(source, file, "exec"), module.__dict__)
     except (Exception, SystemExit) as error:
         raise BadProgram(f"the file raised an exception on import\n{_format_traceback(error)}") from error
-    subclasses = [
-        each for each in vars(module).values()
-        if isinstance(each, type) and issubclass(each, Server) and each.__module__ == module.__name__
-    ]  # fmt: skip
-    leaves = [
-        each
-        for each in dict.fromkeys(subclasses)
-        if not any(each in other.__mro__[1:] for other in subclasses)
-    ]
-    if len(leaves) == 1:
-        if leaves[0].__init__ is not Server.__init__:
-            raise BadProgram("do not override __init__; use on_start, which is also called after a crash")
-        return leaves[0]
-    if not leaves:
+    servers = _most_derived_servers(module)
+    if not servers:
         raise BadProgram("no Server subclass found; create one with tercet lab new")
-    raise BadProgram(f"expected one Server subclass, found {' and '.join(each.__name__ for each in leaves)}")
+    if len(servers) > 1:
+        names = " and ".join(server.__name__ for server in servers)
+        raise BadProgram(f"expected one Server subclass, found {names}")
+    if servers[0].__init__ is not Server.__init__:
+        raise BadProgram("do not override __init__; use on_start, which is also called after a crash")
+    return servers[0]
+
+
+def _most_derived_servers(module: ModuleType) -> list[type[Server]]:
+    """Return the distinct ``Server`` subclasses that a module defines and does not subclass further."""
+    classes = [value for value in vars(module).values() if isinstance(value, type)]
+    servers = [cls for cls in classes if issubclass(cls, Server) and cls.__module__ == module.__name__]
+    bases = {base for server in servers for base in server.__mro__[1:]}
+    return [server for server in dict.fromkeys(servers) if server not in bases]
 
 
 def _format_traceback(error: BaseException) -> str:

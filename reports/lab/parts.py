@@ -65,8 +65,15 @@ PARTS = (
     Part("network", "committed entries survive lost, delayed and duplicated messages", _LOSSES),
     Part("kv", "the key-value store is linearizable although clients retry", _CALLS),
     Part("reads", "reads are linearizable without entering the log", _READS),
-    Part("snapshots", "the log stays short, and lagging servers catch up from a snapshot", _READS, True),
-    Part("membership", "servers join and leave one at a time", _READS | {LabAction.RECONFIGURE}, True),
+    Part(
+        "snapshots",
+        "the log stays short, and lagging servers catch up from a snapshot",
+        _READS,
+        compacts=True,
+    ),
+    Part(
+        "membership", "servers join and leave one at a time", _READS | {LabAction.RECONFIGURE}, compacts=True
+    ),
 )
 
 
@@ -74,19 +81,19 @@ def find_failure(
     part: Part,
     server_class: ServerClass,
     runs: int = RUNS,
-    progress: Callable[[int], None] = lambda done: None,
+    progress: Callable[[int], None] = lambda count: None,
     *,
     first_seed: int = 0,
 ) -> SearchResult | None:
     """Run a part with ``runs`` consecutive seeds, and return the first failure, or None."""
     with _runner(part, server_class) as runner:
-        for done, seed in enumerate(range(first_seed, first_seed + runs), 1):
+        for count, seed in enumerate(range(first_seed, first_seed + runs), 1):
             for settings, scenario in _runs_of(part, seed):
                 choices = LabChoices(settings, part.acts) if scenario is None else ScriptedChoices(settings)
                 outcome = runner.run(settings, choices, scenario)
                 if not outcome.valid:
                     return runner.with_line(outcome)
-            progress(done)
+            progress(count)
     return None
 
 
@@ -100,18 +107,25 @@ def shrink_failure(part: Part, server_class: ServerClass, failure: SearchResult)
         return failure
     end = time.process_time() + _SHRINK_SECONDS
     settings = failure.schedule.settings
-    plain = replace(_PLAIN, voters=settings.voters, snapshot_every=settings.snapshot_every)
+    defaults = replace(_DEFAULT_SETTINGS, voters=settings.voters, snapshot_every=settings.snapshot_every)
     with _runner(part, server_class) as runner:
 
         def run(schedule: Schedule) -> SearchResult:
             if time.process_time() > end:
-                return replace(failure, rule="")
+                return replace(failure, rule="")  # out of time: let every further candidate pass
             return runner.run(schedule.settings, FixedChoices(schedule))
 
-        fewest = settings.nodes if LabAction.RECONFIGURE in part.acts else 3
+        min_nodes = settings.nodes if LabAction.RECONFIGURE in part.acts else 3
         failures = [failure]
         with suppress(KeyboardInterrupt):
-            shrink(failure, 1000, defaults=plain, min_nodes=fewest, run=run, on_smaller=failures.append)
+            shrink(
+                failure,
+                max_runs=1000,
+                defaults=defaults,
+                min_nodes=min_nodes,
+                run=run,
+                on_smaller=failures.append,
+            )
         return runner.with_line(failures[-1])
 
 
@@ -127,10 +141,13 @@ def trace_run(part: Part, server_class: ServerClass, schedule: Schedule, program
     return b"".join(recorder.chunks)
 
 
-_PLAIN = Settings(seed=0, nodes=3, duration_us=4_000_000, pre_vote=False, check_quorum=False, strict=False)
+_DEFAULT_SETTINGS = Settings(
+    seed=0, nodes=3, duration_us=4_000_000, pre_vote=False, check_quorum=False, strict=False
+)
 
 
 def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]]:
+    """Yield the one or two runs of a seed. A scenario of None means a run with random faults."""
     scenario = scenario_for(part.name, seed)
     yield _settings(part, seed, scenario), scenario
     if fixed := fixed_scenario_for(part.name, seed):
@@ -140,15 +157,23 @@ def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]
 
 
 def _settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:
+    """Generate the settings of a run from its seed, within what the part and the scenario require."""
     rng = random.Random(f"{seed}/lab")
-    changes = LabAction.RECONFIGURE in part.acts
-    needed = 0 if scenario is None else scenario.servers
+    has_changes = LabAction.RECONFIGURE in part.acts
+    initial_voters = 0  # all nodes
+    if scenario is not None and scenario.servers:
+        nodes = scenario.servers
+    elif has_changes:
+        nodes = 5
+        initial_voters = rng.choice((3, 4))
+    else:
+        nodes = rng.choice((3, 3, 4, 5))
     settings = replace(
-        _PLAIN,
+        _DEFAULT_SETTINGS,
         seed=seed,
         strict=seed % _SEED_CYCLE >= LENIENT_SEEDS,
-        nodes=needed or (5 if changes else rng.choice((3, 3, 4, 5))),
-        voters=rng.choice((3, 4)) if changes and not needed else 0,
+        nodes=nodes,
+        voters=initial_voters,
         snapshot_every=rng.choice((2, 4, 8, 16)) if part.compacts else 0,
     )
     if scenario is not None:  # the script decides when timers expire
@@ -174,12 +199,17 @@ class _Runner:
     def current_step(self) -> object:
         """Return a value that identifies the running handler, or None if there is none."""
         world = self._world
-        return (world, world.steps) if world and world.current and world.current.running_handler else None
+        if world is None or world.current is None or not world.current.running_handler:
+            return None
+        return world, world.steps
 
     def run(
-        self, settings: Settings, choices: Choices, scenario: Scenario | None = None,
+        self,
+        settings: Settings,
+        choices: Choices,
+        scenario: Scenario | None = None,
         recorder: LabRecorder | None = None,
-    ) -> SearchResult:  # fmt: skip
+    ) -> SearchResult:
         """Run the fault phase, or ``scenario`` in its place, and then the liveness phase."""
         self._world = world = LabWorld(
             settings, choices, self._server_class, self._part.acts, check_history, recorder
@@ -217,8 +247,9 @@ class _Runner:
         return replace(failure, text=failure.text.partition("\n")[0] + finder.line)
 
     def _has_invalid_state(self) -> bool:
-        server = self._world and self._world.current
-        return bool(server and server.running_handler and not server.has_valid_attributes())
+        """Return whether the server whose handler is running has an attribute with an invalid value."""
+        server = None if self._world is None else self._world.current
+        return server is not None and bool(server.running_handler) and not server.has_valid_attributes()
 
 
 @contextmanager

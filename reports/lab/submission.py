@@ -57,36 +57,42 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def _run(job: Job) -> None:
-    def report(problem: str = "", seed: int | None = None) -> None:
-        problem = re.sub(r" at 0x[0-9a-f]+", "", problem)  # addresses differ between processes
-        text = "".join(each if each.isprintable() else " " for each in problem[:_MAX_MESSAGE])
-        with open(job.reports, "ab") as file:
-            file.write(msgspec.json.encode(Report(text, seed)) + b"\n")
-
+    """Import the submission and run its parts, with a report after each stage. Stop at the first problem."""
     limit_own_memory(job.memory_bytes)
     sys.addaudithook(_reject_processes)
     random.seed(job.first_seed)
-    report()
+    _report(job)
     try:
         server_class = load_server(Path(job.file))
     except (BadProgram, OSError) as problem:
-        return report(_import_problem(problem))
-    report()
-    parts = {part.name: part for part in PARTS}
-    for part in map(parts.__getitem__, job.parts):
+        _report(job, _import_problem(problem))
+        return
+    _report(job)
+    parts_by_name = {part.name: part for part in PARTS}
+    for name in job.parts:
+        part = parts_by_name[name]
         random.seed(job.first_seed)  # independent of the parts that ran before
         try:
             failure = find_failure(part, server_class, job.runs, first_seed=job.first_seed)
         except BaseException as error:
-            return report(f"raised {type(error).__name__}")
+            _report(job, f"raised {type(error).__name__}")
+            return
         if failure is not None:
-            report(f"{headline(failure.rule)} ({failure.text.partition(chr(10))[0]})", failure.seed)
+            first_line = failure.text.partition("\n")[0]
+            _report(job, f"{headline(failure.rule)} ({first_line})", failure.seed)
             if job.page:
                 Path(job.page).parent.mkdir(parents=True, exist_ok=True)
                 write_failure(part, server_class, failure, Path(job.page), Path(job.file).name)
-            return None
-        report()
-    return None
+            return
+        _report(job)
+
+
+def _report(job: Job, problem: str = "", seed: int | None = None) -> None:
+    """Append the result of a stage to the job's file of reports. An empty ``problem`` means success."""
+    problem = re.sub(r" at 0x[0-9a-f]+", "", problem)  # addresses differ between processes
+    text = "".join(char if char.isprintable() else " " for char in problem[:_MAX_MESSAGE])
+    with open(job.reports, "ab") as file:
+        file.write(msgspec.json.encode(Report(text, seed)) + b"\n")
 
 
 def _import_problem(problem: Exception) -> str:

@@ -60,8 +60,8 @@ def run_with_effect(transcript: Transcript, command: str) -> str:
     has_acted = any(step.effects.send or step.effects.hard_state or step.effects.entries for step in steps)
     if word in _REQUESTS and rejections and not has_acted:
         return rejections[0]
-    has_answered = any(step.effects.reads for step in steps)  # a read under a lease changes no state
-    if _state_of(env) == before and not has_answered:
+    has_served_read = any(step.effects.reads for step in steps)  # a read under a lease changes no state
+    if _state_of(env) == before and not has_served_read:
         reason = _NO_EFFECT.get(word, "no member, message or link changes; remove it, or check its arguments")
         raise BadCommand(f"{command!r} has no effect: {reason}")
     return ""
@@ -95,9 +95,9 @@ def _check_change(env: InteractionEnv, command: str, arguments: list[str]) -> No
     configurations = [peer.state.configuration for peer in env.peers.values() if peer.state]
     for argument in arguments:
         node = env.number(argument[1:])
-        if argument[0] == "+" and configurations and all(node in each.voters for each in configurations):
+        if argument[0] == "+" and configurations and all(node in config.voters for config in configurations):
             raise BadCommand(f"{command!r} has no effect: n{node} is already a voter; `join` a new member")
-        is_known = node in env.peers or any(node in each.members for each in configurations)
+        is_known = node in env.peers or any(node in config.members for config in configurations)
         if argument[0] == "-" and not is_known:
             raise BadCommand(f"{command!r} has no effect: there is no member n{node}; name an existing one")
 

@@ -55,11 +55,11 @@ def list_command(language: str | None) -> None:
     """List the lessons in course order."""
     lessons = _select_lessons(())
     display_language = language or terminal_language()
-    width = max(len(each.name) for each in lessons)
-    for number, each in enumerate(lessons, 1):
-        title = in_language(each.title, display_language)
-        about = in_language(each.about, display_language)
-        click.echo(f"{number:3d}  {each.name:{width}}  {title}\n{'':{width + 7}}{about}")
+    width = max(len(selected.name) for selected in lessons)
+    for number, selected in enumerate(lessons, 1):
+        title = in_language(selected.title, display_language)
+        about = in_language(selected.about, display_language)
+        click.echo(f"{number:3d}  {selected.name:{width}}  {title}\n{'':{width + 7}}{about}")
     click.echo("\nOpen one lesson with tercet lesson play NAME, or all with tercet lesson play.")
 
 
@@ -96,18 +96,21 @@ def show_command(names: tuple[str, ...], language: str | None) -> None:
     for number, (play, _) in enumerate(_select_plays(names)):
         if number:
             click.echo("\n")
-        for mark, words in paragraphs(play, language or terminal_language()):
-            for position, line in enumerate(Text(words).wrap(console, console.width - len(mark))):
-                click.echo((" " * len(mark) if position else mark) + line.plain.rstrip())
+        for prefix, text in paragraphs(play, language or terminal_language()):
+            for position, line in enumerate(Text(text).wrap(console, console.width - len(prefix))):
+                indent = prefix if position == 0 else " " * len(prefix)
+                click.echo(indent + line.plain.rstrip())
 
 
 @lesson.command("check", short_help="Validate a lesson file.")
 @click.argument("names", nargs=-1, required=True, metavar="LESSON...")
 def check_command(names: tuple[str, ...]) -> None:
     """Run lessons without displaying them. Every command must succeed and every expectation must hold."""
-    for each in _select_lessons(names):
-        played = _run_lesson(each)
-        click.echo(f"{each.name}: {len(each.stages)} stages, {len(played.trace.records)} steps, as expected")
+    for selected in _select_lessons(names):
+        played = _run_lesson(selected)
+        click.echo(
+            f"{selected.name}: {len(selected.stages)} stages, {len(played.trace.records)} steps, as expected"
+        )
 
 
 @lesson.command("export", short_help="Export lessons as an offline HTML page.")
@@ -135,12 +138,12 @@ def export_command(
 def _select_plays(names: tuple[str, ...]) -> list[tuple[Play, Trace]]:
     """Run the named lessons and runs of rules, or the whole course if ``names`` is empty."""
     if not names:
-        return [_play_of(each) for each in _select_lessons(())]
+        return [_play_of(selected) for selected in _select_lessons(())]
     return [named_rule_play(name) or _play_of(*_select_lessons((name,))) for name in names]
 
 
-def _play_of(wanted: Lesson) -> tuple[Play, Trace]:
-    lesson_run = _run_lesson(wanted)
+def _play_of(selected: Lesson) -> tuple[Play, Trace]:
+    lesson_run = _run_lesson(selected)
     return play_view(lesson_run), lesson_run.trace
 
 
@@ -152,9 +155,9 @@ def _select_lessons(names: tuple[str, ...]) -> tuple[Lesson, ...]:
         _fail(str(problem))
 
 
-def _run_lesson(wanted: Lesson) -> LessonRun:
+def _run_lesson(selected: Lesson) -> LessonRun:
     try:
-        return play_lesson(wanted)
+        return play_lesson(selected)
     except BadLesson as problem:
         _fail(str(problem))
 

@@ -93,6 +93,7 @@ class _Parser:
         self._untranslated: list[tuple[yaml.Node, str]] = []  # the other texts, each with its field
 
     def lesson(self, node: yaml.Node) -> Lesson:
+        """Convert the root node of a file. Raise ``BadLesson`` at the first mistake, with its line."""
         fields = fields_of(node, "the lesson", _LESSON_FIELDS, "title: Elections", _STAGE_FIELDS + LANGUAGES)
         for required in ("title", "about", "stages"):
             if required not in fields:
@@ -115,6 +116,7 @@ class _Parser:
         return lesson
 
     def _stage(self, node: yaml.Node, number: int) -> Stage:
+        """Convert an item of ``stages``. ``number`` counts from 1, and names the stage in errors."""
         fields = fields_of(node, f"stage {number}", _STAGE_FIELDS, "- do: tick 1", _LESSON_FIELDS + LANGUAGES)
         if not fields:
             raise error_at(node, f"stage {number} is empty; add `do` or `caption`, or remove it")
@@ -212,7 +214,8 @@ def _lines(fields: dict[str, yaml.Node], name: str) -> tuple[Line, ...]:
     lines = []
     for block in blocks:
         for number, line in numbered_lines(block, f"`{name}`"):
-            words = f" {line}".partition(" #")[0].split()
+            without_comment = f" {line}".partition(" #")[0]  # the added space finds a leading "#" too
+            words = without_comment.split()
             if words:
                 lines.append(_line(words, number, name))
     if not lines:
@@ -262,7 +265,7 @@ def course() -> tuple[Lesson, ...]:
     """Return the built-in lessons in course order."""
     directory = resources.files(__package__) / "course"
     files = sorted(
-        (file for file in directory.iterdir() if file.name.endswith(".yaml")), key=lambda f: f.name
+        (file for file in directory.iterdir() if file.name.endswith(".yaml")), key=lambda file: file.name
     )
     return tuple(parse_lesson(file.read_text("utf-8"), _name(file.name), file.name) for file in files)
 

@@ -17,14 +17,16 @@ __all__ = ["LocalizedCommand", "LocalizedGroup", "terminal_language", "translate
 
 def terminal_language() -> str:
     """Return the supported language that matches the terminal's locale."""
-    locale_name = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
+    locale_name = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
     return "zh" if locale_name.startswith("zh") else "en"
 
 
 @cache
 def _help_catalog() -> dict[str, str]:
-    found: dict[str, str] = yaml.safe_load((resources.files(__package__) / "help.zh.yaml").read_text("utf-8"))
-    return found
+    translations: dict[str, str] = yaml.safe_load(
+        (resources.files(__package__) / "help.zh.yaml").read_text("utf-8")
+    )
+    return translations
 
 
 def translated(text: str | None, language: str) -> str | None:
@@ -62,5 +64,7 @@ def _localize(command: Any, language: str) -> Any:
         if isinstance(parameter, click.Option):
             parameter.help = translated(parameter.help, language)
     if isinstance(command, click.Group):
-        localized.commands = {name: _localize(each, language) for name, each in command.commands.items()}
+        localized.commands = {
+            name: _localize(subcommand, language) for name, subcommand in command.commands.items()
+        }
     return localized

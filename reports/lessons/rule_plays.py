@@ -42,13 +42,14 @@ def rule_play(name: str, *, is_enabled: bool) -> RulePlay:
     """Replay the run of the rule called ``name``, with that rule or without it."""
     rule = next(rule for rule in catalog().rules if rule.name == name)
     recorded = recorded_runs()[name]
-    run = replay(rule.scope, recorded.seed, recorded.events, without, "" if is_enabled else name, watch=True)
+    disabled_rule = "" if is_enabled else name
+    run = replay(rule.scope, recorded.seed, recorded.events, without, disabled_rule, watch=True)
     # The rule often prevents the response that was wrong. Only the correct response shows that it helps.
     recovery = run.finish_read() if run.harm is None else range(0)
     play_name = rule.play_name(is_enabled=is_enabled)
     members = tuple((node, run.env.name(node)) for node in run.env.peers)
     header = Header(program="tercet lesson", world=TRANSCRIPT_WORLD, members=members, comment=play_name)
-    trace = Trace(header, tuple(run.env.records), False)
+    trace = Trace(header, tuple(run.env.records), truncated=False)
     title = _localized(("With the rule: {0}" if is_enabled else "Without the rule: {0}", name))
     view = view_of(trace, title=title["en"])
     stages = tuple(_stages(rule, run, view, recovery, is_enabled=is_enabled))
@@ -68,7 +69,7 @@ def named_rule_play(play_name: str) -> RulePlay | None:
 def rule_index() -> RuleIndex:
     """Return the player's list of rules, with all their plays."""
     groups = [RuleGroupView(group.title, tuple(map(_rule_view, group.rules))) for group in catalog().groups]
-    remarks = [(each.text, source_text(each.source)) for each in catalog().without_switch]
+    remarks = [(remark.text, source_text(remark.source)) for remark in catalog().without_switch]
     return RuleIndex(tuple(groups), tuple(remarks), tuple(play for play, _ in _all_plays()))
 
 
@@ -132,7 +133,7 @@ def _stages(rule: Rule, run: Run, view: View, recovery: range, *, is_enabled: bo
     stops = [stop for event, span in run.spans for stop in _stops(event, span, view.steps)]
     is_last_a_response = view.steps[last].kind == "client"
     if is_last_a_response and not recovery:
-        stops.remove(last)
+        stops.remove(last)  # the stage of the verdict shows it
     yield StageView(chapter=_localized("The run"), caption=caption, first=run.first, stops=tuple(stops))
     if recovery:
         yield StageView(
@@ -179,6 +180,7 @@ def _stops(event: str, span: range, steps: tuple[StepView, ...]) -> list[int]:
     if not event.startswith(("pass", "retry")):
         # The search has removed every delivery that does not matter, so even a heartbeat is shown.
         return [at for at in span if _is_notable(steps[at]) and steps[at].kind != "lost"]
+    # Time passes in this event. Show each distinct step once, and every response to a client.
     first_of_each: dict[object, int] = {}
     for at in span:
         step = steps[at]
@@ -202,6 +204,7 @@ def _is_notable(step: StepView) -> bool:
 
 
 def _harmless_verdict(run: Run) -> Phrase:
+    """Describe a run without harm: its responses, its last read and its unacknowledged writes."""
     requests = run.clients.requests
     completed = [request for request in requests if request.returned is not None]
     verdict: Phrase = (
@@ -215,14 +218,17 @@ def _harmless_verdict(run: Run) -> Phrase:
         keys = "{" + ", ".join(read.result) + "}"
         response = "{0} has responded to the last read with {1}.", run.env.name(read.member), keys
         verdict = "{0} {1}", verdict, response
-    unanswered: list[Phrase] = [each.data for each in requests if each.data and each.returned is None]
-    if unanswered:
+    unacknowledged: list[Phrase] = [
+        request.data for request in requests if request.is_write and request.returned is None
+    ]
+    if unacknowledged:
         template = "No member has acknowledged {0}. Such a write may or may not take effect."
-        verdict = "{0} {1}", verdict, (template, join_phrases(unanswered))
+        verdict = "{0} {1}", verdict, (template, join_phrases(unacknowledged))
     return verdict
 
 
 def _verdict(rule: Rule, run: Run) -> Phrase:
+    """Describe the harm that a client has seen in the run of ``rule``, or that there is none."""
     harm = run.harm
     if harm is None:
         return _harmless_verdict(run)

@@ -8,7 +8,7 @@ import msgspec
 
 from tercet.core.trace import Header, Note, Trace
 from tercet.reports.ablations import without
-from tercet.reports.player.page import Choice, LocalizedText, Play, StageView, packed
+from tercet.reports.player.page import Choice, Play, StageView, packed
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand, InteractionEnv, Transcript
 from tercet.sim.model.transcript.messages import TRANSCRIPT_WORLD
@@ -25,6 +25,10 @@ class Span(msgspec.Struct, frozen=True):
     first: int
     end: int
     quiet: tuple[tuple[int, int], ...]
+
+    def is_quiet(self, position: int) -> bool:
+        """Return whether the record at this position is in one of the ``quiet`` ranges."""
+        return any(first <= position < end for first, end in self.quiet)
 
 
 class LessonRun(msgspec.Struct, frozen=True):
@@ -44,13 +48,13 @@ def play_lesson(lesson: Lesson) -> LessonRun:
     """
     runner = _Runner(lesson.file)
     spans = [runner.play(stage, number) for number, stage in enumerate(lesson.stages, 1)]
-    for error in runner.unexpected_violations.values():
-        raise error
+    if runner.unexpected_violations:
+        raise next(iter(runner.unexpected_violations.values()))
     env = runner.transcript.env
-    numbers = sorted({record.node for record in env.records} - {0})
-    members = tuple((node, env.name(node)) for node in numbers)
+    node_ids = sorted({record.node for record in env.records} - {0})
+    members = tuple((node, env.name(node)) for node in node_ids)
     header = Header(program="tercet lesson", world=TRANSCRIPT_WORLD, members=members, comment=lesson.name)
-    return LessonRun(lesson, Trace(header, tuple(env.records), False), tuple(spans))
+    return LessonRun(lesson, Trace(header, tuple(env.records), truncated=False), tuple(spans))
 
 
 class _Runner:
@@ -99,6 +103,11 @@ class _Runner:
         return rule
 
     def _check(self, expectations: tuple[Line, ...], rejected: dict[str, Line]) -> None:
+        """Raise ``BadLesson`` for an unexpected rejection, or for an expectation that does not hold.
+
+        Args:
+            rejected: By rule, the stage's first request that the rule has rejected.
+        """
         # A rejected request comes first, because it is the likely cause of a failed expectation.
         expected_words = {word for expectation in expectations for word in expectation.text.split()}
         for rule, command in rejected.items():
@@ -122,29 +131,44 @@ def play_view(lesson_run: LessonRun) -> Play:
     lesson = lesson_run.lesson
     view = view_of(lesson_run.trace, title=in_language(lesson_run.lesson.title))
     pairs = zip(lesson.stages, lesson_run.spans, strict=True)
-    stages = [_stage(stage, span, view.steps) for stage, span in pairs]
+    stages = [_stage_view(stage, span, view.steps) for stage, span in pairs]
     return Play(
-        name=lesson.name, title=lesson.title, about=lesson.about, source=lesson.source, view=view,
-        trace=packed(lesson_run.trace), stages=tuple(stages), exercises=lesson.exercises, notes=lesson.notes,
-    )  # fmt: skip
+        name=lesson.name,
+        title=lesson.title,
+        about=lesson.about,
+        source=lesson.source,
+        view=view,
+        trace=packed(lesson_run.trace),
+        stages=tuple(stages),
+        exercises=lesson.exercises,
+        notes=lesson.notes,
+    )
 
 
-def _stage(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageView:
+def _stage_view(stage: Stage, span: Span, steps: tuple[StepView, ...]) -> StageView:
+    """Return a stage's texts and the steps at which the player stops. There is at least one stop."""
     stops = [step for step in range(span.first, span.end) if _is_stop(steps, step, span)]
     last = span.end - 1
     picture = -1
-    if not stops or any(first <= last < end for first, end in span.quiet):
-        stops.append(picture := last)  # show the resulting state, which is unchanged without commands
+    if not stops or span.is_quiet(last):
+        picture = last  # show the resulting state, which is unchanged without commands
+        stops.append(last)
     return StageView(
-        chapter=stage.chapter, caption=stage.caption, question=stage.question, choices=_choices(stage),
-        explanation=stage.explanation, difference=stage.difference, first=span.first, stops=tuple(stops),
+        chapter=stage.chapter,
+        caption=stage.caption,
+        question=stage.question,
+        choices=_choices(stage),
+        explanation=stage.explanation,
+        difference=stage.difference,
+        first=span.first,
+        stops=tuple(stops),
         picture=picture,
-    )  # fmt: skip
+    )
 
 
 def _is_stop(steps: tuple[StepView, ...], at: int, span: Span) -> bool:
     """Return whether the player stops at a step. Of consecutive message losses, only the last is a stop."""
-    if any(first <= at < end for first, end in span.quiet) or steps[at].weight < STATE_CHANGE:
+    if span.is_quiet(at) or steps[at].weight < STATE_CHANGE:
         return False
     return not (steps[at].kind == "lost" and at + 1 < span.end and steps[at + 1].kind == "lost")
 
@@ -153,9 +177,12 @@ def _choices(stage: Stage) -> tuple[Choice, ...]:
     """Return the choices in a deterministic order that does not reveal the correct one."""
     if not stage.question:
         return ()
-    choices = [Choice(stage.correct, True), *(Choice(text, False) for text in stage.incorrect)]
-    return tuple(sorted(choices, key=lambda choice: blake2b(_key(choice.text)).digest()))
+    choices = [
+        Choice(stage.correct, correct=True),
+        *(Choice(text, correct=False) for text in stage.incorrect),
+    ]
+    return tuple(sorted(choices, key=_hash_of))
 
 
-def _key(text: LocalizedText) -> bytes:
-    return in_language(text).encode()
+def _hash_of(choice: Choice) -> bytes:
+    return blake2b(in_language(choice.text).encode()).digest()

@@ -13,6 +13,7 @@ from .lesson import in_language
 __all__ = ["paragraphs"]
 
 _LETTERS = "abcdefgh"
+_BLANK = ("", "")
 
 
 def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
@@ -21,34 +22,51 @@ def paragraphs(play: Play, language: str) -> Iterator[tuple[str, str]]:
     A question is followed by its choices, the steps of the stage, and the correct choice. ("", "") is a blank
     line.
     """
-
-    def localize(text: LocalizedText) -> str:
-        return " ".join(in_language(text, language).split())
-
-    yield from (("# ", localize(play.title)), ("", ""), ("", localize(play.about)))
+    yield "# ", _single_line(play.title, language)
+    yield _BLANK
+    yield "", _single_line(play.about, language)
     for stage in play.stages:
-        if stage.chapter:
-            yield from (("", ""), ("## ", localize(stage.chapter)))
-        choices = [
-            (f"    {letter}) ", choice) for letter, choice in zip(_LETTERS, stage.choices, strict=False)
-        ]
-        if stage.question:
-            yield from (("", ""), ("? ", localize(stage.question)))
-            yield from ((prefix, localize(choice.text)) for prefix, choice in choices)
-        step_lines = [("    - ", text) for text in _steps(play, stage, language)]
-        if step_lines:
-            yield from (("", ""), *step_lines)
-        yield "", ""
-        for prefix, choice in choices:
-            if choice.correct:
-                yield prefix.lstrip(), f"{localize(choice.text)}: {localize(stage.explanation)}"
-        if stage.caption:
-            yield "", localize(stage.caption)
-        for difference in [localize(stage.difference)] if stage.difference else _differences(play, stage):
-            yield "! ", render_phrase(("{0}: {1}", "Differs from the paper", difference), language)
+        yield from _stage_paragraphs(play, stage, language)
     if play.exercises:
-        yield from (("", ""), ("## ", render_phrase("Try it yourself", language)), ("", ""))
-        yield from (("    - ", localize(exercise)) for exercise in play.exercises)
+        yield _BLANK
+        yield "## ", render_phrase("Try it yourself", language)
+        yield _BLANK
+        for exercise in play.exercises:
+            yield "    - ", _single_line(exercise, language)
+
+
+def _stage_paragraphs(play: Play, stage: StageView, language: str) -> Iterator[tuple[str, str]]:
+    """Yield a stage's heading, question, steps, correct choice, caption and differences from the paper."""
+    if stage.chapter:
+        yield _BLANK
+        yield "## ", _single_line(stage.chapter, language)
+    choices = list(zip(_LETTERS, stage.choices, strict=False))
+    if stage.question:
+        yield _BLANK
+        yield "? ", _single_line(stage.question, language)
+        for letter, choice in choices:
+            yield f"    {letter}) ", _single_line(choice.text, language)
+    steps = list(_steps(play, stage, language))
+    if steps:
+        yield _BLANK
+    for step in steps:
+        yield "    - ", step
+    yield _BLANK
+    for letter, choice in choices:
+        if choice.correct:
+            explanation = _single_line(stage.explanation, language)
+            yield f"{letter}) ", f"{_single_line(choice.text, language)}: {explanation}"
+    if stage.caption:
+        yield "", _single_line(stage.caption, language)
+    differences = (
+        [_single_line(stage.difference, language)] if stage.difference else _differences(play, stage)
+    )
+    for difference in differences:
+        yield "! ", render_phrase(("{0}: {1}", "Differs from the paper", difference), language)
+
+
+def _single_line(text: LocalizedText, language: str) -> str:
+    return " ".join(in_language(text, language).split())
 
 
 def _differences(play: Play, stage: StageView) -> list[str]:
@@ -63,5 +81,5 @@ def _steps(play: Play, stage: StageView, language: str) -> Iterator[str]:
         if stop != stage.picture:
             step = play.view.steps[stop]
             text = "; ".join(render_phrase(phrase, language) for phrase in step_phrases(step))
-            name = play.view.nodes[step.node][0] if step.node >= 0 else ""
+            name = play.view.name_at(step)
             yield text if text.startswith(name) else f"{name}: {text}"

@@ -65,37 +65,40 @@ def _syntax_error(error: yaml.MarkedYAMLError, lines: list[str]) -> BadLesson:
     """Translate an error of PyYAML, which describes the state of its parser, into a line and a remedy."""
     assert error.problem_mark is not None
     message = f"{error.context}: {error.problem}"
-    noticed = error.problem_mark.line
-    started = error.context_mark.line if error.context_mark else noticed
-    before = lines[noticed][: error.problem_mark.column] if noticed < len(lines) else ""
-    open_quote = _line_with_open_quote(lines[: noticed + 1])
-    line = noticed
+    # PyYAML counts lines from 0. The context is the start of the construct that it could not finish.
+    problem_line = error.problem_mark.line
+    context_line = error.context_mark.line if error.context_mark else problem_line
+    text_before_problem = (
+        lines[problem_line][: error.problem_mark.column] if problem_line < len(lines) else ""
+    )
+    open_quote = _line_with_open_quote(lines[: problem_line + 1])
+    line = problem_line
     if "'\\t'" in message:
         problem = "the line contains a tab; use spaces"
     elif "escape" in message:
         problem = "a backslash in double quotes starts an escape sequence; write \\\\"
     elif "quoted scalar" in message or open_quote is not None:
-        line = started if open_quote is None else open_quote
+        line = context_line if open_quote is None else open_quote
         problem = "a quote is not closed; add the closing quote"
     elif "flow" in message:
-        line = started
+        line = context_line
         problem = "cannot read the part in [ ] or { }; close the bracket, and quote text that has punctuation"
     elif "undefined alias" in message:
         problem = f"{error.problem}; define it with & on an earlier line or, if the * is text, {_QUOTE}"
     elif "single document" in message:
         problem = "a file holds one lesson; remove this `---`"
     elif "simple key" in message:
-        line = started
+        line = context_line
         problem = "expected `field: value`; write a colon and a space, or indent the line below its field"
-    elif "mapping values" in message and ": " in before:
+    elif "mapping values" in message and ": " in text_before_problem:
         problem = f"the text contains a colon; {_QUOTE}"
-    elif "mapping values" in message and re.match(r"[ -]*\w+(:\S|\uff1a)", lines[noticed - 1]):
+    elif "mapping values" in message and re.match(r"[ -]*\w+(:\S|\uff1a)", lines[problem_line - 1]):
         # YAML has read the previous line as the start of a text. U+FF1A is the Chinese colon.
-        line = noticed - 1
+        line = problem_line - 1
         problem = "expected `field: value`; write an ASCII colon and a space after the field's name"
     elif "mapping values" in message:
         problem = f"unexpected colon; align this field with the previous one or, if it is text, {_QUOTE}"
-    elif before.strip():
+    elif text_before_problem.strip():
         problem = f'the text starts with a quote or a symbol; {_QUOTE}, and write \\" for a quote within it'
     else:
         problem = "wrong indentation; align the fields of a stage, and start each item of a list with `- `"

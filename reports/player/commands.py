@@ -60,11 +60,12 @@ def verify_command(files: tuple[Path, ...], as_json: bool) -> None:
     """Replay a trace through the core and compare every effect and digest."""
     merged = _read(files)
     result = verify(merged.records, truncated=merged.truncated)
-    click.echo(json.dumps(_row(merged, result)) if as_json else _report(merged, result))
+    click.echo(json.dumps(_as_dict(merged, result)) if as_json else _as_text(merged, result))
     sys.exit(_EXIT_CODES[result.verdict])
 
 
-def _row(merged: Trace, result: Verification) -> dict[str, object]:
+def _as_dict(merged: Trace, result: Verification) -> dict[str, object]:
+    """Return the output of ``verify --json``, with nodes by name."""
     return {
         "verdict": result.verdict,
         "records": len(merged.records),
@@ -75,15 +76,19 @@ def _row(merged: Trace, result: Verification) -> dict[str, object]:
         "truncated": result.truncated,
         "mismatches": [
             {
-                "record": found.position, "node": merged.name_of(found.node), "sequence": found.sequence,
-                "what": found.what, "text": found.text,
+                "record": mismatch.position,
+                "node": merged.name_of(mismatch.node),
+                "sequence": mismatch.sequence,
+                "what": mismatch.what,
+                "text": mismatch.text,
             }
-            for found in result.mismatches
+            for mismatch in result.mismatches
         ],
-    }  # fmt: skip
+    }
 
 
-def _report(merged: Trace, result: Verification) -> str:
+def _as_text(merged: Trace, result: Verification) -> str:
+    """Return the verdict, any skipped or truncated records, and one line for each mismatch."""
     names = ", ".join(sorted(merged.name_of(node) for node in result.nodes))
     lines = [
         f"{result.verdict}: {len(merged.records)} records of {len(result.nodes)} nodes ({names}), "
@@ -95,11 +100,9 @@ def _report(merged: Trace, result: Verification) -> str:
         )
     if result.truncated:
         lines.append("the last record is truncated, which is expected if the member was killed")
-    for found in result.mismatches:
-        lines.append(
-            f"mismatch at record {found.position}, {merged.name_of(found.node)} step {found.sequence}: "
-            f"{found.what}: {found.text}"
-        )
+    for mismatch in result.mismatches:
+        place = f"record {mismatch.position}, {merged.name_of(mismatch.node)} step {mismatch.sequence}"
+        lines.append(f"mismatch at {place}: {mismatch.what}: {mismatch.text}")
     return "\n".join(lines)
 
 

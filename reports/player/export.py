@@ -43,20 +43,20 @@ def export_page(
     Raises:
         OSError: A file cannot be written.
     """
-    script = "" if core == "none" else _core()
-    beside = target.with_suffix(".core.js") if script and core == "beside" else None
+    script = "" if core == "none" else _load_core_script()
+    core_file = target.with_suffix(".core.js") if script and core == "beside" else None
     page = render_page(
         plays, title=title, language=language, rule_index=rule_index,
-        core=beside.name if beside else "", inside=script if core == "inside" else "",
+        core=core_file.name if core_file else "", inside=script if core == "inside" else "",
     )  # fmt: skip
     target.write_text(page, encoding="utf-8")
-    if beside is None:
+    if core_file is None:
         return str(target)
-    beside.write_text(script, encoding="utf-8")
-    return f"{target} and {beside} (keep both in the same directory)"
+    core_file.write_text(script, encoding="utf-8")
+    return f"{target} and {core_file} (keep both in the same directory)"
 
 
-def _core() -> str:
+def _load_core_script() -> str:
     """Return the script of the in-browser core. Print a warning and return "" if it is unavailable."""
     cache_dir = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tercet" / "browser"
     try:

@@ -183,7 +183,7 @@ def render_page(
     """
     phrases = {other: catalog(other) for other in LANGUAGES if other != "en"}
     page = _Page(title, plays, phrases, tuple(WITHOUT), rule_index, language, what_if_url, core)
-    heading: Phrase = _first(title) or _first(plays[0].title) or plays[0].view.title
+    heading: Phrase = _in_first_language(title) or _in_first_language(plays[0].title) or plays[0].view.title
     # Escape "<" so that text in the trace cannot close the script element.
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")
     parts = {
@@ -196,7 +196,7 @@ def render_page(
     return re.sub("%%([A-Z]+)%%", lambda field: parts[field[1]], _asset("page.html"))
 
 
-def _first(text: LocalizedText) -> str:
+def _in_first_language(text: LocalizedText) -> str:
     return text if isinstance(text, str) else next(iter(text.values()), "")
 
 

@@ -69,6 +69,7 @@ def fetch_pyodide(directory: Path) -> None:
 
 
 def _fetch_runtime(directory: Path) -> None:
+    """Download Pyodide's package with npm, and extract the files that a page needs into ``directory``."""
     with TemporaryDirectory() as temporary:
         _run(
             "npm", "pack", "--loglevel=error", "--fetch-retries=1", "--fetch-timeout=20000",
@@ -114,6 +115,7 @@ def _opener(address: str, index: str) -> OpenerDirector:
 
 
 def _run(*command: str) -> None:
+    """Run a download command. If it fails, raise ``PyodideMissing`` with the most telling line of output."""
     try:
         subprocess.run(command, check=True, capture_output=True, text=True, timeout=600)
     except FileNotFoundError:

@@ -84,7 +84,8 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 30
 
     def do_GET(self) -> None:
-        if self._reject_foreign():
+        if self._is_foreign():
+            self.send_error(HTTPStatus.FORBIDDEN)
             return
         if self.path != "/":
             self.send_error(HTTPStatus.NOT_FOUND)
@@ -92,8 +93,10 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(self.server.page, "text/html; charset=utf-8")
 
     def do_POST(self) -> None:
+        """Respond to a what-if request in JSON. Reject other paths and types, and an oversized body."""
         length = self.headers.get("Content-Length", "")
-        if self._reject_foreign():
+        if self._is_foreign():
+            self.send_error(HTTPStatus.FORBIDDEN)
             return
         if self.headers.get_content_type() != "application/json" or self.path != f"/{_WHAT_IF_PATH}":
             self.send_error(HTTPStatus.BAD_REQUEST)
@@ -104,18 +107,16 @@ class _Handler(BaseHTTPRequestHandler):
         reply = self.server.reply(self.rfile.read(int(length)))
         self._send(msgspec.json.encode(reply), "application/json")
 
-    def _reject_foreign(self) -> bool:
-        """Send 403 and return True if the request has a foreign Host (DNS rebinding) or Origin."""
+    def _is_foreign(self) -> bool:
+        """Return whether the request has a foreign Host (DNS rebinding) or a foreign Origin."""
         host = self.headers.get("Host", "")
-        known = host in (f"{name}:{self.server.server_port}" for name in _HOSTS)
-        known = known and self.headers.get("Origin") in (None, f"http://{host}")
-        if not known:
-            self.send_error(HTTPStatus.FORBIDDEN)
-        return not known
+        if host not in (f"{name}:{self.server.server_port}" for name in _HOSTS):
+            return True
+        return self.headers.get("Origin") not in (None, f"http://{host}")
 
-    def _send(self, body: bytes, kind: str) -> None:
+    def _send(self, body: bytes, content_type: str) -> None:
         self.send_response(HTTPStatus.OK)
-        self.send_header("Content-Type", kind)
+        self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Cache-Control", "no-store")
         self.end_headers()

@@ -64,7 +64,8 @@ def what_if(trace: Trace, turns: tuple[Branch, ...]) -> Trace:
     Raises:
         BadCommand: A command is invalid at that point, or the core cannot replay the trace.
     """
-    return _run_branches(trace, turns)[0]
+    branched, _ = _run_branches(trace, turns)
+    return branched
 
 
 def _run_branches(trace: Trace, turns: tuple[Branch, ...]) -> tuple[Trace, tuple[int, ...]]:
@@ -110,6 +111,10 @@ def _skip_lost_heartbeats(transcript: Transcript, first: int) -> None:
 
 
 def _run_branch(trace: Trace, branch: Branch) -> tuple[Trace, int]:
+    """Return the trace up to ``branch.at`` with the records of the commands, and the end of the event.
+
+    The end is the position of the last record of the turn's event, before the cluster runs on by itself.
+    """
     if branch.at == NEW_RUN:
         trace = Trace(Header(program=trace.header.program, world=TRANSCRIPT_WORLD), (), truncated=False)
         transcript = Transcript(InteractionEnv(watch=True), without, bounded_drift=True)
@@ -117,26 +122,32 @@ def _run_branch(trace: Trace, branch: Branch) -> tuple[Trace, int]:
         transcript = fork(trace, branch.at, without)
     env = transcript.env
     # After its event, a turn lets the cluster run with ``go``. That command alone is an event too.
-    event_length = len(branch.do)
-    if event_length > 1 and branch.do[-1].startswith("go "):
-        event_length -= 1
+    event_command_count = len(branch.do)
+    if event_command_count > 1 and branch.do[-1].startswith("go "):
+        event_command_count -= 1
     first = len(env.records)
-    transcript.run(branch.do[:event_length])
+    transcript.run(branch.do[:event_command_count])
     if branch.do == (_CONTINUE,):
         _skip_lost_heartbeats(transcript, first)
     event_records = list(env.records)
     while event_records and _is_completion(event_records[-1]):
         event_records.pop()
-    transcript.run(branch.do[event_length:])
+    transcript.run(branch.do[event_command_count:])
     records = trace.records[: branch.at + 1] + tuple(env.records)
     if not records:
         raise BadCommand("the new run has no members; start it with the command cluster")
-    members = dict(trace.header.members)
+    event_end = branch.at + len(event_records)
+    header = _with_new_members(trace.header, env)
+    return msgspec.structs.replace(trace, header=header, records=records), event_end
+
+
+def _with_new_members(header: Header, env: InteractionEnv) -> Header:
+    """Return the header with a name for each member that has first started in ``env``."""
+    members = dict(header.members)
     for record in env.records:
         if isinstance(record, Start):
             members.setdefault(record.node, env.name(record.node))
-    header = msgspec.structs.replace(trace.header, members=tuple(members.items()))
-    return msgspec.structs.replace(trace, header=header, records=records), branch.at + len(event_records)
+    return msgspec.structs.replace(header, members=tuple(members.items()))
 
 
 def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
@@ -156,6 +167,5 @@ def handle_request(trace: Trace, request: WhatIfRequest) -> WhatIfResponse:
 def handle_packed(trace: str, request: str) -> str:
     """Handle a JSON request for a trace encoded by ``reports.player.page.packed``. Return JSON."""
     decoded = read_trace(zlib.decompress(base64.b64decode(trace)))
-    return msgspec.json.encode(
-        handle_request(decoded, msgspec.json.decode(request, type=WhatIfRequest))
-    ).decode()
+    response = handle_request(decoded, msgspec.json.decode(request, type=WhatIfRequest))
+    return msgspec.json.encode(response).decode()

@@ -57,9 +57,9 @@ class Window(msgspec.Struct, frozen=True):
         """Return round tick values for the axis, in seconds."""
         span = self.end - self.begin
         sizes = (base * 10.0**power for power in range(-6, 12) for base in (1, 2, 5))
-        step = next(size for size in sizes if span / size <= _TICKS)
-        first = int(self.begin / step) + (1 if self.begin > 0 else 0)
-        return [round(percent * step, 6) for percent in range(first, int(self.end / step) + 1)]
+        interval = next(size for size in sizes if span / size <= _TICKS)
+        first = int(self.begin / interval) + (1 if self.begin > 0 else 0)
+        return [round(multiple * interval, 6) for multiple in range(first, int(self.end / interval) + 1)]
 
 
 def shortened(text: str, max_chars: int) -> str:
@@ -70,18 +70,18 @@ def shortened(text: str, max_chars: int) -> str:
 
 def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -> str:
     """Render the rows that overlap the window, followed by a time axis."""
-    under = "".join(_bar(window, band) for band in bands if window.overlaps(band))
+    background = "".join(_bar(window, band) for band in bands if window.overlaps(band))
     ticks = "".join(f'<u style="left:{window.percent(tick)}%"></u>' for tick in window.ticks())
     parts = ['<div class="chart">']
     for row in rows:
         shown = [bar for bar in row.bars if window.overlaps(bar)]
         if shown:
             bars = "".join(_bar(window, bar) for bar in shown)
+            label = _link(escape(shortened(row.label, _MAX_LABEL_CHARS)), row.step)
+            small = f" <small>{escape(row.small)}</small>" if row.small else ""
             parts.append(
-                f'<div class="row {row.css_class}">'
-                f"<p>{_link(escape(shortened(row.label, _MAX_LABEL_CHARS)), row.step)}"
-                f"{f' <small>{escape(row.small)}</small>' if row.small else ''}</p>"
-                f'<div class="track">{under}{ticks}{bars}</div></div>'
+                f'<div class="row {row.css_class}"><p>{label}{small}</p>'
+                f'<div class="track">{background}{ticks}{bars}</div></div>'
             )
     labels = "".join(_label(window.percent(tick), f"{tick:.9g}{window.unit}") for tick in window.ticks())
     return "".join([*parts, f'<div class="row axis"><p></p><div class="track">{labels}</div></div></div>'])
@@ -89,7 +89,11 @@ def draw_chart(window: Window, rows: Iterable[Row], bands: Sequence[Bar] = ()) -
 
 def _label(percent: float, text: str) -> str:
     """Render a tick label, centered unless it would cross an edge."""
-    css_class = ' class="first"' if percent < 3 else ' class="last"' if percent > 97 else ""
+    css_class = ""
+    if percent < 3:
+        css_class = ' class="first"'
+    elif percent > 97:
+        css_class = ' class="last"'
     return f'<b{css_class} style="left:{percent}%">{text}</b>'
 
 
@@ -98,6 +102,7 @@ def _link(text: str, step: int) -> str:
 
 
 def _bar(window: Window, bar: Bar) -> str:
+    """Render the part of a bar that lies within the window."""
     left = window.percent(bar.begin)
     width = window.percent(window.end if bar.end is None else bar.end) - left
     css_class = f"{bar.css_class} open" if bar.end is None else bar.css_class

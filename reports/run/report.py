@@ -50,7 +50,7 @@ _ZOOM_THRESHOLD = 0.4  # a failure that spans less than this fraction of the run
 _ZOOM_SECONDS = 0.002  # minimum margin
 _ZOOM_MARGIN = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
 _PAST_THE_END = 1.02  # keeps a violation at the end of the run visible
-_SECOND = 1e9
+_NS_PER_SECOND = 1e9
 _PANICS_MAX = 3
 _LATENCY_TITLE = "Operation latency by percentile"
 _LEAD_CHARACTERS = 300  # of the sentence below the title
@@ -209,6 +209,7 @@ class _Player(NamedTuple):
 
 
 def _player_of(run: StoredRun, title: str) -> _Player:
+    """Build the player of a run's trace, or of its hypothetical trace if it has one."""
     if not run.trace:
         return _Player()
     trace = read_trace(run.trace)
@@ -243,10 +244,10 @@ def _charts(whole: Window, story_rows: Sequence[Row], faults: Sequence[Row], mem
             bands.append(Bar(begin=row.bars[0].begin, end=row.bars[0].end, css_class="violation"))
     rows = [*faults, *members, *story_rows]
     html = f"<h2>Whole run</h2>{draw_chart(whole, rows, bands)}"
-    close = _zoom_window(story_rows, whole)
-    if close is None:
+    zoom = _zoom_window(story_rows, whole)
+    if zoom is None:
         return html
-    return f"<h2>Around the failure</h2>{draw_chart(close, rows, bands)}{html}"
+    return f"<h2>Around the failure</h2>{draw_chart(zoom, rows, bands)}{html}"
 
 
 def _zoom_window(story_rows: Sequence[Row], whole: Window) -> Window | None:
@@ -263,17 +264,22 @@ def _zoom_window(story_rows: Sequence[Row], whole: Window) -> Window | None:
 
 
 def _latencies(history: History) -> dict[str, Latencies]:
-    found: defaultdict[str, Latencies] = defaultdict(Latencies)
+    """Return the latencies of the completed operations that took any time, by the name of their function."""
+    latencies: defaultdict[str, Latencies] = defaultdict(Latencies)
     for operation in history.operations:
         if operation.is_note:
             continue
         if operation.returned is not None and operation.returned - operation.invoke >= INSTANT_NS:
-            found[operation.f].record((operation.returned - operation.invoke) / _SECOND)
-    return dict(sorted(found.items()))
+            latencies[operation.f].record((operation.returned - operation.invoke) / _NS_PER_SECOND)
+    return dict(sorted(latencies.items()))
 
 
 def _facts(run: StoredRun) -> dict[str, str]:
+    """Return the rows that identify a run, such as its seed. Rows without a value are omitted."""
     plan = run.outcome.plan
+    checked = ""
+    if run.outcome.verdict == "invalid" and run.verdict.verdict == "invalid":
+        checked = f"{run.verdict.checked} of {run.verdict.total} passed before the first violation"
     facts = {
         "Seed": str(plan.seed),
         "Workload": ", ".join(plan.workloads),
@@ -281,9 +287,7 @@ def _facts(run: StoredRun) -> dict[str, str]:
         "Program version": run.outcome.version,
         "Planted bug": plan.mutation,
         "Digest": run.outcome.digest,
-        "Checked": f"{run.verdict.checked} of {run.verdict.total} passed before the first violation"
-        if run.outcome.verdict == "invalid" and run.verdict.verdict == "invalid"
-        else "",
+        "Checked": checked,
         "Versions": f"tercet {__version__}, Python {platform.python_version()}",
     }
     return {name: value for name, value in facts.items() if value}

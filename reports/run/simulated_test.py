@@ -115,24 +115,28 @@ def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window
     windows = []
     for group in groups:
         bars = map(event_bar, group)
+        # A long bar, such as that of a partition, must not widen the window.
         ends = (bar.end for bar in bars if bar.end is not None and bar.end < bar.begin + _CLOSE_SECONDS)
         begin = group[0].at
         end = max([group[-1].at, *ends])
         margin = max((end - begin) * _MARGIN, _MARGIN_SECONDS)
-        is_telling = len(group) > 1 or group[0].kind == "fault"
-        if is_telling and end - begin + 2 * margin < _ZOOM_THRESHOLD * whole.end:
+        is_worth_a_chart = len(group) > 1 or group[0].kind == "fault"
+        if is_worth_a_chart and end - begin + 2 * margin < _ZOOM_THRESHOLD * whole.end:
             windows.append(Window(max(0.0, begin - margin), min(whole.end, end + margin)))
     return windows[-_ZOOMS_MAX:]
 
 
 def _chart(window: Window, result: SimulationResult, events: Sequence[TimelineEvent]) -> str:
+    """Draw a row for each fault, a lane for each host, and a row for each error, suspect and warning."""
     faults = [event for event in events if isinstance(event, FaultEvent)]
     rows = [event_row(fault) for fault in faults]
     for host in dict.fromkeys([*result.hosts, *(event.host for event in events if event.host)]):
-        bands = [event_bar(fault) for fault in faults if host in (fault.targets or result.hosts)]
-        own = sorted((event for event in events if event.host == host), key=_layer)
         lane = Bar(begin=0.0, end=window.end, css_class="lane")
-        bars = (lane, *bands, *_io_marks(window, result, host), *(_lane_bar(event, window) for event in own))
+        # A fault without targets affects all hosts.
+        bands = [event_bar(fault) for fault in faults if host in (fault.targets or result.hosts)]
+        host_events = sorted((event for event in events if event.host == host), key=_layer)
+        event_bars = [_lane_bar(event, window) for event in host_events]
+        bars = (lane, *bands, *_io_marks(window, result, host), *event_bars)
         rows.append(Row(label=host, bars=bars, css_class="host"))
     rows += [event_row(event) for event in events if event.kind in ("error", "lost") or event.is_suspect]
     rows += [event_row(event) for event in events if _has_warning(event)][-_WARNING_ROWS_MAX:]
@@ -144,7 +148,8 @@ def _io_marks(window: Window, result: SimulationResult, host: str) -> list[Bar]:
     marks: dict[tuple[str, int], Bar] = {}
     for io in result.activity:
         if io.host == host and io.event in ("send", "sync") and window.begin <= io.at <= window.end:
-            title = f"{io.at:.6f} s: {f'sends to {io.peer}' if io.peer else 'begins an fsync'}"
+            action = f"sends to {io.peer}" if io.peer else "begins an fsync"
+            title = f"{io.at:.6f} s: {action}"
             mark = Bar(begin=io.at, end=io.at, css_class=io.event, title=title)
             marks.setdefault((io.event, int(window.percent(io.at) * _MARKS_PER_PERCENT)), mark)
     return list(marks.values())

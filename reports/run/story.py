@@ -160,11 +160,13 @@ class _Writer:
         return f'<section class="story" id="{anchor}" tabindex="-1">{content}</section>'
 
     def _line(self, line: StoryLine) -> str:
+        """Render a line as a list item, with links to its trace step and to the stories of its objects."""
         event = line.events[0]
         columns = line_text(line, self._labels)
         objects = [item for item in event.objects if item in self._anchors]
         time = self._labels.clock.format(columns.at)
-        attributes = f'class="{event.kind}{" marked" if columns.is_marked else ""}"'
+        css_class = f"{event.kind} marked" if columns.is_marked else event.kind
+        attributes = f'class="{css_class}"'
         if self._step_of is not None:
             step = self._step_of(event)
             attributes += f' data-step="{step}"'
@@ -185,7 +187,7 @@ class _Writer:
 
     def _with_links(self, text: str, objects: Sequence[ObjectId]) -> tuple[str, list[ObjectId]]:
         """Return the HTML of a text with links for its objects, and the objects that it does not mention."""
-        spellings = {self._spelling(item): item for item in reversed(objects)}
+        spellings = {self._spelling(item): item for item in reversed(objects)}  # the first object wins
         spellings.pop("", None)
         mentioned = set()
         html = ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -33,7 +34,7 @@ from .chart import Bar, Row, shortened
 
 __all__ = ["Steps", "event_bar", "event_row", "event_rows", "line_row", "member_rows"]
 
-_SECOND = 1e9
+_NS_PER_SECOND = 1e9
 _SKEW_NS = 1000  # between the times of an event and of its step, at most
 _REPETITIONS_MAX = 60  # bars in the row of one line
 _REQUEST_CHARS = 80  # in the label of a row
@@ -47,9 +48,8 @@ class Steps:
     def __init__(self, trace: Trace, view: View) -> None:
         self._view = view
         self._times = [record.time_ns for record in trace.records]
-        self._visible = [
-            position for position, one in enumerate(view.steps) if one.weight >= STATE_CHANGE
-        ] or [0]
+        visible = [position for position, step in enumerate(view.steps) if step.weight >= STATE_CHANGE]
+        self._visible = visible or [0]
 
     def at(self, time_ns: int) -> int:
         """Return the last step before ``time_ns`` that changed visible state."""
@@ -58,7 +58,7 @@ class Steps:
 
     def at_seconds(self, seconds: float) -> int:
         """Like ``at``, but take seconds and include steps at that time, to the microsecond."""
-        return self.at(round(seconds * _SECOND) + _SKEW_NS)
+        return self.at(round(seconds * _NS_PER_SECOND) + _SKEW_NS)
 
     def for_event(self, event: TimelineEvent) -> int:
         """Return the step in which a member had an event, or the first one while it served a call.
@@ -71,12 +71,12 @@ class Steps:
             member = event.server
             end = event.end or event.at
         if event.kind in ("member", "call"):
-            first = bisect_left(self._times, round(event.at * _SECOND) - _SKEW_NS)
-            last = bisect_left(self._times, round(end * _SECOND) + _SKEW_NS)
+            first = bisect_left(self._times, round(event.at * _NS_PER_SECOND) - _SKEW_NS)
+            last = bisect_left(self._times, round(end * _NS_PER_SECOND) + _SKEW_NS)
             for position in range(first, last):
                 step = self._view.steps[position]
                 is_shown = step.weight >= STATE_CHANGE or event.kind == "member"
-                if is_shown and step.node >= 0 and self._view.nodes[step.node][0] == member:
+                if is_shown and step.node >= 0 and self._view.name_at(step) == member:
                     return position
         return self.at_seconds(end)
 
@@ -108,9 +108,9 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
         case FaultEvent():
             label = event.label
             css_class = "fault"
-            summary = (
-                [KINDS[event.fault].summary] if event.fault in KINDS else []
-            )  # unless it is in no schedule
+            summary = []
+            if event.fault in KINDS:  # otherwise, no schedule can have this fault
+                summary.append(KINDS[event.fault].summary)
             small = "; ".join([*summary, *event.details])
         case CallEvent():
             label = event.label.replace("->", "→")
@@ -142,48 +142,76 @@ def event_rows(events: Iterable[TimelineEvent], steps: Steps | None) -> list[Row
     return [event_row(event, -1 if steps is None else steps.at_seconds(event.at)) for event in events]
 
 
+class _RolePeriod(NamedTuple):
+    """The start of a time in which a member has one role and one term."""
+
+    begin: float  # seconds
+    role: str  # or "down"
+    term: int
+    step: int  # the position of the step that starts the period
+
+
 def member_rows(view: View, violations: Sequence[Violation]) -> list[Row]:
     """Return one row per member with its roles over time. A member that crashed is shown as down."""
-    ends = {
-        one.host: one.seconds * _SECOND for one in violations if one.checker == Checker.CRASH and one.seconds
+    crash_times_ns = {
+        violation.host: violation.seconds * _NS_PER_SECOND
+        for violation in violations
+        if violation.checker == Checker.CRASH and violation.seconds
     }
-    histories = [[(0.0, "down", 0, 0)] for _ in view.nodes]
-    known: list[dict[str, int]] = [{"up": 0, "role": 0, "term": 0} for _ in view.nodes]
+    end = view.steps[-1].time_ns / _NS_PER_SECOND if view.steps else 0.0
+    rows = []
+    for node, (name, _) in enumerate(view.nodes):
+        periods = _role_periods(view, node, crash_times_ns.get(name))
+        rows.append(Row(label=name, bars=tuple(_role_bars(periods, end)), css_class="member"))
+    return rows
+
+
+def _role_periods(view: View, node: int, crash_time_ns: float | None) -> list[_RolePeriod]:
+    """Return the periods of the member at index ``node`` of the view.
+
+    Args:
+        crash_time_ns: When the member has crashed with a violation, or None. It is down from the first step
+            at or after that time.
+    """
+    periods = [_RolePeriod(begin=0.0, role="down", term=0, step=0)]
+    facts = {"up": 0, "role": 0, "term": 0}
     for position, step in enumerate(view.steps):
-        failed = [
-            n for n, (name, _) in enumerate(view.nodes) if ends.get(name, step.time_ns + 1) <= step.time_ns
-        ]
-        ends = {name: when for name, when in ends.items() if when > step.time_ns}
-        for node in dict.fromkeys((*step.downs, *failed, *([step.node] if step.node >= 0 else []))):
-            facts = known[node]
-            if node in step.downs or node in failed:
-                facts["up"] = 0
-            if node == step.node:
-                facts.update({name: int(step.change[name]) for name in facts if name in step.change})
-            state = Role(facts["role"]).name.lower().replace("_", "-") if facts["up"] else "down"
-            if histories[node][-1][1:3] != (state, facts["term"]):
-                histories[node].append((step.time_ns / _SECOND, state, facts["term"], position))
-    last = view.steps[-1].time_ns / _SECOND if view.steps else 0.0
-    return [
-        Row(label=name, bars=tuple(_role_bars(roles, last)), css_class="member")
-        for (name, _), roles in zip(view.nodes, histories, strict=True)
-    ]
+        if crash_time_ns is not None and crash_time_ns <= step.time_ns:
+            crash_time_ns = None  # a later step may start the member again
+            facts["up"] = 0
+        elif node in step.downs:
+            facts["up"] = 0
+        elif node != step.node:
+            continue
+        if node == step.node:
+            facts.update({name: int(step.change[name]) for name in facts if name in step.change})
+        role = Role(facts["role"]).name.lower().replace("_", "-") if facts["up"] else "down"
+        if role != periods[-1].role or facts["term"] != periods[-1].term:
+            periods.append(_RolePeriod(step.time_ns / _NS_PER_SECOND, role, facts["term"], position))
+    return periods
 
 
-def _role_bars(roles: list[tuple[float, str, int, int]], last: float) -> Iterator[Bar]:
-    ends = [*(begin for begin, *_ in roles[1:]), last]
-    for (begin, state, term, step), end in zip(roles, ends, strict=True):
-        label = state if state == "down" else f"{state}, term {term}"
-        since = f"{label}, from {begin:.3f} s"
-        shown = "" if state == "follower" else label
-        yield Bar(begin=begin, end=end, css_class=state, label=shown, title=since, step=step)
+def _role_bars(periods: list[_RolePeriod], last_end: float) -> Iterator[Bar]:
+    """Yield a bar for each period, up to the next one. Those of followers have no visible label."""
+    ends = [*(period.begin for period in periods[1:]), last_end]
+    for period, end in zip(periods, ends, strict=True):
+        text = period.role if period.role == "down" else f"{period.role}, term {period.term}"
+        yield Bar(
+            begin=period.begin,
+            end=end,
+            css_class=period.role,
+            label="" if period.role == "follower" else text,
+            title=f"{text}, from {period.begin:.3f} s",
+            step=period.step,
+        )
 
 
 def line_row(line: StoryLine, labels: Labels, steps: Steps | None) -> Row:
     """Return the row of a story's line, with bars for its events. Those of many are an even sample."""
     columns = line_text(line, labels)
     step = -1 if steps is None else steps.for_event(line.events[0])
-    events = line.events[:: ceil(len(line.events) / _REPETITIONS_MAX)]
+    stride = ceil(len(line.events) / _REPETITIONS_MAX)
+    events = line.events[::stride]
     bars = [replace(event_bar(event, step), title=columns.text) for event in events]
     css_class = "fault" if line.events[0].kind == "fault" else ""
     if columns.is_marked:

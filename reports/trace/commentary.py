@@ -196,10 +196,10 @@ class ClientResponses:
     def after(self, step: Step, applied: int) -> list[Phrase]:
         """Return the responses of a step, after which its member has applied the log up to ``applied``."""
         event = step.event
-        writes = self._writes.setdefault(step.node, [])
-        origin = 0
+        uncommitted_writes = self._writes.setdefault(step.node, [])
+        origin = 0  # the member whose client has proposed the entries of this step
         if isinstance(event, Propose):
-            writes += event.entries
+            uncommitted_writes += event.entries
             origin = step.node
         elif isinstance(event, Receive) and isinstance(event.message, ProposeRequest):
             origin = event.message.sender
@@ -207,8 +207,8 @@ class ClientResponses:
             self._origins.update({(entry.index, entry.term): origin for entry in step.effects.entries})
         waiting = self._responses.setdefault(step.node, [])
         for entry in step.effects.committed:
-            if self._origins.get((entry.index, entry.term)) == step.node and entry.data in writes:
-                writes.remove(entry.data)
+            if self._origins.get((entry.index, entry.term)) == step.node and entry.data in uncommitted_writes:
+                uncommitted_writes.remove(entry.data)
                 label = proposal_label(entry.data)
                 waiting.append(
                     (entry.index, ("responds to its client: the write of {0} has succeeded", label))

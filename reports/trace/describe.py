@@ -80,15 +80,15 @@ def change_text(change: ConfChange, name: Name) -> Phrase:
     if not change.changes:
         return "leave the joint configuration"
     return join_phrases(
-        [(_CHANGE_TEMPLATES[one.kind], short_name(one.node_id, name)) for one in change.changes]
+        [(_CHANGE_TEMPLATES[part.kind], short_name(part.node_id, name)) for part in change.changes]
     )
 
 
-def _snapshot(meta: SnapshotMeta) -> Phrase:
+def _snapshot_text(meta: SnapshotMeta) -> Phrase:
     return "the snapshot at index {0} (term {1})", meta.index, meta.term
 
 
-def _entries(entries: tuple[Entry, ...]) -> Phrase:
+def _entries_text(entries: tuple[Entry, ...]) -> Phrase:
     return range_text(entries[0].index, entries[-1].index)
 
 
@@ -97,7 +97,7 @@ def range_text(first: int, last: int) -> Phrase:
     return ("entry {0}", first) if first == last else ("entries {0}-{1}", first, last)
 
 
-def _rule(rule: str) -> str:
+def _rule_sentence(rule: str) -> str:
     known = RULES.get(rule)
     return known.sentence if known else rule
 
@@ -108,41 +108,25 @@ def rejection_text(rejection: Rejection, name: Name) -> tuple[Phrase, str]:
     Member IDs in the details are replaced by names.
     """
     known = RULES.get(rejection.rule)
-    detail = re.sub(r"\b\d{9,}\b", lambda found: name(int(found.group())), rejection.detail)
+    # A number of 9 or more digits is taken for the ID of a real member.
+    detail = re.sub(r"\b\d{9,}\b", lambda member_id: name(int(member_id.group())), rejection.detail)
     detail = detail.replace(",)", ")")  # a tuple of one member
     sentence = known.sentence if known else rejection.rule
     source = f"Raft {known.source}" if known else ""
-    return (("{0} ({1})", sentence, extract_numbers(detail)) if detail else sentence), source
+    if not detail:
+        return sentence, source
+    return ("{0} ({1})", sentence, extract_numbers(detail)), source
 
 
 def message_text(message: Message) -> Phrase:
     """Describe a message, without its sender and receiver."""
     match message:
         case VoteRequest() | VoteReply():
-            return _vote(message)
+            return _vote_text(message)
         case AppendRequest():
-            before = message.prev_log_index
-            term = message.prev_log_term
-            if not message.entries:
-                probe = "empty AppendEntries (prevLogIndex={0}, prevLogTerm={1}, leaderCommit={2})"
-                return probe, before, term, message.leader_commit
-            template = "AppendEntries with {0} (prevLogIndex={1}, prevLogTerm={2}, leaderCommit={3})"
-            return template, _entries(message.entries), before, term, message.leader_commit
+            return _append_request_text(message)
         case AppendReply():
-            if message.success:
-                return "AppendEntries accepted (matchIndex={0})", message.match_index
-            if message.rejection == "term/stale":
-                return "AppendEntries rejected: stale term (currentTerm={0})", message.term
-            if message.hint_term:
-                hint_template = "AppendEntries rejected (hint: index {0}, term {1}). {2}"
-                return hint_template, message.hint_index, message.hint_term, _rule(message.rejection)
-            if not message.rejection:  # lab servers give no reason
-                return "AppendEntries rejected"
-            return (
-                "AppendEntries rejected (hint: index {0}). {1}",
-                message.hint_index,
-                _rule(message.rejection),
-            )
+            return _append_reply_text(message)
         case HeartbeatRequest():
             if message.context:
                 return (
@@ -152,11 +136,9 @@ def message_text(message: Message) -> Phrase:
                 )
             return "heartbeat (leaderCommit={0})", message.leader_commit
         case HeartbeatReply():
-            return (
-                ("heartbeat response (ReadIndex round {0})", message.context)
-                if message.context
-                else "heartbeat response"
-            )
+            if message.context:
+                return "heartbeat response (ReadIndex round {0})", message.context
+            return "heartbeat response"
         case ProposeRequest(entries=(data,)) if data.startswith(OWN_MESSAGE):
             return "{0}", data.removeprefix(OWN_MESSAGE).decode()
         case ProposeRequest():
@@ -164,7 +146,7 @@ def message_text(message: Message) -> Phrase:
             labels += ["a configuration change"] * len(message.conf_changes)
             return "forwarded proposal: {0}", join_phrases(labels)
         case SnapshotRequest():
-            return "InstallSnapshot with {0}", _snapshot(message.meta)
+            return "InstallSnapshot with {0}", _snapshot_text(message.meta)
         case TransferRequest():
             return "leadership transfer request"
         case TimeoutNow():
@@ -175,7 +157,35 @@ def message_text(message: Message) -> Phrase:
             return "ReadIndex response (readIndex={0})", message.read_index
 
 
-def _vote(message: VoteRequest | VoteReply) -> Phrase:
+def _append_request_text(request: AppendRequest) -> Phrase:
+    fields = request.prev_log_index, request.prev_log_term, request.leader_commit
+    if not request.entries:
+        return "empty AppendEntries (prevLogIndex={0}, prevLogTerm={1}, leaderCommit={2})", *fields
+    template = "AppendEntries with {0} (prevLogIndex={1}, prevLogTerm={2}, leaderCommit={3})"
+    return template, _entries_text(request.entries), *fields
+
+
+def _append_reply_text(reply: AppendReply) -> Phrase:
+    """Describe an acceptance, or a rejection with its hint and its rule."""
+    if reply.success:
+        return "AppendEntries accepted (matchIndex={0})", reply.match_index
+    if reply.rejection == "term/stale":
+        return "AppendEntries rejected: stale term (currentTerm={0})", reply.term
+    rule = _rule_sentence(reply.rejection)
+    if reply.hint_term:
+        return (
+            "AppendEntries rejected (hint: index {0}, term {1}). {2}",
+            reply.hint_index,
+            reply.hint_term,
+            rule,
+        )
+    if not reply.rejection:  # lab servers give no reason
+        return "AppendEntries rejected"
+    return "AppendEntries rejected (hint: index {0}). {1}", reply.hint_index, rule
+
+
+def _vote_text(message: VoteRequest | VoteReply) -> Phrase:
+    """Describe a message of an election or of a PreVote. A rejection includes its rule."""
     if isinstance(message, VoteRequest):
         rpc = "PreVote" if message.pre_vote else "RequestVote"
         fields = message.term, message.last_log_index, message.last_log_term
@@ -184,7 +194,8 @@ def _vote(message: VoteRequest | VoteReply) -> Phrase:
         return "PreVote granted" if message.pre_vote else "vote granted"
     if not message.rejection:
         return "vote rejected"
-    return "PreVote rejected. {0}" if message.pre_vote else "vote rejected. {0}", _rule(message.rejection)
+    template = "PreVote rejected. {0}" if message.pre_vote else "vote rejected. {0}"
+    return template, _rule_sentence(message.rejection)
 
 
 def event_text(event: Event, name: Name) -> Phrase:
@@ -210,12 +221,12 @@ def event_text(event: Event, name: Name) -> Phrase:
         case TransferLeader(target=target):
             return "is asked to transfer leadership to {0}", name(target) if target else "any voter"
         case SnapshotReady(meta=meta, release=release):
-            return "{0} is persisted; the log can be compacted up to index {1}", _snapshot(meta), release
+            return "{0} is persisted; the log can be compacted up to index {1}", _snapshot_text(meta), release
         case SnapshotInstalled(index=index):
             return "installed the snapshot at index {0}", index
         case SnapshotSent(member=member, ok=ok):
-            done = "snapshot transfer to {0} completed"
-            return done if ok else "snapshot transfer to {0} failed", name(member)
+            template = "snapshot transfer to {0} completed" if ok else "snapshot transfer to {0} failed"
+            return template, name(member)
         case Unreachable(member=member):
             return "lost the connection to {0}", name(member)
         case MemberDown(member=member):
@@ -228,6 +239,7 @@ def consequences(
     before: Mapping[str, int],
     after: Mapping[str, int],
     deleted: range,
+    *,
     is_apply_held: bool,
 ) -> list[Phrase]:
     """Describe how a step changed role, vote, log, commit index and reads. See also ``rejection_text``.
@@ -240,48 +252,50 @@ def consequences(
         deleted: The indexes of the entries that the step has deleted from the end of the log.
         is_apply_held: Whether the member's state machine is stalled.
     """
-    found = _role_changes(name, before, after)
+    phrases = _role_changes(name, before, after)
     if deleted:
-        found.append(("deletes {0}", range_text(deleted[0], deleted[-1])))
+        phrases.append(("deletes {0}", range_text(deleted[0], deleted[-1])))
     if effects.entries:
-        found.append(("appends {0}", _entries(effects.entries)))
+        phrases.append(("appends {0}", _entries_text(effects.entries)))
     if after["commit"] > before["commit"]:
-        found.append(("advances commitIndex to {0}", after["commit"]))
+        phrases.append(("advances commitIndex to {0}", after["commit"]))
     if effects.committed:
         template = "queues {0} for its stalled state machine" if is_apply_held else "applies {0}"
-        found.append((template, _entries(effects.committed)))
+        phrases.append((template, _entries_text(effects.committed)))
     if effects.reads:
-        found.append(("can serve {0} read(s) at index {1}", len(effects.reads), effects.reads[0].read_index))
+        phrases.append(
+            ("can serve {0} read(s) at index {1}", len(effects.reads), effects.reads[0].read_index)
+        )
     if effects.dropped_reads:
-        found.append(("drops {0} read(s)", len(effects.dropped_reads)))
+        phrases.append(("drops {0} read(s)", len(effects.dropped_reads)))
     if effects.dropped:
-        found.append(("drops {0} proposal(s)", len(effects.dropped)))
+        phrases.append(("drops {0} proposal(s)", len(effects.dropped)))
     if effects.dropped_conf_changes:
-        found.append(("drops {0} configuration change(s)", len(effects.dropped_conf_changes)))
+        phrases.append(("drops {0} configuration change(s)", len(effects.dropped_conf_changes)))
     if effects.install is not None:
-        found.append(("replaces its log with {0}", _snapshot(effects.install)))
+        phrases.append(("replaces its log with {0}", _snapshot_text(effects.install)))
     elif after["base"] > before["base"]:
-        found.append(("compacts its log up to index {0}", after["base"]))
+        phrases.append(("compacts its log up to index {0}", after["base"]))
     if effects.configuration is not None:
-        found.append(configuration_text(effects.configuration, name))
-    return found
+        phrases.append(configuration_text(effects.configuration, name))
+    return phrases
 
 
 def _role_changes(name: Name, before: Mapping[str, int], after: Mapping[str, int]) -> list[Phrase]:
     """Describe changes of term, role, vote and leader."""
-    found: list[Phrase] = []
+    phrases: list[Phrase] = []
     if after["term"] != before["term"] and after["role"] == before["role"]:
-        found.append(("enters term {0}", after["term"]))
+        phrases.append(("enters term {0}", after["term"]))
     if after["role"] != before["role"]:
-        found.append(("becomes {0} in term {1}", role_name(after["role"]), after["term"]))
+        phrases.append(("becomes {0} in term {1}", role_name(after["role"]), after["term"]))
     if after["vote"] and (after["vote"], after["term"]) != (before["vote"], before["term"]):
-        found.append(("votes for {0}", name(after["vote"])))
+        phrases.append(("votes for {0}", name(after["vote"])))
     if after["leader"] != before["leader"]:
         if after["leader"] and after["role"] != Role.LEADER:
-            found.append(("follows {0}", name(after["leader"])))
+            phrases.append(("follows {0}", name(after["leader"])))
         elif not after["leader"] and after["role"] == before["role"]:
-            found.append("has no known leader")
-    return found
+            phrases.append("has no known leader")
+    return phrases
 
 
 def configuration_text(meta: SnapshotMeta, name: Name) -> Phrase:
@@ -290,4 +304,6 @@ def configuration_text(meta: SnapshotMeta, name: Name) -> Phrase:
     text: Phrase = ("voters: {0}", voters)
     if meta.outgoing:
         text = ("{0}; joint with outgoing voters {1}", text, join_phrases([*map(name, meta.outgoing)]))
-    return ("{0}; learners: {1}", text, join_phrases([*map(name, meta.learners)])) if meta.learners else text
+    if meta.learners:
+        text = ("{0}; learners: {1}", text, join_phrases([*map(name, meta.learners)]))
+    return text

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 __all__ = ["change_label", "entry_label", "proposal_label", "short_name"]
 
-_COMMAND = struct.Struct(">BQQ")
-_CHANGES = {ChangeKind.ADD_VOTER: "+", ChangeKind.REMOVE: "-", ChangeKind.ADD_LEARNER: "~"}
+_COMMAND_HEADER = struct.Struct(">BQQ")
+_CHANGE_SIGNS = {ChangeKind.ADD_VOTER: "+", ChangeKind.REMOVE: "-", ChangeKind.ADD_LEARNER: "~"}
 
 
 def entry_label(entry: Entry, name: Callable[[int], str] = str) -> str:
@@ -35,7 +35,7 @@ def change_label(change: ConfChange, name: Callable[[int], str] = str) -> str:
     """Return the label of a configuration change: + adds a voter, - removes, ~ adds a learner."""
     if not change.changes:
         return "leave joint"
-    return " ".join(f"{_CHANGES[one.kind]}{short_name(one.node_id, name)}" for one in change.changes)
+    return " ".join(f"{_CHANGE_SIGNS[part.kind]}{short_name(part.node_id, name)}" for part in change.changes)
 
 
 def short_name(node: int, name: Callable[[int], str]) -> str:
@@ -48,9 +48,9 @@ def proposal_label(data: bytes) -> str:
     """Return the label of a proposal: its text if printable, else its command and key, else its size."""
     if data.isascii() and data.decode().isprintable():
         return _short(data)
-    if len(data) >= _COMMAND.size:
+    if len(data) >= _COMMAND_HEADER.size:
         try:
-            return _command_label(data[0], data[_COMMAND.size :]) or f"{len(data)} bytes"
+            return _command_label(data[0], data[_COMMAND_HEADER.size :]) or f"{len(data)} bytes"
         except ImportError:  # no protobuf in the browser; the page already has the labels
             pass
     return f"{len(data)} bytes"
@@ -81,7 +81,7 @@ def _command_label(kind: int, body: bytes) -> str:
             request = rpc_pb2.TxnRequest.FromString(body)
             return f"txn {len(request.compare)}?{len(request.success)}:{len(request.failure)}"
     except DecodeError:
-        pass
+        pass  # the command's name is still known
     except (ValueError, TercetError):
         return ""
     labels = {Command.MEMBER_ATTRIBUTES: "member", Command.CLUSTER_VERSION: "version"}
@@ -100,6 +100,7 @@ def _writes_label(writes: Writes) -> str:
 
 
 def _short(data: bytes, max_chars: int = 12) -> str:
+    """Return data as text, or in hex if it is not printable, cut to ``max_chars``."""
     text = data.decode(errors="replace")
     text = text if text.isprintable() else data.hex()
     return text if len(text) <= max_chars else text[: max_chars - 1] + "…"

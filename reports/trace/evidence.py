@@ -52,6 +52,7 @@ def rejected_request(event: Event, rule: str, state: RaftState, name: Name) -> P
 
 
 def _vote_reason(request: VoteRequest, rule: str, state: RaftState, name: Name) -> Phrase | None:
+    """Return the values for which ``rule`` has denied a vote, or None for any other rule."""
     if rule == "vote/log-not-up-to-date":
         return (
             "the candidate's log ends at index {0} in term {1}, and its own at index {2} in term {3}",
@@ -70,6 +71,7 @@ def _vote_reason(request: VoteRequest, rule: str, state: RaftState, name: Name) 
 
 
 def _append_reason(request: AppendRequest, rule: str, state: RaftState) -> Phrase | None:
+    """Return the values for which ``rule`` has rejected an append, or None for any other rule."""
     if rule == "append/installing":
         return "it is installing a snapshot"
     if rule != "append/no-match":
@@ -77,8 +79,8 @@ def _append_reason(request: AppendRequest, rule: str, state: RaftState) -> Phras
     index = request.prev_log_index
     if index > state.log.last_index:
         return "prevLogIndex is {0}, but its log ends at index {1}", index, state.log.last_index
-    own_term = state.log.term_at(index)
-    return "prevLogTerm is {0}, but its entry {1} has term {2}", request.prev_log_term, index, own_term
+    local_term = state.log.term_at(index)
+    return "prevLogTerm is {0}, but its entry {1} has term {2}", request.prev_log_term, index, local_term
 
 
 def restart_losses(before: RaftState, after: RaftState, name: Name) -> list[Phrase]:

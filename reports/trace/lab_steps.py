@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from tercet.core.raft import (
     AppendReply,
     AppendRequest,
@@ -27,6 +29,14 @@ from .entry_labels import entry_label
 __all__ = ["LabSteps", "is_own_message", "lab_message_text"]
 
 
+class Description(NamedTuple):
+    """The text of a step, and whether to show the step even if it changes no state."""
+
+    title: Phrase
+    details: list[Phrase]
+    is_notable: bool
+
+
 class LabSteps:
     """Describes the steps of one lab trace, which must be passed in order."""
 
@@ -41,8 +51,8 @@ class LabSteps:
 
     def describe(
         self, step: Step, term: int, old_role: int, role: int, title: Phrase, details: list[Phrase]
-    ) -> tuple[Phrase, list[Phrase], bool]:
-        """Return a step's title and details, and whether to show it even if it changes no state.
+    ) -> Description:
+        """Adapt the description of the next step to the lab.
 
         Args:
             term: The server's term before the step.
@@ -50,47 +60,63 @@ class LabSteps:
             title, details: The description that the step would have in any other trace.
         """
         event = step.event
-        is_notable = False
         follows_start = self._start == (step.node, step.time_ns)
         self._start = None
+        title = self._title(step, old_role, follows_start=follows_start) or title
+        is_notable = False
+        if isinstance(event, Applied) and step.effects.committed:
+            details = [detail for detail in details if detail[0] != "applies {0}"]  # the title says so
+        elif isinstance(event, Receive):
+            message = event.message
+            is_notable = self._is_notable(message, role)
+            self._rounds[message.sender, message.to] = _round(message)
+            if message.term < term and not is_own_message(message):  # the lab cannot interpret those
+                details = [("stale message from term {0}", message.term), *details]
+        configuration = step.effects.configuration
+        if configuration is not None:  # the lab has no learners, so it calls the voters members
+            voters = configuration_text(configuration, self._name)
+            members: Phrase = "members: {0}", join_phrases([*map(self._name, configuration.voters)])
+            details = [members if detail == voters else detail for detail in details]
+        details = details + self._sent_own_messages(step)
+        return Description(title, details, is_notable or bool(details))
+
+    def _title(self, step: Step, old_role: int, *, follows_start: bool) -> Phrase | None:
+        """Return the lab's title for a step, or None if the usual one applies."""
+        event = step.event
         if isinstance(event, Tick):
             # The lab records a tick only if a timer expires, or if ``on_start`` has done something.
             if follows_start:
-                title = "runs on_start"
-            elif old_role == Role.LEADER:
-                title = "its heartbeat timer expires"
-            else:
-                title = "its election timeout expires"
-        elif isinstance(event, Applied) and step.effects.committed:
-            title = "applies entry {0}: {1}", event.index, entry_label(step.effects.committed[0], self._name)
-            details = [each for each in details if each[0] != "applies {0}"]
-        elif isinstance(event, SnapshotInstalled):  # also after a restart
-            title = "restores its state machine from its snapshot at index {0}", event.index
-        elif isinstance(event, ReadIndex):
-            title = "runs on_read"
-        elif isinstance(event, ProposeConfChange):
+                return "runs on_start"
+            return (
+                "its heartbeat timer expires" if old_role == Role.LEADER else "its election timeout expires"
+            )
+        if isinstance(event, Applied) and step.effects.committed:
+            return "applies entry {0}: {1}", event.index, entry_label(step.effects.committed[0], self._name)
+        if isinstance(event, SnapshotInstalled):  # also after a restart
+            return "restores its state machine from its snapshot at index {0}", event.index
+        if isinstance(event, ReadIndex):
+            return "runs on_read"
+        if isinstance(event, ProposeConfChange):
             change = event.change.changes[0]
             if change.kind == ChangeKind.ADD_VOTER:
-                title = "client request: {0}", ("add {0} as a member", self._name(change.node_id))
-        elif isinstance(event, Receive):
-            message = event.message
-            title = "receives from {0}: {1}", self._name(message.sender), lab_message_text(message)
-            link = (message.sender, message.to)
-            number = _round(message)
-            is_notable = is_own_message(message) or number not in (0, self._rounds.get(link))
-            is_notable |= isinstance(message, VoteReply) and message.vote_granted and role == Role.CANDIDATE
-            self._rounds[link] = number
-            if message.term < term and not is_own_message(message):  # the lab cannot interpret those
-                details = [("stale message from term {0}", message.term), *details]
-        if (configuration := step.effects.configuration) is not None:
-            voters = configuration_text(configuration, self._name)
-            members: Phrase = "members: {0}", join_phrases([*map(self._name, configuration.voters)])
-            details = [members if each == voters else each for each in details]
+                return "client request: {0}", ("add {0} as a member", self._name(change.node_id))
+        if isinstance(event, Receive):
+            return "receives from {0}: {1}", self._name(event.message.sender), lab_message_text(event.message)
+        return None
+
+    def _is_notable(self, message: Message, receiver_role: int) -> bool:
+        """Return whether a message is the student's own, has a new round, or is a vote for a candidate."""
+        previous_round = self._rounds.get((message.sender, message.to))
+        has_new_round = _round(message) not in (0, previous_round)
+        is_vote = isinstance(message, VoteReply) and message.vote_granted
+        return is_own_message(message) or has_new_round or (is_vote and receiver_role == Role.CANDIDATE)
+
+    def _sent_own_messages(self, step: Step) -> list[Phrase]:
+        """Describe each distinct message of the student's classes that a step sends, with its receivers."""
         receivers: dict[Phrase, list[Phrase]] = {}
         for sent in filter(is_own_message, step.effects.send):
             receivers.setdefault(message_text(sent), []).append(self._name(sent.to))
-        details = details + [("sends {0} to {1}", text, join_phrases(to)) for text, to in receivers.items()]
-        return title, details, is_notable or bool(details)
+        return [("sends {0} to {1}", text, join_phrases(names)) for text, names in receivers.items()]
 
 
 def is_own_message(message: Message) -> bool:
@@ -108,4 +134,5 @@ def lab_message_text(message: Message) -> Phrase:
 
 
 def _round(message: Message) -> int:
+    """Return the lab's ``round`` of a message, which a trace stores as ``session``; 0 if it has none."""
     return message.session if isinstance(message, AppendRequest | AppendReply) else 0

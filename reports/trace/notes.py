@@ -39,7 +39,7 @@ _CLIENT_NOTES = {
 
 
 def note_text(note: Note) -> Phrase:
-    """Return the text of a note as a phrase."""
+    """Return the text of a note as a phrase. A text without arguments is split by known patterns."""
     text = note.text
     if note.arguments:
         return text, *note.arguments
@@ -48,11 +48,11 @@ def note_text(note: Note) -> Phrase:
     if note.kind == "broken" and ": " in text:
         rule, _, details = text.partition(": ")
         return "{0}: {1}", rule, extract_numbers(details)
-    if found := _VIOLATION.fullmatch(text):
-        return "{0}: {1}", found[1], extract_numbers(found[2])
+    if violation := _VIOLATION.fullmatch(text):
+        return "{0}: {1}", violation[1], extract_numbers(violation[2])
     for template, pattern in _CLIENT_NOTES.items():
-        if found := pattern.fullmatch(text):
-            return template, *found.groups()
+        if match := pattern.fullmatch(text):
+            return template, *match.groups()
     return extract_numbers(text) if text.isascii() and text[:1].isdigit() else text
 
 
@@ -79,6 +79,7 @@ def change_text(old: Conditions, new: Conditions, name_of: Callable[[int], str])
 
 
 def _changes(old: Conditions, new: Conditions, name_of: Callable[[int], str]) -> Iterator[Phrase]:
+    """Yield a phrase for each node that stops or resumes, each held component, and the changed links."""
     for template, nodes in (
         ("{0} is down", set(new.down) - set(old.down)),
         ("{0} is paused", set(new.paused) - set(old.paused)),
@@ -88,7 +89,8 @@ def _changes(old: Conditions, new: Conditions, name_of: Callable[[int], str]) ->
             yield template, name
     for node, component in sorted(set(old.held) ^ set(new.held)):
         hold, release = _HELD[component]
-        yield hold if (node, component) in new.held else release, name_of(node)
+        template = hold if (node, component) in new.held else release
+        yield template, name_of(node)
     for template, links in (
         ("links cut: {0}", set(new.cut) - set(old.cut)),
         ("links restored: {0}", set(old.cut) - set(new.cut)),

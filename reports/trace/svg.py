@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from html import escape
+from itertools import groupby
 
 from tercet.core.raft import Role
 from tercet.core.trace import Trace
@@ -19,14 +20,23 @@ from .view import MESSAGES_ONLY, STATE_CHANGE, InFlightMessage, StepView, View, 
 
 __all__ = ["render_still"]
 
-_COLUMNS = 42
-_LEFT = 78
-_RIGHT = 30
-_TOP = 64
-_LANE = 104
-_STEP = 27
+_MAX_COLUMNS = 42
+# Lengths are in pixels.
+_CHAR_WIDTH = 7
+_LEFT_MARGIN = 78
+_RIGHT_MARGIN = 30
+_TOP_MARGIN = 64
+_LANE_HEIGHT = 104
+_COLUMN_WIDTH = 27
 _HUES = (212, 28, 145, 282, 350, 182, 58, 320)
-_ROLES = ("follower", "pre", "candidate", "leader")
+_ROLES = ("follower", "pre", "candidate", "leader")  # CSS classes, by ``Role``
+#: The CSS class and the symbol of each kind of note that the diagram shows.
+_NOTE_STYLES = {
+    "fault": ("bad", "⚡"),
+    "crash": ("bad", "⚡"),
+    "heal": ("good", "♡"),
+    "client": ("client", "▾"),
+}
 
 _STYLE = """
 .paper{fill:#faf8f4}.ink{fill:#1e2530}.soft{fill:#66707f}.grid{stroke:#e7e2d8}
@@ -62,10 +72,11 @@ def render_still(trace: Trace, at: int | None = None, *, title: str = "") -> str
         A complete SVG document.
     """
     view = view_of(trace, title=title)
-    return _Diagram(view, _middle(view) if at is None else at).draw()
+    return _Diagram(view, _first_election(view) if at is None else at).draw()
 
 
-def _middle(view: View) -> int:
+def _first_election(view: View) -> int:
+    """Return the position of the first step in which a node becomes the leader, or 0."""
     for index, step in enumerate(view.steps):
         if step.change.get("role") == Role.LEADER:
             return index
@@ -77,23 +88,21 @@ class _Diagram:
 
     def __init__(self, view: View, at: int) -> None:
         self.view = view
-        self.columns = _columns(view, at)
+        self.columns = _columns(view, at)  # the position of the step in each column
         self.parts: list[str] = []
         self.labels: list[str] = []  # drawn over everything else
-        self.width = _LEFT + _STEP * max(1, len(self.columns)) + _RIGHT
-        self.height = _TOP + _LANE * len(view.nodes) + 26
+        self.width = _LEFT_MARGIN + _COLUMN_WIDTH * max(1, len(self.columns)) + _RIGHT_MARGIN
+        self.height = _TOP_MARGIN + _LANE_HEIGHT * len(view.nodes) + 26
 
     def draw(self) -> str:
-        self._grid()
-        self._lanes()
-        first, last = (self.columns[0], self.columns[-1]) if self.columns else (0, -1)
-        shown = frozenset(self.columns)
+        """Return the SVG document. Call this once."""
+        self._draw_grid()
+        self._draw_lanes()
         for flight in self.view.flights:
-            beat = flight.kind.startswith("beat")
-            if first <= flight.left <= last and (not beat or flight.arrived in shown):
-                self._flight(flight, last)
+            if self._is_shown(flight):
+                self._draw_message(flight)
         for column, index in enumerate(self.columns):
-            self._step(column, self.view.steps[index])
+            self._draw_step(column, self.view.steps[index])
         title = escape(render_phrase(self.view.title))
         size = f'width="{self.width}" height="{self.height}" viewBox="0 0 {self.width} {self.height}"'
         return (
@@ -104,13 +113,21 @@ class _Diagram:
             f"{self._legend()}{''.join(self.parts + self.labels)}</svg>\n"
         )
 
+    def _is_shown(self, flight: InFlightMessage) -> bool:
+        """Return whether a message lies within the columns. A heartbeat must also arrive in one of them."""
+        if not self.columns:
+            return False
+        if flight.kind.startswith("beat") and flight.arrived not in self.columns:
+            return False
+        return self.columns[0] <= flight.left <= self.columns[-1] and flight.arrived <= self.columns[-1]
+
     def _legend(self) -> str:
         """Return the legend of roles for the upper right corner."""
         parts = []
-        x = self.width - _RIGHT
+        x = self.width - _RIGHT_MARGIN
         for role in ("leader", "candidate", "pre", "follower"):
             word = _role_label(role)
-            x -= 7 * len(word) + 34
+            x -= _CHAR_WIDTH * len(word) + 34
             height = 12 if role == "leader" else 8
             parts.append(
                 f'<rect class="{role}" x="{x}" y="{26 - height / 2}" width="20" height="{height}"/>'
@@ -122,116 +139,125 @@ class _Diagram:
         """Return the x coordinate of a step. A step without a column lies between its neighbors."""
         column = bisect_left(self.columns, index)
         exact = column < len(self.columns) and self.columns[column] == index
-        return _LEFT + _STEP * (column + 0.5 if exact else column)
+        return _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5 if exact else column)
 
     def _y(self, node: int) -> float:
-        return _TOP + _LANE * (node + 0.5)
+        return _TOP_MARGIN + _LANE_HEIGHT * (node + 0.5)
 
-    def _grid(self) -> None:
+    def _draw_grid(self) -> None:
+        """Draw a vertical line with its time at every sixth column."""
         start = self.view.origin_ns
         for column, index in enumerate(self.columns):
             if column % 6 == 0:
-                x = _LEFT + _STEP * (column + 0.5)
+                x = _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5)
                 time = f"{(self.view.steps[index].time_ns - start) / 1e6:.0f} ms"
                 self.parts.append(
-                    f'<line class="grid" x1="{x}" y1="{_TOP - 8}" x2="{x}" y2="{self.height - 22}"/>'
+                    f'<line class="grid" x1="{x}" y1="{_TOP_MARGIN - 8}" x2="{x}" y2="{self.height - 22}"/>'
                     f'<text class="soft small middle" x="{x}" y="{self.height - 8}">{time}</text>'
                 )
 
-    def _lanes(self) -> None:
+    def _draw_lanes(self) -> None:
         """Draw each member's lane as bands colored by role, starting a new band when role or term changes."""
         for node, (name, _) in enumerate(self.view.nodes):
             y = self._y(node)
             self.parts.append(f'<text class="name ink" x="20" y="{y + 6}">{escape(name)}</text>')
-            start = _LEFT
-            (role, term) = ("down", 0)
-            named = ""
-            rows = _history(self.view, node, self.columns)
-            for column, fact in enumerate([*rows, ("", -1)]):
-                x = _LEFT + _STEP * column
-                if column == 0:
-                    role, term = fact
-                elif fact != (role, term):
-                    label = _label(role, term)
-                    self._band(start, x, y, role, label if label != named else "")
-                    start, (role, term), named = x, fact, label
+            start = _LEFT_MARGIN
+            previous_label = ""
+            for (role, term), columns in groupby(_roles_by_column(self.view, node, self.columns)):
+                end = start + _COLUMN_WIDTH * len(list(columns))
+                label = _band_label(role, term)
+                self._draw_band(start, end, y, role, label if label != previous_label else "")
+                start = end
+                previous_label = label
 
-    def _band(self, start: float, end: float, y: float, role: str, label: str) -> None:
-        half = 7 if role == "leader" else 4.5
-        self.parts.append(
-            f'<rect class="{role}" x="{start}" y="{y - half}" width="{end - start}" height="{2 * half}"/>'
-        )
-        if label and end - start > 7 * len(label):
+    def _draw_band(self, start: float, end: float, y: float, role: str, label: str) -> None:
+        """Draw a part of a lane between two x coordinates, with its label if that fits."""
+        half_height = 7 if role == "leader" else 4.5
+        size = f'width="{end - start}" height="{2 * half_height}"'
+        self.parts.append(f'<rect class="{role}" x="{start}" y="{y - half_height}" {size}/>')
+        if label and end - start > _CHAR_WIDTH * len(label):
             self.labels.append(
                 f'<text class="soft role small halo" x="{start + 3}" y="{y + 34}">{escape(label)}</text>'
             )
 
-    def _flight(self, flight: InFlightMessage, last: int) -> None:
+    def _draw_message(self, flight: InFlightMessage) -> None:
+        """Draw an arrow from the sender's lane to the receiver's. A lost message ends halfway, in a cross."""
+        is_lost = flight.arrived < 0
         x1 = self._x(flight.left)
-        y1 = self._y(flight.sender)
-        y2 = self._y(flight.to)
-        lost = flight.arrived < 0
-        x2 = x1 + 1.6 * _STEP if lost else self._x(flight.arrived)
-        if not lost and flight.arrived > last:
-            return
-        part = 0.5 if lost else 1.0
-        x2 = x1 + (x2 - x1) * part
-        y2 = y1 + (y2 - y1) * part
-        down = 1 if y2 > y1 else -1
-        y1 = y1 + 8 * down
-        y2 = y2 if lost else y2 - 9 * down
-        kind = "lost" if lost else flight.kind.rstrip("+")
+        sender_y = self._y(flight.sender)
+        receiver_y = self._y(flight.to)
+        direction = 1 if receiver_y > sender_y else -1
+        y1 = sender_y + 8 * direction  # the arrow stays clear of both bands
+        if is_lost:
+            x2 = x1 + 0.8 * _COLUMN_WIDTH
+            y2 = (sender_y + receiver_y) / 2
+            ending = _cross(x2, y2)
+        else:
+            x2 = self._x(flight.arrived)
+            y2 = receiver_y - 9 * direction
+            ending = _arrowhead(x1, y1, x2, y2)
+        kind = "lost" if is_lost else flight.kind.rstrip("+")
         reply = " reply" if flight.kind.endswith("+") else ""
         self.parts.append(
             f'<g class="{kind}"><path class="arrow{reply}" d="M{x1:.1f} {y1:.1f}L{x2:.1f} {y2:.1f}"/>'
-            f"{_cross(x2, y2) if lost else _tip(x1, y1, x2, y2)}"
-            f"<title>{escape(render_phrase(flight.text))}</title></g>"
+            f"{ending}<title>{escape(render_phrase(flight.text))}</title></g>"
         )
 
-    def _step(self, column: int, step: StepView) -> None:
-        x = _LEFT + _STEP * (column + 0.5)
-        if step.kind in ("fault", "crash", "heal", "client"):
-            kind = "good" if step.kind == "heal" else "client" if step.kind == "client" else "bad"
-            y = _TOP - 14 if step.node < 0 else self._y(step.node) - 30
-            mark = "▾ " if step.kind == "client" else "⚡ " if kind == "bad" else "♡ "
-            text = mark + escape(render_phrase(step.title)[:34])
-            self.labels.append(f'<text class="{kind} small halo" x="{x - 4}" y="{y}">{text}</text>')
-            return
-        if step.node < 0:
-            return
-        y = self._y(step.node)
-        title = f"<title>{escape(render_phrase(step.title))}</title>"
-        self.parts.append(f'<circle class="ink" cx="{x}" cy="{y}" r="2.6">{title}</circle>')
+    def _draw_step(self, column: int, step: StepView) -> None:
+        """Draw a note as text, or the step of a node as a dot with marks for its changes."""
+        x = _LEFT_MARGIN + _COLUMN_WIDTH * (column + 0.5)
+        if step.kind in _NOTE_STYLES:
+            css_class, symbol = _NOTE_STYLES[step.kind]
+            y = _TOP_MARGIN - 14 if step.node < 0 else self._y(step.node) - 30
+            text = f"{symbol} {escape(render_phrase(step.title)[:34])}"
+            self.labels.append(f'<text class="{css_class} small halo" x="{x - 4}" y="{y}">{text}</text>')
+        elif step.node >= 0:
+            y = self._y(step.node)
+            title = f"<title>{escape(render_phrase(step.title))}</title>"
+            self.parts.append(f'<circle class="ink" cx="{x}" cy="{y}" r="2.6">{title}</circle>')
+            if step.kind != "start":  # its ``change`` is the node's whole state
+                self._draw_changes(x, y, step)
+
+    def _draw_changes(self, x: float, y: float, step: StepView) -> None:
+        """Mark a step's new entries or snapshot, its change of membership, and its new commit index."""
         added = step.change.get("add")
-        cut = step.change.get("cut")
-        if isinstance(added, list) and added and isinstance(cut, int) and step.kind != "start":
-            self._entries(x, y, cut, added, with_label=step.kind in ("proposeconfchange", "applied"))
-        elif step.change.get("base") and isinstance(cut, int) and step.kind != "start":
-            self._box(x, y, f"snapshot to {cut}", "#0d7f83")
-        label = "" if step.kind == "start" else _membership_label(step)
+        last_kept = step.change.get("cut")
+        if added and last_kept is not None:
+            self._draw_entries(
+                x, y, last_kept, added, with_label=step.kind in ("proposeconfchange", "applied")
+            )
+        elif step.change.get("base") and last_kept is not None:
+            self._draw_box(x, y, f"snapshot to {last_kept}", "#0d7f83")
+        label = _membership_label(step)
         if label:
             text = f'<text class="seat small role halo middle" x="{x}" y="{y - 33}">{label}</text>'
             self.labels.append(text)
         commit = step.change.get("commit")
-        if commit and step.kind != "start":
+        if commit:
             self.labels.append(
                 f'<text class="good small role halo middle" x="{x}" y="{y + 20}">✓{commit}</text>'
             )
 
-    def _entries(
-        self, x: float, y: float, cut: int, added: list[tuple[int, str]], *, with_label: bool
+    def _draw_entries(
+        self, x: float, y: float, last_kept: int, added: list[tuple[int, str]], *, with_label: bool
     ) -> None:
-        """Draw a box with the appended indexes. If ``with_label`` is set, include the label of a single
-        entry."""
-        hue = _HUES[(added[-1][0] - 1) % len(_HUES)]
-        first = cut + 1
-        last = cut + len(added)
-        text = str(first) if first == last else f"{first}-{last}"
-        text += f": {added[0][1]}" if with_label and first == last else ""
-        self._box(x, y, text, f"hsl({hue} 60% 45%)")
+        """Draw a box with the indexes of the entries that a step appends after the index ``last_kept``.
 
-    def _box(self, x: float, y: float, text: str, color: str) -> None:
-        width = 12 + 7 * len(text)
+        Args:
+            added: The term and the label of each entry.
+            with_label: Also show the label if there is only one entry.
+        """
+        last_term, last_label = added[-1]
+        first_index = last_kept + 1
+        if len(added) > 1:
+            text = f"{first_index}-{last_kept + len(added)}"
+        else:
+            text = f"{first_index}: {last_label}" if with_label else str(first_index)
+        hue = _HUES[(last_term - 1) % len(_HUES)]
+        self._draw_box(x, y, text, f"hsl({hue} 60% 45%)")
+
+    def _draw_box(self, x: float, y: float, text: str, color: str) -> None:
+        width = 12 + _CHAR_WIDTH * len(text)
         self.labels.append(
             f'<rect fill="{color}" x="{x - width / 2}" y="{y - 27}" width="{width}" height="16" rx="3"/>'
             f'<text class="small middle" fill="#fff" x="{x}" y="{y - 15}">{escape(text)}</text>'
@@ -240,38 +266,37 @@ class _Diagram:
 
 def _columns(view: View, at: int) -> list[int]:
     """Select the steps around ``at`` that change state, or send or receive a non-heartbeat message."""
-    touched: dict[int, None] = {}
+    with_message: set[int] = set()
     for flight in view.flights:
         if not flight.kind.startswith("beat"):
-            touched[flight.left] = None
-            touched[flight.arrived] = None
+            with_message.update((flight.left, flight.arrived))
     kept = [
         index
         for index, step in enumerate(view.steps)
-        if step.weight >= STATE_CHANGE or (step.weight >= MESSAGES_ONLY and index in touched)
+        if step.weight >= STATE_CHANGE or (step.weight >= MESSAGES_ONLY and index in with_message)
     ]
-    middle = bisect_left(kept, at)
-    start = max(0, min(middle - _COLUMNS // 3, len(kept) - _COLUMNS))
-    return kept[start : start + _COLUMNS]
+    focus = bisect_left(kept, at)  # a third of the columns precede it, unless the trace is too short
+    start = max(0, min(focus - _MAX_COLUMNS // 3, len(kept) - _MAX_COLUMNS))
+    return kept[start : start + _MAX_COLUMNS]
 
 
-def _history(view: View, node: int, columns: list[int]) -> list[tuple[str, int]]:
+def _roles_by_column(view: View, node: int, columns: list[int]) -> list[tuple[str, int]]:
     """Return a node's role (or "down") and term at each column. The term is -1 before its first start."""
-    up = False
+    is_up = False
     role = 0
     term = -1
     rows: list[tuple[str, int]] = []
-    at = 0
+    position = 0
     for index in columns:
-        while at <= index:
-            step = view.steps[at]
-            at += 1
-            up = up and node not in step.downs
+        while position <= index:
+            step = view.steps[position]
+            position += 1
+            is_up = is_up and node not in step.downs
             if step.node == node:
-                up = bool(step.change.get("up", up))
+                is_up = bool(step.change.get("up", is_up))
                 role = _int(step.change.get("role", role))
                 term = _int(step.change.get("term", term))
-        rows.append((_ROLES[role] if up else "down", term))
+        rows.append((_ROLES[role] if is_up else "down", term))
     return rows
 
 
@@ -280,7 +305,7 @@ def _int(value: object) -> int:
     return value
 
 
-def _label(role: str, term: int) -> str:
+def _band_label(role: str, term: int) -> str:
     if role == "down":
         return "down" if term >= 0 else "not started"
     return f"{_role_label(role)}, term {term}"
@@ -299,7 +324,7 @@ def _role_label(role: str) -> str:
     return "pre-candidate" if role == "pre" else role
 
 
-def _tip(x1: float, y1: float, x2: float, y2: float) -> str:
+def _arrowhead(x1: float, y1: float, x2: float, y2: float) -> str:
     """Return an arrowhead at (x2, y2)."""
     length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5 or 1.0
     dx = (x2 - x1) / length

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from tercet.core.trace import Trace
 
 from ..i18n import Phrase, render_phrase
-from .view import StepView, view_of
+from .view import STATE_CHANGE, StepView, view_of
 
 __all__ = ["lines_of", "step_phrases"]
 
@@ -36,9 +36,10 @@ def lines_of(
     view = view_of(trace)
     width = max((len(name) for name, _ in view.nodes), default=0)
     for position, step in enumerate(view.steps):
-        if position < first or (step.weight < 2 and not everything and not step.mismatch):
+        is_shown = everything or step.weight >= STATE_CHANGE or bool(step.mismatch)
+        if position < first or not is_shown:
             continue
-        name = view.nodes[step.node][0] if step.node >= 0 else ""
+        name = view.name_at(step)
         if names and name and name not in names:
             continue
         text = " · ".join(map(render_phrase, step_phrases(step)))

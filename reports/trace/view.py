@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from tercet.core.raft import (
     AppendReply,
@@ -62,15 +63,18 @@ from .notes import change_text, note_text, with_member_names
 
 __all__ = ["CutLink", "InFlightMessage", "StepView", "View", "view_of"]
 
+# The values of ``StepView.weight``.
 QUIET = 0
 MESSAGES_ONLY = 1
 STATE_CHANGE = 2
 MILESTONE = 3
+# The values of the fact "seat".
 VOTER = 0
 LEARNER = 1
 NON_MEMBER = 2
 
-#: The state tracked per node. ``base`` is the index of the last entry covered by its snapshot.
+#: The state tracked per node. "base" is the index of the last entry covered by its snapshot, "seat" its
+#: membership status, and "joint" is 1 in a joint configuration.
 _FACTS = ("role", "term", "vote", "leader", "commit", "applied", "base", "seat", "joint")
 
 
@@ -96,7 +100,11 @@ class CutLink(NamedTuple):
 
 
 class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One trace record. ``change`` holds the changed state of its node, keyed as in ``_Node.facts``."""
+    """One trace record.
+
+    ``change`` holds the changed state of its node, keyed as in ``_FACTS``. If the log changes, "cut" is the
+    last index that remains, and "add" has the term and the label of each entry after it.
+    """
 
     time_ns: int
     node: int  # index in the list of nodes; -1 if the record has no node
@@ -127,56 +135,76 @@ class View(msgspec.Struct, frozen=True):
     origin_ns: int = 0  # the time that is shown as 0
     has_gaps: bool = False  # a member without steps may be running, and a log without its start may be whole
 
+    def name_at(self, step: StepView) -> str:
+        """Return the name of a step's node, or "" if it has none."""
+        if step.node < 0:
+            return ""
+        name, _ = self.nodes[step.node]
+        return name
+
 
 class _Node:
     """The state of one node while the view is built."""
 
     def __init__(self, index: int, node_id: int) -> None:
+        """Create a node that has not started. ``index`` is its position in ``View.nodes``."""
         self.index = index
         self.node_id = node_id
         self.state: RaftState | None = None  # None if the replay diverged
         self.up = False
-        self.known = dict.fromkeys(_FACTS, 0)
+        self.last_facts = dict.fromkeys(_FACTS, 0)
         self.last_index = 0
-        self.clock = (0, 0)
+        self.clock = (0, 0)  # elapsed ticks and election timeout
         self.unsynced = 0  # the first index that a stalled disk lacks; 0 if none
         self.changes: list[int] = []  # the indexes of the configuration changes that it has not applied
         self.configuration: Configuration | None = None  # the last one that a step's ``change`` has listed
 
     def facts(self, effects: Effects, event: Event) -> dict[str, int]:
-        """Return the node's current state from the replay or, if that diverged, from the effects."""
-        state = self.state
-        if state is not None:
-            return {
-                "role": int(state.role), "term": state.current_term, "vote": state.voted_for,
-                "leader": state.leader_id, "commit": state.commit_index, "applied": state.applied_index,
-                "base": state.log.base_index, "seat": _membership(self.node_id, state.configuration),
-                "joint": int(bool(state.configuration.outgoing)),
-            }  # fmt: skip
-        now = dict(self.known)
+        """Return the facts after a step, from the replayed state or, if that diverged, from the effects."""
+        if self.state is not None:
+            return _facts_of(self.node_id, self.state)
+        facts = dict(self.last_facts)
         if effects.hard_state is not None:
-            now["term"], now["vote"] = effects.hard_state.current_term, effects.hard_state.voted_for
-            now["commit"] = max(now["commit"], effects.hard_state.commit_index)
+            facts["term"] = effects.hard_state.current_term
+            facts["vote"] = effects.hard_state.voted_for
+            facts["commit"] = max(facts["commit"], effects.hard_state.commit_index)
         if effects.soft_state is not None:
-            soft = effects.soft_state
-            now["role"], now["leader"], now["term"] = int(soft.role), soft.leader_id, soft.current_term
+            facts["role"] = int(effects.soft_state.role)
+            facts["leader"] = effects.soft_state.leader_id
+            facts["term"] = effects.soft_state.current_term
         if effects.committed:
-            now["commit"] = max(now["commit"], effects.committed[-1].index)
+            facts["commit"] = max(facts["commit"], effects.committed[-1].index)
         if effects.install is not None:
-            now["base"], now["commit"] = effects.install.index, max(now["commit"], effects.install.index)
+            facts["base"] = effects.install.index
+            facts["commit"] = max(facts["commit"], effects.install.index)
         if effects.configuration is not None:
-            now["seat"] = _membership(self.node_id, effects.configuration)
+            facts["seat"] = _membership(self.node_id, effects.configuration)
         if isinstance(event, SnapshotReady):
-            now["base"] = max(now["base"], event.release)
+            facts["base"] = max(facts["base"], event.release)
         elif isinstance(event, Applied | SnapshotInstalled):
-            now["applied"] = max(now["applied"], event.index)
-        return now
+            facts["applied"] = max(facts["applied"], event.index)
+        return facts
 
     def deleted_indexes(self, effects: Effects) -> range:
         """Return the indexes that a step has deleted from the end of the log, before ``last_index`` moves."""
         if not effects.entries or effects.install is not None:  # a snapshot has a phrase of its own
             return range(0)
         return range(effects.entries[0].index, self.last_index + 1)
+
+
+def _facts_of(node_id: int, state: RaftState) -> dict[str, int]:
+    """Return the value of each of ``_FACTS`` in a replayed state."""
+    return {
+        "role": int(state.role),
+        "term": state.current_term,
+        "vote": state.voted_for,
+        "leader": state.leader_id,
+        "commit": state.commit_index,
+        "applied": state.applied_index,
+        "base": state.log.base_index,
+        "seat": _membership(node_id, state.configuration),
+        "joint": int(bool(state.configuration.outgoing)),
+    }
 
 
 def _membership(node: int, configuration: Configuration | SnapshotMeta) -> int:
@@ -200,22 +228,24 @@ class _ViewBuilder:
     """Builds a view in one pass over a trace."""
 
     def __init__(self, trace: Trace, shared: int | None) -> None:
+        """Order the nodes by name. ``shared`` is as for ``view_of``."""
         self.trace = trace
         self.shared = len(trace.records) if shared is None else shared
         self.is_transcript = trace.header.world == TRANSCRIPT_WORLD  # also true once a branch has started
         self.responses = ClientResponses()
         self.committed = 0  # the highest commit index that any member of this cluster has had
         self.names = {node: trace.name_of(node) for node in trace.nodes}
-        self.ids = sorted(self.names, key=lambda node: _natural(self.names[node]))
+        self.ids = sorted(self.names, key=lambda node: _natural_key(self.names[node]))
         self.nodes = {node: _Node(offset, node) for offset, node in enumerate(self.ids)}
         self.steps: list[StepView] = []
         self.conditions = Conditions()
         self.messages = MessageTracker(trace.header)
-        self.drawn: dict[int, int] = {}  # message number -> index in ``View.flights``
+        self.flight_indexes: dict[int, int] = {}  # in ``View.flights``, by message number
         self.is_lab = trace.header.world == LAB_WORLD  # lab servers cannot be replayed through the core
         self.lab_steps = LabSteps(self.name_of)
         self.replay = Replay()
-        self.replayed = self.mismatches = 0
+        self.replayed_count = 0
+        self.mismatch_count = 0
         self.verdict = ""  # set if the run failed
         self.is_hypothetical = False  # the remaining steps did not happen
         self.context = ExitStack()  # holds the rules that the transcript disabled
@@ -224,18 +254,21 @@ class _ViewBuilder:
         return self.names.get(node) or f"{node:x}"
 
     def view(self, title: str) -> View:
+        """Process all records and return the view. An empty ``title`` is derived from the header."""
         with ExitStack() as self.context:
             for position, record in enumerate(self.trace.records):
-                self.steps.append(self._record(position, record))
+                self.steps.append(self._view_of_record(position, record))
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
         pending = self.messages.pending(self.conditions)
-        flights = tuple(self._flight(number, number in pending) for number in self.drawn)
+        flights = tuple(self._flight(number, is_pending=number in pending) for number in self.flight_indexes)
         # Only the checkpoints of a flight recording have sequence 0.
         has_gaps = any(isinstance(record, Step) and record.sequence == 0 for record in self.trace.records)
         steps = tuple(self.steps)
-        return View(title or self._title(), self._facts(), names, steps, flights, self._origin(), has_gaps)
+        return View(
+            title or self._title(), self._summary_rows(), names, steps, flights, self._origin_ns(), has_gaps
+        )
 
-    def _origin(self) -> int:
+    def _origin_ns(self) -> int:
         """Return the time from which the timeline of the test or the campaign counts, in ns."""
         for step in self.steps:
             if step.kind == "origin":
@@ -244,38 +277,47 @@ class _ViewBuilder:
             return 0
         return self.steps[0].time_ns
 
-    def _flight(self, number: int, is_pending: bool) -> InFlightMessage:
+    def _flight(self, number: int, *, is_pending: bool) -> InFlightMessage:
+        """Return the view of the tracker's message with this number."""
         sent = self.messages.sent[number]
         message = sent.message
-        kind = "own" if is_own_message(message) else _KINDS[type(message).__name__]
+        kind = "own" if is_own_message(message) else _MESSAGE_KINDS[type(message).__name__]
         text = lab_message_text(message) if self.is_lab else message_text(message)
         return InFlightMessage(
-            self._index_of(message.sender), self._index_of(message.to), sent.left, sent.arrived,
-            kind, text, sent.lost, is_pending,
-        )  # fmt: skip
+            sender=self._index_of(message.sender),
+            to=self._index_of(message.to),
+            left=sent.left,
+            arrived=sent.arrived,
+            kind=kind,
+            text=text,
+            lost=sent.lost,
+            pending=is_pending,
+        )
 
-    def _record(self, position: int, record: Record) -> StepView:
+    def _view_of_record(self, position: int, record: Record) -> StepView:
+        """Advance the conditions, the messages and the nodes by one record, and return its view."""
         before = self.conditions
         self.conditions = self.conditions.after(record)
-        first = len(self.messages.sent)
-        flight = self.drawn.get(self.messages.add(record, self.conditions), -1)
-        leaving = self.messages.sent[first:]
-        for number, sent in enumerate(leaving, first):
+        first_new = len(self.messages.sent)
+        delivered_or_lost = self.messages.add(record, self.conditions)
+        flight = self.flight_indexes.get(delivered_or_lost, -1)
+        new_messages = self.messages.sent[first_new:]
+        for number, sent in enumerate(new_messages, first_new):
             if sent.message.sender in self.nodes and sent.message.to in self.nodes:
-                self.drawn[number] = len(self.drawn)
+                self.flight_indexes[number] = len(self.flight_indexes)
         match record:
             case Note():
                 self.is_hypothetical |= record.kind == "hypothetical"
                 self.is_transcript |= record.kind == "branch"
-                return self._note(record, before, flight)
+                return self._view_of_note(record, before, flight)
             case Start():
-                return self._start(position, record)
+                return self._view_of_start(position, record)
             case Step() if record.error:
-                step = self._raising_step(position, record, before, flight)
+                step = self._view_of_raising_step(position, record, before, flight)
             case Step():
-                step = self._step(position, record, flight, len(leaving))
+                step = self._view_of_step(position, record, flight, has_sent=bool(new_messages))
         if self.is_hypothetical:
-            return msgspec.structs.replace(step, title=("hypothetical: {0}", step.title))
+            return replace(step, title=("hypothetical: {0}", step.title))
         return step
 
     def _title(self) -> Phrase:
@@ -284,18 +326,19 @@ class _ViewBuilder:
             return "{0} members, {1} world", len(self.ids), header.world
         return "{0} members, {1} world, seed {2}", len(self.ids), header.world, header.seed
 
-    def _facts(self) -> tuple[tuple[str, Phrase], ...]:
+    def _summary_rows(self) -> tuple[tuple[str, Phrase], ...]:
+        """Return ``View.facts``: the origin of the trace, its verdict and the result of its replay."""
         header = self.trace.header
         rows: list[tuple[str, Phrase]] = [("world", header.world)]
         if header.seed is not None:
             rows.append(("seed", str(header.seed)))
         if self.verdict:
             rows.append(("verdict", self.verdict))
-        replay: Phrase = "matches the production core" if self.replayed else "nothing to replay"
-        if self.mismatches:
-            replay = "differs from the production core at {0} step(s)", self.mismatches
+        replay: Phrase = "matches the production core" if self.replayed_count else "nothing to replay"
+        if self.mismatch_count:
+            replay = "differs from the production core at {0} step(s)", self.mismatch_count
         # Omit a successful replay for a failed run, where it could be mistaken for a pass.
-        if not self.is_lab and (self.mismatches or not self.verdict):
+        if not self.is_lab and (self.mismatch_count or not self.verdict):
             rows.append(("replay", replay))
         if header.program:
             rows.append(("recorded by", header.program))
@@ -303,9 +346,16 @@ class _ViewBuilder:
             rows.append(("comment", header.comment))
         return tuple(rows)
 
-    def _note(self, record: Note, before: Conditions, flight: int) -> StepView:
+    def _view_of_note(self, record: Note, before: Conditions, flight: int) -> StepView:
+        """Return the view of a note, and apply its crashes and its disabled rules to the replay.
+
+        Args:
+            before: The conditions before the note.
+            flight: The index of the message that it reports as lost, or -1.
+        """
         now = self.conditions
-        crashed = [node for each, node in self.nodes.items() if each in now.down and each not in before.down]
+        newly_down = set(now.down) - set(before.down)
+        crashed = [node for node in self.nodes.values() if node.node_id in newly_down]
         for node in crashed:
             node.up = False
         downs = tuple(node.index for node in crashed)
@@ -321,14 +371,16 @@ class _ViewBuilder:
             self.verdict, *details = record.text.split("\n")
             title = ("verdict: {0}", self.verdict)
         weight = {"client": STATE_CHANGE, "branch": QUIET}.get(record.kind, MILESTONE)
-        offset = self._index_of(record.node) if record.node or len(downs) != 1 else downs[0]
+        node_index = self._index_of(record.node)
+        if not record.node and len(downs) == 1:  # the note names no node, but concerns only one
+            node_index = downs[0]
         if now.disabled_rules != before.disabled_rules:
             self.context.close()
             for rule in now.disabled_rules:
                 self.context.enter_context(without(rule))
         return StepView(
             record.time_ns,
-            offset,
+            node_index,
             record.kind,
             weight,
             title,
@@ -342,18 +394,24 @@ class _ViewBuilder:
         )
 
     def _queue(self) -> tuple[int, ...]:
-        return tuple(self.drawn[number] for number in self.messages.in_flight if number in self.drawn)
+        """Return the indexes of the messages in flight, in delivery order."""
+        return tuple(
+            self.flight_indexes[number] for number in self.messages.in_flight if number in self.flight_indexes
+        )
 
     def _cuts(self) -> tuple[CutLink, ...]:
+        """Return the cut links. One that is cut in both directions is listed once."""
         cut = {(self._index_of(sender), self._index_of(to)) for sender, to in self.conditions.cut}
         links = [CutLink(sender, to, (to, sender) in cut) for sender, to in sorted(cut)]
         return tuple(link for link in links if link.sender < link.to or not link.both_ways)
 
     def _stalls(self) -> tuple[tuple[int, str], ...]:
         paused = [(self._index_of(node), "process") for node in self.conditions.paused]
-        return *paused, *((self._index_of(node), component) for node, component in self.conditions.held)
+        held = [(self._index_of(node), component) for node, component in self.conditions.held]
+        return (*paused, *held)
 
-    def _start(self, position: int, record: Start) -> StepView:
+    def _view_of_start(self, position: int, record: Start) -> StepView:
+        """Return the view of a node's start. Its ``change`` is the node's whole state, with its log."""
         node = self.nodes[record.node]
         mismatch = self._replay_record(position, record)
         before_restart = node.state
@@ -361,114 +419,157 @@ class _ViewBuilder:
         node.up = True
         self.lab_steps.started(record)
         self.responses.restart(record.node)
-        hard = record.hard_state
-        base = 0 if record.snapshot is None or not self.is_lab else record.snapshot.index
-        seat = NON_MEMBER if self.is_lab and record.node not in record.config.voters else VOTER
-        node.known = {
-            "role": 0, "term": hard.current_term, "vote": hard.voted_for, "leader": 0,
-            "commit": hard.commit_index if node.state is None else node.state.commit_index,
-            "applied": record.applied,
-            "base": base if node.state is None else node.state.log.base_index,
-            "seat": seat if node.state is None else _membership(record.node, node.state.configuration),
-            "joint": 0 if node.state is None else int(bool(node.state.configuration.outgoing)),
-        }  # fmt: skip
-        entries = (
-            record.entries
-            if node.state is None
-            else node.state.log.entries(node.state.log.base_index + 1, node.state.log.last_index)
-        )
-        node.last_index = node.known["base"] + len(entries)
-        change: dict[str, Any] = {"up": True, **node.known, "cut": node.known["base"]}
-        change["vote"], change["leader"] = self._index_of(hard.voted_for), -1
+        facts = node.last_facts = self._facts_at_start(record, node.state)
+        entries = record.entries
+        if node.state is not None:
+            entries = node.state.log.entries(node.state.log.base_index + 1, node.state.log.last_index)
+        node.last_index = facts["base"] + len(entries)
+        self.committed = max(self.committed, facts["commit"])
+
+        change: dict[str, Any] = {"up": True, **facts, "cut": facts["base"]}
+        change["vote"] = self._index_of(facts["vote"])
+        change["leader"] = -1
         change["add"] = [(entry.term, entry_label(entry, self.name_of)) for entry in entries]
-        self._clock(node, change)
-        self._configuration(node, change)
-        self._unsynced(node, 0, change)
-        self.committed = max(self.committed, node.known["commit"])
-        details: tuple[Phrase, ...] = (("empty log, term {0}", hard.current_term),)
+        self._add_clock(node, change)
+        self._add_configuration(node, change)
+        self._add_unsynced(node, 0, change)
+
+        details: tuple[Phrase, ...] = (("empty log, term {0}", facts["term"]),)
         if record.entries:
-            details = (("log entries on disk: {0}; term {1}", len(record.entries), hard.current_term),)
+            details = (("log entries on disk: {0}; term {1}", len(record.entries), facts["term"]),)
         if before_restart is not None and node.state is not None:
             details += tuple(restart_losses(before_restart, node.state, self.name_of))
         return StepView(
-            record.time_ns, node.index, "start", MILESTONE, "starts", details, (), change, mismatch=mismatch
+            record.time_ns,
+            node.index,
+            "start",
+            MILESTONE,
+            "starts",
+            details,
+            change=change,
+            mismatch=mismatch,
         )
 
-    def _step(self, position: int, record: Step, flight: int, sent: int) -> StepView:
+    def _facts_at_start(self, record: Start, state: RaftState | None) -> dict[str, int]:
+        """Return the facts of a node that starts. ``state`` is None if the start cannot be replayed."""
+        facts = dict.fromkeys(_FACTS, 0)
+        facts["term"] = record.hard_state.current_term
+        facts["vote"] = record.hard_state.voted_for
+        facts["commit"] = record.hard_state.commit_index
+        facts["applied"] = record.applied
+        if state is not None:
+            replayed = _facts_of(record.node, state)
+            for name in ("commit", "base", "seat", "joint"):
+                facts[name] = replayed[name]
+        elif self.is_lab:
+            facts["base"] = 0 if record.snapshot is None else record.snapshot.index
+            facts["seat"] = VOTER if record.node in record.config.voters else NON_MEMBER
+        return facts
+
+    def _view_of_step(self, position: int, record: Step, flight: int, *, has_sent: bool) -> StepView:
+        """Replay a step of the core, and return its view.
+
+        Args:
+            flight: The index of the message that the step receives, or -1.
+            has_sent: Whether any message leaves in this step.
+        """
         node = self.nodes[record.node]
         mismatch = self._replay_record(position, record)
-        earlier = node.state
+        state_before = node.state
         node.state = self.replay.states.get(record.node)
         event = record.event
         effects = record.effects
-        now = node.facts(effects, event)
         is_apply_held = (record.node, "apply") in self.conditions.held
+        before = node.last_facts
+        after = node.facts(effects, event)
         if self.is_transcript:
             # A transcript applies entries at once. The record that reports this is not a step of its own.
-            now["applied"] = max(now["applied"], node.known["applied"])
+            after["applied"] = max(after["applied"], before["applied"])
             if effects.committed and not is_apply_held:
-                now["applied"] = effects.committed[-1].index
-        self.committed = max(self.committed, now["commit"])
+                after["applied"] = effects.committed[-1].index
+        self.committed = max(self.committed, after["commit"])
+
         deleted = node.deleted_indexes(effects)
-        lines = consequences(effects, self.name_of, node.known, now, deleted, is_apply_held)
-        reasons, rejections = self._rejections(node, record, now["term"])
-        lines += reasons
-        change = self._change(node, effects, now)
-        different = () if self.is_lab else tuple(differences(record, node.known, now))
-        before = node.known
-        node.known = now
-        weight = self._weight(record, change, sent, lines)
-        title = self._headline(record, change)
-        if self.is_transcript and earlier is not None:
-            notable, further = self._commentary(position, record, earlier, change)
-            lines += notable + further
-            has_moved_marks = bool(change.keys() & {"applied", "unsynced"})
-            if notable or has_moved_marks or is_awaited_acknowledgment(record, node.state or earlier):
-                weight = max(weight, STATE_CHANGE)
-            if weight > QUIET:
-                title = self._transcript_title(record, title)
+        details = consequences(effects, self.name_of, before, after, deleted, is_apply_held=is_apply_held)
+        reasons, rejections = self._rejections(node, record, after["term"])
+        details += reasons
+        change = self._track_change(node, effects, after)
+        node.last_facts = after
+        weight = self._weight(record, change, has_sent=has_sent, has_details=bool(details))
+        step = StepView(
+            time_ns=record.time_ns,
+            node=node.index,
+            kind=type(event).__name__.lower(),
+            weight=weight,
+            title=self._headline(record, change),
+            details=tuple(details),
+            rejections=tuple(rejections),
+            change=change,
+            flight=flight,
+            mismatch=mismatch,
+            differences=() if self.is_lab else tuple(differences(record, before, after)),
+        )
+        if self.is_transcript and state_before is not None:
+            step = self._with_commentary(step, position, record, state_before)
         if self.is_lab:
-            title, lines, is_notable = self.lab_steps.describe(
-                record, before["term"], before["role"], now["role"], title, lines
-            )
-            weight = max(weight, STATE_CHANGE) if is_notable else weight
-            if isinstance(event, Receive) and (event.message.sender, record.node) in self.conditions.cut:
-                lines = ["sent before the link was cut", *lines]
+            step = self._with_lab_text(step, record, before, after)
+
+        # These parts of the step's ``change`` do not affect its weight.
         if not node.up:  # the trace starts while the node is already running
             node.up = change["up"] = True
-        self._clock(node, change)
-        self._configuration(node, change)
-        return StepView(
-            record.time_ns, node.index, type(event).__name__.lower(), weight,
-            title, tuple(lines), tuple(rejections), change, flight, mismatch,
-            differences=different,
-        )  # fmt: skip
+        self._add_clock(node, change)
+        self._add_configuration(node, change)
+        return step
 
-    def _commentary(
-        self, position: int, record: Step, earlier: RaftState, change: dict[str, Any]
-    ) -> tuple[list[Phrase], list[Phrase]]:
-        """Return the details that make a transcript's step worth showing, and further ones."""
+    def _with_commentary(self, step: StepView, position: int, record: Step, before: RaftState) -> StepView:
+        """Return the step of a transcript with the explanations for students, which can make it visible."""
+        after = self.nodes[record.node].state
+        notable: list[Phrase] = []
+        further: list[Phrase] = []
+        if after is not None:
+            notable = self._notable_details(position, record, before, after, step.change)
+            further = [*kept_entries(record, before, after), *progress(record, before, after, self.name_of)]
+        weight = step.weight
+        has_moved_marks = bool(step.change.keys() & {"applied", "unsynced"})
+        if notable or has_moved_marks or is_awaited_acknowledgment(record, after or before):
+            weight = max(weight, STATE_CHANGE)
+        title = step.title if weight == QUIET else self._transcript_title(record, step.title)
+        return replace(step, weight=weight, title=title, details=(*step.details, *notable, *further))
+
+    def _with_lab_text(
+        self, step: StepView, record: Step, before: dict[str, int], after: dict[str, int]
+    ) -> StepView:
+        """Return a step in the terms of the lab. ``before`` and ``after`` are its node's facts."""
+        title, details, is_notable = self.lab_steps.describe(
+            record, before["term"], before["role"], after["role"], step.title, list(step.details)
+        )
+        event = record.event
+        if isinstance(event, Receive) and (event.message.sender, record.node) in self.conditions.cut:
+            details = ["sent before the link was cut", *details]
+        weight = max(step.weight, STATE_CHANGE) if is_notable else step.weight
+        return replace(step, weight=weight, title=title, details=tuple(details))
+
+    def _notable_details(
+        self, position: int, record: Step, before: RaftState, after: RaftState, change: dict[str, Any]
+    ) -> list[Phrase]:
+        """Return the details that make a step worth showing, and add a stalled disk to ``change``."""
         node = self.nodes[record.node]
-        state = node.state
-        if state is None:
-            return [], []
-        notable = list(request_handling(record, earlier, state, self.name_of))
+        notable = list(request_handling(record, before, after, self.name_of))
         is_disk_held = (record.node, "disk") in self.conditions.held
         if is_disk_held or node.unsynced:
-            is_behind = state.persisted_index < state.log.last_index
-            self._unsynced(node, state.persisted_index + 1 if is_behind else 0, change)
+            is_behind = after.persisted_index < after.log.last_index
+            self._add_unsynced(node, after.persisted_index + 1 if is_behind else 0, change)
         if is_disk_held and node.unsynced and record.effects.entries:
-            notable.append(("its stalled disk lacks {0}", range_text(node.unsynced, state.log.last_index)))
+            notable.append(("its stalled disk lacks {0}", range_text(node.unsynced, after.log.last_index)))
         if is_disk_held:
-            notable += waiting_for_disk(earlier, state)
+            notable += waiting_for_disk(before, after)
         if change.get("role") == Role.LEADER and not self.conditions.disabled_rules:
-            states = {each: other.state for each, other in self.nodes.items() if other.state is not None}
-            notable += missing_entry(state, states, self.committed)
-        responses = self.responses.after(record, node.known["applied"])
-        if position > self.shared:
+            states = {other.node_id: other.state for other in self.nodes.values() if other.state is not None}
+            notable += missing_entry(after, states, self.committed)
+        responses = self.responses.after(record, node.last_facts["applied"])
+        if position > self.shared:  # before the branch, a lesson describes the responses in its own words
             notable += responses
-        further = [*kept_entries(record, earlier, state), *progress(record, earlier, state, self.name_of)]
-        return notable, further
+        return notable
 
     def _transcript_title(self, record: Step, title: Phrase) -> Phrase:
         """Return a title that also has the term of a response, or the purpose of a tick."""
@@ -486,7 +587,7 @@ class _ViewBuilder:
             )
         return title
 
-    def _unsynced(self, node: _Node, index: int, change: dict[str, Any]) -> None:
+    def _add_unsynced(self, node: _Node, index: int, change: dict[str, Any]) -> None:
         """Record the first index that the node's stalled disk lacks, or 0, if it changed."""
         if index != node.unsynced:
             node.unsynced = change["unsynced"] = index
@@ -501,7 +602,7 @@ class _ViewBuilder:
         details = []
         rules: list[tuple[Phrase, str]] = []
         for rejection in record.effects.rejections:
-            if rejection.rule == "message/late-reply" and term > node.known["term"]:
+            if rejection.rule == "message/late-reply" and term > node.last_facts["term"]:
                 # The request is no longer pending only because this response has made the node a follower.
                 rules.append(("A member that sees a higher term adopts it as a follower.", "Raft 5.1"))
                 continue
@@ -515,7 +616,8 @@ class _ViewBuilder:
             rules.append(rejection_text(Rejection(rejection.rule, detail), self.name_of))
         return details, rules
 
-    def _raising_step(self, position: int, record: Step, before: Conditions, flight: int) -> StepView:
+    def _view_of_raising_step(self, position: int, record: Step, before: Conditions, flight: int) -> StepView:
+        """Return the view of a step in which the core has raised an exception, as its node's crash."""
         node = self.nodes[record.node]
         node.up = False
         error = extract_numbers(record.error)
@@ -536,6 +638,7 @@ class _ViewBuilder:
         )
 
     def _headline(self, record: Step, change: dict[str, Any]) -> Phrase:
+        """Return a step's title: its event or, for a tick that starts an election, the timeout."""
         if isinstance(record.event, Tick):
             # A candidate that campaigns again keeps its role, and a sole voter sends no request.
             sent = record.effects.send + record.effects.send_after_persist
@@ -548,17 +651,23 @@ class _ViewBuilder:
         """Replay a record through the core. Return the mismatch, or "" if there is none."""
         if self.is_lab:
             return ""
-        known = record.node in self.replay.states
-        found = self.replay.apply(position, record)
-        self.replayed += found is None and known and isinstance(record, Step)
-        self.mismatches += found is not None
-        return "" if found is None else f"{found.what}: {found.text}"
+        has_state = record.node in self.replay.states
+        mismatch = self.replay.apply(position, record)
+        if mismatch is not None:
+            self.mismatch_count += 1
+            return f"{mismatch.what}: {mismatch.text}"
+        if has_state and isinstance(record, Step):
+            self.replayed_count += 1
+        return ""
 
-    def _change(self, node: _Node, effects: Effects, now: dict[str, int]) -> dict[str, Any]:
-        change: dict[str, Any] = {name: value for name, value in now.items() if value != node.known[name]}
+    def _track_change(self, node: _Node, effects: Effects, facts: dict[str, int]) -> dict[str, Any]:
+        """Return ``StepView.change`` for a step that leads to ``facts``, and update the node's last index."""
+        change: dict[str, Any] = {
+            name: value for name, value in facts.items() if value != node.last_facts[name]
+        }
         for name in ("vote", "leader"):
             if name in change:
-                change[name] = self._index_of(now[name])
+                change[name] = self._index_of(facts[name])
         if effects.install is not None:
             change["cut"] = node.last_index = effects.install.index
         if effects.entries:
@@ -568,19 +677,20 @@ class _ViewBuilder:
         return change
 
     def _index_of(self, node: int) -> int:
+        """Return the position of a node's ID in ``View.nodes``, or -1 for 0 and for unknown IDs."""
         return self.nodes[node].index if node in self.nodes else -1
 
-    def _clock(self, node: _Node, change: dict[str, Any]) -> None:
+    def _add_clock(self, node: _Node, change: dict[str, Any]) -> None:
         """Record the election timer as (elapsed ticks, election timeout) if it changed."""
         state = node.state
         if state is not None:
-            leads = state.role == Role.LEADER
-            clock = (0, 0) if leads else (state.election_elapsed, state.election_timeout)
+            is_leader = state.role == Role.LEADER
+            clock = (0, 0) if is_leader else (state.election_elapsed, state.election_timeout)
             if clock != node.clock:
                 node.clock = clock
                 change["clock"] = clock
 
-    def _configuration(self, node: _Node, change: dict[str, Any]) -> None:
+    def _add_configuration(self, node: _Node, change: dict[str, Any]) -> None:
         """Record the voters and learners that the node knows, and its unapplied changes, for the menus."""
         if node.state is None:
             return
@@ -593,23 +703,24 @@ class _ViewBuilder:
             return
         node.configuration = node.state.configuration
         for name, ids in (("voters", node.configuration.voters), ("learners", node.configuration.learners)):
-            change[name] = [self.nodes[each].index for each in ids if each in self.nodes]
+            change[name] = [self.nodes[node_id].index for node_id in ids if node_id in self.nodes]
 
-    def _weight(self, record: Step, change: dict[str, Any], sent: int, lines: list[Phrase]) -> int:
+    def _weight(self, record: Step, change: dict[str, Any], *, has_sent: bool, has_details: bool) -> int:
+        """Return how important a step is, from ``QUIET`` to ``MILESTONE``. The player hides light steps."""
         if change.keys() & {"role", "term", "leader", "up", "seat", "joint"} or record.effects.install:
             return MILESTONE
-        if lines or record.effects.rejections or change.keys() - {"clock", "applied", "base"}:
+        if has_details or record.effects.rejections or change.keys() - {"clock", "applied", "base"}:
             return STATE_CHANGE
-        if isinstance(record.event, Tick) and not sent:
+        if isinstance(record.event, Tick) and not has_sent:
             return QUIET
         if isinstance(record.event, _ADMIN_EVENTS):
             return STATE_CHANGE
         if isinstance(record.event, Receive):
             message = record.event.message
-            beat = isinstance(message, HeartbeatRequest | HeartbeatReply)
+            is_heartbeat = isinstance(message, HeartbeatRequest | HeartbeatReply)
             if self.is_lab:  # in figure 2, a heartbeat is an empty AppendEntries
-                beat = isinstance(message, AppendRequest) and not message.entries
-            return MESSAGES_ONLY if beat or not sent else STATE_CHANGE
+                is_heartbeat = isinstance(message, AppendRequest) and not message.entries
+            return MESSAGES_ONLY if is_heartbeat or not has_sent else STATE_CHANGE
         return MESSAGES_ONLY
 
 
@@ -624,7 +735,7 @@ _ADMIN_EVENTS = (
     | MemberDown
 )
 
-_KINDS = {
+_MESSAGE_KINDS = {
     "VoteRequest": "vote", "VoteReply": "vote+", "AppendRequest": "append", "AppendReply": "append+",
     "HeartbeatRequest": "beat", "HeartbeatReply": "beat+", "ProposeRequest": "propose",
     "ReadIndexRequest": "read", "ReadIndexReply": "read+", "SnapshotRequest": "snapshot",
@@ -632,6 +743,6 @@ _KINDS = {
 }  # fmt: skip
 
 
-def _natural(name: str) -> list[tuple[int, str]]:
+def _natural_key(name: str) -> list[tuple[int, str]]:
     """Return a natural sort key, which orders n2 before n10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]
