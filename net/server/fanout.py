@@ -26,7 +26,7 @@ class Fanout(Generic[T]):
     def __init__(self, notify: Callable[[T], None]) -> None:
         self._notify = notify
         self._queue: OrderedDict[T, None] = OrderedDict()
-        self._budget = BATCH_SIZE  # remaining in this iteration
+        self._budget = BATCH_SIZE  # the notifications that may still be made in this iteration
         self._wake = trio.lowlevel.ParkingLot()
 
     def notify(self, recipient: T) -> None:
@@ -36,8 +36,8 @@ class Fanout(Generic[T]):
             self._notify(recipient)
         else:
             self._queue[recipient] = None
-        if self._budget < BATCH_SIZE // 2:  # refill the budget for the next iteration
-            self._wake.unpark()
+        if self._budget < BATCH_SIZE // 2:
+            self._wake.unpark()  # ``run`` refills the budget and notifies the queued recipients
 
     async def run(self) -> None:
         """Notify queued recipients until cancelled."""
@@ -46,7 +46,8 @@ class Fanout(Generic[T]):
             self._budget = BATCH_SIZE
             while queue and self._budget:
                 self._budget -= 1
-                self._notify(queue.popitem(last=False)[0])
+                recipient, _ = queue.popitem(last=False)
+                self._notify(recipient)
             if queue:
                 await trio.lowlevel.checkpoint()
             else:

@@ -54,7 +54,7 @@ class HealthMonitor:
             applied_index=node.applied_index,
             voters=[member.id for member in node.machine.members.voters()],
             alarms=[alarm.name for alarm in node.alarms],
-            peers=[peer for peer in self._others() if node.connected_since(peer) is not None],
+            peers=[peer for peer in self._peer_ids() if node.connected_since(peer) is not None],
             is_disk_stalled=bool(node.disk_monitor.stall_message),
             is_behind=is_behind or not self._gate.is_open,
             silent=node.pace.silent(node.state),
@@ -64,15 +64,17 @@ class HealthMonitor:
 
     async def gather(self) -> list[MemberReport]:
         """Return the reports of this member and of the others that respond within 2 peer timeouts."""
-        # A follower that is cut off only from the leader would otherwise report that there is none.
-        disconnected = [peer for peer in self._others() if self._node.connected_since(peer) is None]
-        return await self._collect(self._others(), disconnected)
+        # The peers relay the reports of members that this one cannot reach. Otherwise a follower that is cut
+        # off only from the leader would report that there is no leader.
+        disconnected = [peer for peer in self._peer_ids() if self._node.connected_since(peer) is None]
+        return await self._collect(self._peer_ids(), relayed=disconnected)
 
     async def health(self) -> Health:
         """Gather the reports, and return the health that follows from them."""
         reports = await self.gather()
         names = {member.id: member.name for member in self._node.members()}
-        return assess(names, [member.id for member in self._node.machine.members.voters()], reports)
+        voters = [member.id for member in self._node.machine.members.voters()]
+        return assess(names, voters, reports)
 
     async def prepare_samples(self) -> None:
         """Update ``samples`` for a scrape. Anyone may scrape, so scrapes within 1 second share a result."""
@@ -91,9 +93,10 @@ class HealthMonitor:
         for member in self._node.members():
             if member.id in health.problems:
                 labels = (("member", member.name or f"{member.id:x}"),)
-                yield Sample("tercet_cluster_voter_counts", float(not health.problems[member.id]), labels)
+                is_healthy = not health.problems[member.id]
+                yield Sample("tercet_cluster_voter_counts", float(is_healthy), labels)
 
-    def _others(self) -> list[int]:
+    def _peer_ids(self) -> list[int]:
         return [member.id for member in self._node.members() if member.id != self._node.member_id]
 
     async def _collect(self, peers: Iterable[int], relayed: Sequence[int]) -> list[MemberReport]:
@@ -115,9 +118,10 @@ class HealthMonitor:
         return list(reports.values())
 
     async def _serve_reports(self, request: bytes) -> bytes:
+        """Respond to a peer with this member's report and those that the peer has asked it to relay."""
         try:
             wanted = msgspec.json.decode(request, type=set[int])
         except msgspec.DecodeError:
             raise rpc_errors.undecodable(f"request of {_REPORTS}") from None
-        reports = await self._collect([peer for peer in self._others() if peer in wanted], relayed=())
+        reports = await self._collect([peer for peer in self._peer_ids() if peer in wanted], relayed=())
         return ReportsResponse(reports=reports).SerializeToString()

@@ -45,27 +45,28 @@ def server_limits(config: MemberConfig) -> ServerLimits:
     ``Http2Limits`` instead, because it always bounds the resources of one client.
     """
     defaults = ServerLimits()
-    streams = config.max_concurrent_streams
-    keepalive = config.grpc_keepalive_interval
-    timeout = config.grpc_keepalive_timeout
-    if keepalive <= 0 or timeout <= 0:
-        keepalive = defaults.keepalive_seconds
-        timeout = defaults.keepalive_timeout
+    max_streams = config.max_concurrent_streams
+    if not 0 < max_streams < UNBOUNDED_STREAMS:
+        max_streams = defaults.http2.max_streams
+    ping_min_seconds = config.grpc_keepalive_min_time
+    if ping_min_seconds <= 0:
+        ping_min_seconds = _GRPC_PING_MIN_SECONDS
+    keepalive_seconds = config.grpc_keepalive_interval
+    keepalive_timeout = config.grpc_keepalive_timeout
+    if keepalive_seconds <= 0 or keepalive_timeout <= 0:
+        keepalive_seconds = defaults.keepalive_seconds
+        keepalive_timeout = defaults.keepalive_timeout
     return ServerLimits(
         http2=structs.replace(
             defaults.http2,
             max_message_bytes=config.max_request_bytes + _GRPC_OVERHEAD_BYTES,
             max_buffered_bytes=max(defaults.http2.max_buffered_bytes, 2 * config.max_request_bytes),
-            max_streams=streams if 0 < streams < UNBOUNDED_STREAMS else defaults.http2.max_streams,
-            ping_min_seconds=(
-                config.grpc_keepalive_min_time
-                if config.grpc_keepalive_min_time > 0
-                else _GRPC_PING_MIN_SECONDS
-            ),
+            max_streams=max_streams,
+            ping_min_seconds=ping_min_seconds,
             **config.limits_of(Http2Limits),
         ),
-        keepalive_seconds=max(keepalive, _KEEPALIVE_SECONDS_MIN),
-        keepalive_timeout=timeout,
+        keepalive_seconds=max(keepalive_seconds, _KEEPALIVE_SECONDS_MIN),
+        keepalive_timeout=keepalive_timeout,
         extensive_metrics=config.metrics == "extensive",
         **config.limits_of(ServerLimits),
     )

@@ -22,7 +22,8 @@ def metadata_of(headers: Mapping[str, str]) -> dict[str, str]:
     }
     token = headers.get("authorization")
     if token is not None:
-        metadata["token"] = metadata["authorization"] = token
+        metadata["token"] = token
+        metadata["authorization"] = token
     return metadata
 
 
@@ -40,8 +41,16 @@ class CallbackCall:
         self, message: bytes, metadata: Mapping[str, str], done: Callable[[CallbackCall], None],
         client_common_name: str = "", account: Account | None = None, remote: str = "",
     ) -> None:  # fmt: skip
-        self.remote = remote  # the address of the client for which the call is made
-        self.account = account  # of the connection for which the call is made
+        """Create a call that has not been passed to a handler yet.
+
+        Args:
+            message: The serialized request.
+            done: Called with this object when the handler has completed it.
+            account: Is charged for a large response. None: the caller has no connection.
+            remote: The address of the client for which the call is made.
+        """
+        self.remote = remote
+        self.account = account
         self.reservation: Reservation | None = None  # of a large response; the caller releases it
         self.message = message
         self.metadata = metadata
@@ -102,9 +111,11 @@ async def call_unary(
 ) -> CallbackCall:  # fmt: skip
     """Make a call in the current task, and return it once it has succeeded. Raises ``RpcError``."""
     finished: Future[None] = Future()
-    call = CallbackCall(
-        message, metadata, lambda done: finished.set(done.error), client_common_name, account, remote
-    )
+
+    def on_done(call: CallbackCall) -> None:
+        finished.set(call.error)
+
+    call = CallbackCall(message, metadata, on_done, client_common_name, account, remote)
     try:
         if isinstance(handler, UnaryTask):
             await handler.run(call)

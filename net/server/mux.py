@@ -10,7 +10,7 @@ and ``flusher.flush()`` writes them. The node's loop flushes after each applied 
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections import Counter
 from math import inf
 
 import trio
@@ -32,7 +32,7 @@ from .state import ServerState
 
 __all__ = ["ClientServer"]
 
-_MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
+_HTTP2_MAGIC = PREFACE[:14]  # "PRI * HTTP/2.0", never the start of an HTTP/1.1 request
 _FIRST_BYTES = 4096  # the connection keeps this buffer until it ends
 _SWEEP_SECONDS = 0.1  # Fixed: only the interval of a poll.
 _KEEPALIVE_CHECK_SECONDS = 10.0  # Fixed: only the interval of a poll.
@@ -75,15 +75,14 @@ class ClientServer(ServerState):
 
     def calls_in_flight(self) -> dict[Route, int]:
         """Return the number of in-flight gRPC calls per route."""
-        found: dict[Route, int] = {}
+        counts: Counter[Route] = Counter()
         for connection in self._connections:
             for stream in connection.protocol.streams.values():
-                if (isinstance(stream, UnaryRequest) and not stream.responded) or (
-                    isinstance(stream, Stream) and not stream.finished
-                ):
-                    route = stream.head.route
-                    found[route] = found.get(route, 0) + 1
-        return found
+                if isinstance(stream, UnaryRequest) and not stream.responded:
+                    counts[stream.head.route] += 1
+                if isinstance(stream, Stream) and not stream.finished:
+                    counts[stream.head.route] += 1
+        return counts
 
     async def run(self) -> None:
         """Run flushes, deadlines and keepalive until cancelled. Must run while connections are open."""
@@ -99,12 +98,12 @@ class ClientServer(ServerState):
     async def serve(self, transport: Connection) -> None:
         """Serve one connection until it ends, then close it."""
         try:
-            first = await self._first_bytes(transport)
-            if first.startswith(_MAGIC):
+            first_bytes = await self._read_first_bytes(transport)
+            if first_bytes.startswith(_HTTP2_MAGIC):
                 if self._gate is None or await self._gate.wait():
-                    await self._serve_http2(transport, first)
-            elif first and self._http1 is not None:
-                await self._http1(self.world, transport, first)
+                    await self._serve_http2(transport, first_bytes)
+            elif first_bytes and self._http1 is not None:
+                await self._http1(self.world, transport, first_bytes)
         finally:
             transport.close()
 
@@ -129,6 +128,7 @@ class ClientServer(ServerState):
             connection.abort()
 
     def _finish_drain(self) -> None:
+        """Tell each client which of its calls were accepted, and close the connections without calls."""
         for connection in list(self._connections):
             connection.protocol.finish_drain()
         self.flusher.flush()
@@ -137,13 +137,13 @@ class ClientServer(ServerState):
 
     # ------------------------------------------------------------------------------------------------
 
-    async def _first_bytes(self, transport: Connection) -> bytes:
+    async def _read_first_bytes(self, transport: Connection) -> bytes:
         """Read enough bytes to detect the protocol. Return b"" on disconnect or timeout."""
         data = b""
         self._awaiting_bytes[transport] = self.world.clock.monotonic() + self.limits.first_bytes_seconds
         self._awaiting_wake.unpark()
         try:
-            while len(data) < len(_MAGIC) and _MAGIC.startswith(data):
+            while len(data) < len(_HTTP2_MAGIC) and _HTTP2_MAGIC.startswith(data):
                 more = await transport.receive(_FIRST_BYTES)
                 if not more:
                     break
@@ -155,25 +155,29 @@ class ClientServer(ServerState):
         return data
 
     async def _close_idle_connections(self) -> None:
-        """Enforce all first-bytes deadlines in one task; a cancel scope each costs as much as a request."""
+        """Close the connections whose first bytes have not arrived in time, until cancelled.
+
+        One task enforces all deadlines, because a cancel scope per connection costs as much as a request.
+        """
         clock = self.world.clock
         while True:
             while not self._awaiting_bytes:
                 await self._awaiting_wake.park()
-            oldest = next(iter(self._awaiting_bytes.values()))
-            await clock.sleep(max(0.0, oldest - clock.monotonic()))
+            earliest_deadline = next(iter(self._awaiting_bytes.values()))
+            await clock.sleep(max(0.0, earliest_deadline - clock.monotonic()))
             now = clock.monotonic()
-            for transport, end in list(self._awaiting_bytes.items()):
-                if end <= now:
+            for transport, deadline in list(self._awaiting_bytes.items()):
+                if deadline <= now:
                     transport.close()
 
-    async def _serve_http2(self, transport: Connection, first: bytes) -> None:
+    async def _serve_http2(self, transport: Connection, first_bytes: bytes) -> None:
+        """Run a gRPC connection until it ends. Meanwhile, the sweep and keepalive tasks can see it."""
         connection = GrpcConnection(self, transport)
         self._connections[connection] = None
         try:
             if self._draining:
                 connection.protocol.drain()
-            await connection.run(first)
+            await connection.run(first_bytes)
         finally:
             del self._connections[connection]
             if connection.protocol.reason:
@@ -192,10 +196,15 @@ class ClientServer(ServerState):
         """Fail the requests whose deadline has passed, at most every ``_SWEEP_SECONDS``."""
         clock = self.world.clock
         while True:
-            while (left := self._next_deadline - clock.monotonic()) > 0:
-                with clock.timeout(max(left, 0.001)) if left < inf else nullcontext():
+            # Sleep until the earliest deadline. A request with an earlier one wakes this task.
+            while (seconds_left := self._next_deadline - clock.monotonic()) > 0:
+                if seconds_left == inf:
                     await self._sweep_wanted.sleep()
-            self._next_deadline, now = inf, clock.monotonic()
+                else:
+                    with clock.timeout(max(seconds_left, 0.001)):
+                        await self._sweep_wanted.sleep()
+            self._next_deadline = inf  # each connection reports its next deadline below
+            now = clock.monotonic()
             for connection in list(self._connections):
                 protocol = connection.protocol
                 protocol.expire(now)
@@ -206,6 +215,7 @@ class ClientServer(ServerState):
             await clock.sleep(_SWEEP_SECONDS)
 
     async def _keep_alive(self) -> None:
+        """Ping idle connections, and close those that do not respond or do not read, until cancelled."""
         clock = self.world.clock
         interval = self.limits.keepalive_seconds
         timeout = self.limits.keepalive_timeout
@@ -213,15 +223,14 @@ class ClientServer(ServerState):
             await clock.sleep(min(_KEEPALIVE_CHECK_SECONDS, interval, timeout))
             now = clock.monotonic()
             for connection in list(self._connections):
-                idle = now - connection.last_received
-                if idle > interval + timeout:
+                idle_seconds = now - connection.last_received
+                if idle_seconds > interval + timeout:
                     connection.abort()
                 elif connection.is_stalled(now):
-                    remote = connection.remote
                     self.world.probe.log(
-                        "warn", "closing a client connection that is not reading", remote=remote
+                        "warn", "closing a client connection that is not reading", remote=connection.remote
                     )
                     connection.abort()
-                elif idle > interval:
+                elif idle_seconds > interval:
                     connection.protocol.ping()
             self.flusher.flush()

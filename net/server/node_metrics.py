@@ -20,7 +20,9 @@ __all__ = ["node_samples"]
 def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | HistogramSample]:
     """Yield the current metrics of a member."""
     node = parts.node
-    machine = parts.node.machine
+    machine = node.machine
+
+    # Role, identity and versions.
     yield Sample("etcd_server_has_leader", float(bool(node.leader_id)))
     yield Sample("etcd_server_is_leader", float(node.is_leader))
     yield Sample("etcd_server_is_learner", float(node.is_learner))
@@ -33,17 +35,21 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     for gate, stage, enabled in config.feature_gates:
         yield Sample("etcd_server_feature_enabled", float(enabled), (("name", gate), ("stage", stage)))
     for member in node.members():
-        ends = (("Local", f"{node.member_id:x}"), ("Remote", f"{member.id:x}"))
-        yield Sample("etcd_network_known_peers", 1.0, ends)
+        peer_labels = (("Local", f"{node.member_id:x}"), ("Remote", f"{member.id:x}"))
+        yield Sample("etcd_network_known_peers", 1.0, peer_labels)
     yield Sample("tercet_apply_version", float(machine.apply_version.active))
     yield Sample("tercet_apply_version_supported_min", float(SUPPORTED[0]))
     yield Sample("tercet_apply_version_supported_max", float(SUPPORTED[-1]))
     yield Sample("tercet_data_format_version", float(DATA_FORMAT))
+
+    # Raft.
     yield Sample("etcd_server_proposals_committed_total", float(node.commit_index))
     yield Sample("etcd_server_proposals_applied_total", float(node.applied_index))
     yield Sample("etcd_server_proposals_pending", float(node.pending_proposals))
     yield Sample("etcd_server_proposals_failed_total", float(node.failed_proposals))
     yield Sample("etcd_server_leader_changes_seen_total", float(node.leader_changes))
+
+    # The store, its alarms and its file.
     yield Sample("etcd_debugging_mvcc_current_revision", float(machine.revision))
     yield Sample("etcd_debugging_mvcc_compact_revision", float(max(0, machine.store.compacted)))
     yield Sample("etcd_debugging_mvcc_keys_total", float(machine.store.live_count()))
@@ -57,6 +63,8 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_mvcc_db_total_size_in_use_in_bytes", in_use)
     yield Sample("etcd_debugging_mvcc_db_total_size_in_bytes", size)
     yield Sample("etcd_mvcc_db_open_read_transactions", float(parts.committer.backend.readers()))
+
+    # Operations on keys and leases.
     counters = machine.counters
     for name, count in (
         ("put", counters.puts),
@@ -69,9 +77,10 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_debugging_mvcc_total_put_size_in_bytes", float(counters.put_bytes))
     yield Sample("etcd_debugging_lease_granted_total", float(counters.leases_granted))
     yield Sample("etcd_debugging_lease_revoked_total", float(counters.leases_revoked))
-    counts = [counters.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
-    longer = counters.leases_granted - sum(counts)
-    yield HistogramSample("etcd_debugging_lease_ttl_total", (*counts, longer), float(counters.lease_seconds))
+    buckets = [counters.lease_ttls.get(int(seconds), 0) for seconds in TTL_SECONDS]
+    buckets.append(counters.leases_granted - sum(buckets))  # TTLs above the last bound
+    yield HistogramSample("etcd_debugging_lease_ttl_total", tuple(buckets), float(counters.lease_seconds))
+
     yield Sample("etcd_debugging_auth_revision", float(machine.auth.revision))
     yield Sample("etcd_server_slow_read_indexes_total", float(node.slow_reads))
     yield Sample("etcd_server_read_indexes_failed_total", float(node.failed_reads))

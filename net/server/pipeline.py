@@ -80,7 +80,11 @@ class RequestBatch(msgspec.Struct, eq=False):
         return self.messages[0]
 
     def complete(self, responses: Sequence[bytes], error: RpcError | None = None) -> None:
-        """Respond to every request; or to the first ones, after which ``error`` ends the stream."""
+        """Set the responses, unless the batch has been completed or abandoned already.
+
+        Without an ``error``, there is one response per request. With one, there are responses only to the
+        first requests, after which the error ends the stream.
+        """
         if not self.responded:
             assert error is not None or len(responses) == len(self.messages)
             self.responses = responses
@@ -112,23 +116,30 @@ class PipelinedStream:
         self.handler = handler
 
     async def __call__(self, stream: StreamCall) -> None:
-        started, unanswered = trio.open_memory_channel[tuple[RequestBatch, Future[None]]](_UNANSWERED_MAX)
+        """Serve a stream of the gateway or of an in-process client, with one request per batch."""
+        sender, unanswered = trio.open_memory_channel[tuple[RequestBatch, Future[None]]](_UNANSWERED_MAX)
         client = StreamClient(remote=remote_of(stream))
         open_batches: set[RequestBatch] = set()
 
         async def start_requests() -> None:
-            with started:
+            """Pass each request to the handler, and queue it so that the responses are sent in order."""
+            with sender:
                 while (message := await stream.receive()) is not None:
                     finished: Future[None] = Future()
-                    done = partial(finished.set, None)
-                    name = stream.client_common_name
-                    batch = RequestBatch((message,), stream.metadata, name, client, None, done)
+                    batch = RequestBatch(
+                        messages=(message,),
+                        metadata=stream.metadata,
+                        client_common_name=stream.client_common_name,
+                        client=client,
+                        deadline=None,
+                        done=partial(finished.set, None),
+                    )
                     open_batches.add(batch)
                     self.handler(batch)
                     try:  # without a checkpoint, so that the requests share a call to the leader
-                        started.send_nowait((batch, finished))
+                        sender.send_nowait((batch, finished))
                     except trio.WouldBlock:
-                        await started.send((batch, finished))
+                        await sender.send((batch, finished))
 
         try:
             async with in_background(start_requests):
@@ -140,4 +151,4 @@ class PipelinedStream:
                     await stream.send(*batch.responses)
         finally:
             for batch in open_batches:
-                batch.responded = True
+                batch.responded = True  # the stream has ended, so the handler may abandon the batch

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 import trio
 
@@ -39,8 +39,6 @@ T = TypeVar("T")
 
 #: The revision for the header (None: no header), and the parts of the body.
 Response: TypeAlias = tuple[int | None, Sequence[bytes]]
-#: A call, its steps, the receiver of their result, and the size of the request.
-_Job: TypeAlias = tuple[UnaryCall, Steps[Any], Callable[[Any], None], int]
 
 #: Approximate limit on response bytes per iteration; further reads wait for the next one.
 ITERATION_BYTES: Final = 4 << 20
@@ -50,8 +48,22 @@ QUEUED_BYTES_MAX: Final = 64 << 20
 _SMALL_BYTES: Final = 1024
 
 
+class _Job(NamedTuple):
+    """The queued work of one call."""
+
+    call: UnaryCall
+    steps: Steps[Any]
+    done: Callable[[Any], None]  # receives the result of the steps
+    request_bytes: int
+
+
 def _ignore(_: object) -> None:
-    pass
+    """Stand in for ``done`` in a job whose steps send the response themselves."""
+
+
+def _body_bytes(response: Response) -> int:
+    _revision, parts = response
+    return sum(map(len, parts))
 
 
 @dataclass(slots=True)
@@ -65,7 +77,7 @@ class _AwaitedCall:
 
 
 class ReadScheduler:
-    """Runs the incremental reads of one member's clients. ``fail`` receives the exception of a job."""
+    """Runs the incremental reads of one member's clients."""
 
     def __init__(
         self,
@@ -74,6 +86,12 @@ class ReadScheduler:
         memory: ResponseMemory,
         flush: Callable[[], None],
     ) -> None:
+        """Create a scheduler. Queued jobs make progress only while ``run`` is running.
+
+        Args:
+            fail: Completes a call with the exception that its job has raised.
+            flush: Writes the buffered responses to their connections.
+        """
         self._fail = fail
         self.flush = flush
         self._queues: dict[Client, deque[_Job]] = {}  # pending jobs per client
@@ -87,9 +105,8 @@ class ReadScheduler:
 
     def is_full(self, call: UnaryCall) -> bool:
         """Return whether this call must be queued even if its response is small."""
-        is_spent = (
-            self._budget.is_spent or self._response_bytes > ITERATION_BYTES
-        )  # inlined: the hottest path
+        # This repeats ``_is_spent`` to save a call on the path of every read.
+        is_spent = self._budget.is_spent or self._response_bytes > ITERATION_BYTES
         return is_spent or call.client.is_behind or self._memory.is_full
 
     def _is_spent(self) -> bool:
@@ -105,11 +122,15 @@ class ReadScheduler:
         """Charge response bytes to this iteration. Negligible responses need not be reported."""
         self._response_bytes += response_bytes
         if self._budget.used > 1 / 4 or self._response_bytes > ITERATION_BYTES / 4:
-            self._waker.wake()  # to renew the budget for the next iteration
+            self._waker.wake()  # ``run`` renews the budget, before inline reads have spent all of it
 
     def start(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> None:
         """Like ``enqueue``, but run the first step now unless ``is_full``. Most jobs have only one step."""
-        if self.is_full(call) or self._advance(call, steps, done):
+        if self.is_full(call):
+            self.enqueue(call, steps, done)
+            return
+        has_more_steps = self._advance(call, steps, done)
+        if has_more_steps:
             self.enqueue(call, steps, done)
 
     def start_read(
@@ -125,6 +146,7 @@ class ReadScheduler:
         Args:
             current: Returns the state machine, which a snapshot may replace.
             begin: Returns the steps that compute the revision and the parts of the response.
+            reply: Sends the response, given the call, the revision and the parts.
             bytes_max: The call fails with RESOURCE_EXHAUSTED once its response grows beyond this.
         """
         self.start(call, self._read(call, current, begin, reply, bytes_max), _ignore)
@@ -137,51 +159,67 @@ class ReadScheduler:
         reply: Callable[[UnaryCall, int | None, Sequence[bytes]], None],
         bytes_max: float = inf,
     ) -> Steps[None]:
+        """Build and send a response in steps, and reserve memory as it grows. See ``start_read``.
+
+        Raises:
+            RpcError: The response exceeds ``bytes_max``, or the client's connection has been closed.
+        """
         account = account_of(call.client)
-        reserved = 0
-        built = 0
+        reserved_bytes = 0
+        built_bytes = 0
         steps = restarting(current, begin)
-        result = None
+        response: Response | None = None  # set by the last step
         try:
             while not account.is_closed:
+                # A step reports the bytes that it has built through a counter of the state machine.
                 counters = current().counters
-                before = counters.response_bytes
+                bytes_before = counters.response_bytes
                 try:
                     next(steps)
-                    built += counters.response_bytes - before
+                    built_bytes += counters.response_bytes - bytes_before
                 except StopIteration as end:
-                    result = end.value
-                    built = sum(map(len, result[1]))
-                if built > SMALL_BYTES and built > reserved:
-                    if built > bytes_max:
+                    response = end.value
+                    built_bytes = _body_bytes(end.value)
+
+                if built_bytes > SMALL_BYTES and built_bytes > reserved_bytes:
+                    if built_bytes > bytes_max:
                         text = f"etcdserver: the response exceeds {bytes_max} bytes: read less in one request"
                         raise RpcRejected(Status.RESOURCE_EXHAUSTED, text)
-                    if not account.try_add(built - reserved):
+                    if not account.try_add(built_bytes - reserved_bytes):
+                        # Hold nothing while waiting, and start again with twice as much memory.
+                        needed_bytes = int(min(2 * built_bytes, bytes_max))
                         steps.close()
-                        account.add(-reserved)
-                        needed = int(min(2 * built, bytes_max))
-                        reserved = 0
-                        built = 0
+                        response = None
+                        built_bytes = 0
+                        account.add(-reserved_bytes)
+                        reserved_bytes = 0
+                        yield from self._reserve(call.client, needed_bytes)
+                        reserved_bytes = needed_bytes
                         steps = restarting(current, begin)
-                        result = None
-                        while not (account.is_closed or account.try_add(needed)):
-                            self._needed[call.client] = needed
-                            yield
-                        reserved = needed
                         continue
-                    reserved = built
-                if result is not None:
-                    reply(call, *result)
-                    self.count(built)
-                    if reserved:
+                    reserved_bytes = built_bytes
+
+                if response is not None:
+                    reply(call, *response)
+                    self.count(built_bytes)
+                    if reserved_bytes:
                         self.flush()  # the transport takes over the memory
                     return
                 yield
             raise TOO_MANY_REQUESTS.with_traceback(None)
         finally:
             steps.close()
-            if reserved:
-                account.add(-reserved)
+            if reserved_bytes:
+                account.add(-reserved_bytes)
+
+    def _reserve(self, client: Client, size: int) -> Steps[None]:
+        """Pause a job until ``size`` bytes are reserved for its client, or the connection is closed."""
+        account = account_of(client)
+        while not account.is_closed:
+            if account.try_add(size):
+                return
+            self._needed[client] = size  # ``_serve`` parks the client until there is room
+            yield
 
     def enqueue(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> None:
         """Schedule ``steps`` and pass the result to ``done``.
@@ -196,15 +234,15 @@ class ReadScheduler:
         if call.client not in self._queues:
             self._queues[call.client] = deque()
             self._schedule(call.client)
-        self._queues[call.client].append((call, steps, done, len(call.message)))
+        self._queues[call.client].append(_Job(call, steps, done, len(call.message)))
 
     async def read(
         self, call: UnaryCall, current: Callable[[], Machine], begin: Callable[[Machine], Steps[Response]],
-        held: Reservation,
+        reservation: Reservation,
     ) -> Response:  # fmt: skip
         """Like ``start_read``, but return the response or raise ``RpcError``. Cancellation ends the job.
 
-        ``held`` receives the response's memory. The caller releases it once the transport has the response.
+        ``reservation`` gets the response's memory. The caller releases it when the transport takes over.
         """
         result: Future[Response] = Future()
 
@@ -212,17 +250,17 @@ class ReadScheduler:
             result.set(RpcError(Status(code), message))
 
         def reply(_: UnaryCall, revision: int | None, parts: Sequence[bytes]) -> None:
-            held.resize(sum(map(len, parts)))
+            reservation.resize(sum(map(len, parts)))
             result.set((revision, parts))
 
-        job = _AwaitedCall(call.message, call.client, fail)
-        steps = self._read(cast(UnaryCall, job), current, begin, reply)
+        awaited_call = _AwaitedCall(call.message, call.client, fail)
+        steps = self._read(cast(UnaryCall, awaited_call), current, begin, reply)
         # Not ``start``: every pipelined request would take its first step, and pin a revision.
-        self.enqueue(cast(UnaryCall, job), steps, _ignore)
+        self.enqueue(cast(UnaryCall, awaited_call), steps, _ignore)
         try:
             return await result.wait()
         finally:
-            job.responded = True
+            awaited_call.responded = True  # ends the job if this task was cancelled
 
     async def run(self) -> None:
         """Run the queued jobs until cancelled."""
@@ -238,8 +276,8 @@ class ReadScheduler:
                 self._renew()  # for inline reads, which would otherwise queue behind the expensive ones
                 await trio.lowlevel.checkpoint()
         finally:
-            for _, steps, _, _ in chain(*self._queues.values()):
-                steps.close()
+            for job in chain(*self._queues.values()):
+                job.steps.close()
 
     def _renew(self) -> None:
         self._budget.renew()
@@ -251,25 +289,29 @@ class ReadScheduler:
 
     def _serve(self, client: Client) -> None:
         """Run one step for a client, or park it until its backlog drains or the member has memory."""
-        if needed := self._needed.pop(client, 0):
-            account_of(client).when_room(needed, partial(self._schedule, client))
+        if needed_bytes := self._needed.pop(client, 0):
+            account_of(client).when_room(needed_bytes, partial(self._schedule, client))
             return
         if client.is_behind:
             client.when_drained(partial(self._schedule, client))
             return
         queue = self._queues[client]
-        call, steps, done, size = queue[0]
-        if not self._advance(call, steps, done):
+        job = queue[0]
+        has_more_steps = self._advance(job.call, job.steps, job.done)
+        if not has_more_steps:
             queue.popleft()
-            self._queued_bytes.add(client, -size)
+            self._queued_bytes.add(client, -job.request_bytes)
         if queue:
             self._order.append(client)
         else:
             del self._queues[client]
 
     def _advance(self, call: UnaryCall, steps: Steps[T], done: Callable[[T], None]) -> bool:
-        """Run one step and return whether more remain."""
-        if call.responded:
+        """Run one step of a job, and return whether more remain.
+
+        The result of the last step goes to ``done``. An exception from either fails the call.
+        """
+        if call.responded:  # the client has given up
             steps.close()
             return False
         started = self._budget.now()

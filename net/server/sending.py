@@ -15,7 +15,10 @@ _WAIT_BYTES: Final = 16 << 10
 
 
 async def send_some(connection: Connection, data: memoryview) -> int:
-    """Send at least one byte of ``data``, and return how many were sent. Raises like ``send_all``."""
+    """Send at least one byte of ``data``, and return how many were sent. Raises like ``send_all``.
+
+    It blocks for at most ``_WAIT_BYTES`` at a time, so that the caller sees the progress of a slow client.
+    """
     if len(data) > _WAIT_BYTES:
         await trio.lowlevel.checkpoint()
         if sent := connection.try_send(bytes(data)):

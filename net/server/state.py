@@ -19,13 +19,7 @@ __all__ = ["ServerState"]
 
 
 class ServerState:
-    """The part of ``ClientServer`` that its connections use.
-
-    Args:
-        world: The member's I/O interfaces.
-        methods: The RPC handlers.
-        limits: See ``ServerLimits``.
-    """
+    """The part of ``ClientServer`` that its connections use."""
 
     def __init__(
         self,
@@ -35,6 +29,13 @@ class ServerState:
         durations: CallDurations | None,
         flusher: Flusher,
     ) -> None:
+        """Build the table of routes from the handlers.
+
+        Args:
+            world: The member's I/O interfaces.
+            methods: The RPC handlers.
+            durations: Records the durations of the calls. If None, the server has its own.
+        """
         self.world = world
         self.limits = limits
         self.flusher = flusher

@@ -47,8 +47,7 @@ class LineWriter(NamedTuple):
 class StreamingCall:
     """A ``StreamCall`` that reads requests from the body and writes one JSON object per line.
 
-    A watch stays open after the body ends; other streams see a half-close. For a WebSocket, ``more`` supplies
-    further requests.
+    A watch stays open after the body ends; other streams see a half-close.
     """
 
     client_common_name = ""  # as in etcd, the gateway authenticates by token only
@@ -66,13 +65,20 @@ class StreamingCall:
         *,
         account: Account | None = None,
     ) -> None:
+        """Create a call that ``run`` passes to its handler.
+
+        Args:
+            messages: The serialized requests that have arrived so far.
+            more: Supplies the further requests of a WebSocket. None: there are no others.
+            account: Is charged for the responses. None: the caller has no connection.
+        """
         self.account = account
         self.metadata = metadata
         self.path = method.path
         self.remote = remote
         self.deadline: float | None = None
-        self.status: tuple[int, str] | None = None
-        self.sent = 0
+        self.status: tuple[int, str] | None = None  # the code and the message, once the call has ended
+        self.sent = 0  # responses
         self._budget = budget
         self._method = method
         self._errors = errors
@@ -83,38 +89,41 @@ class StreamingCall:
         self._ended = trio.CancelScope()
 
     async def receive(self) -> bytes | None:
+        """Return the next serialized request, or None if the client has sent its last one."""
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._budget.reserve(_MESSAGE_SECONDS)
         while not self._messages and self._more is not None:
             try:
-                found = await self._more()
+                requests = await self._more()
             except GatewayFailure as failure:
                 # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
                 self.finish(failure.code, failure.message)
                 await trio.sleep_forever()
-            if found is None:
+            if requests is None:
                 return None
-            self._messages.extend(found)
+            self._messages.extend(requests)
         if self._messages:
             return self._messages.popleft()
-        if self._method.path == _WATCH:
+        if self._method.path == _WATCH:  # it stays open until the client disconnects
             await trio.sleep_forever()
         return None
 
     async def send(self, *messages: bytes) -> None:
+        """Write each serialized response as one line of JSON, and wait while the client does not read."""
         for message in messages:
-            size = 0
+            # Measure the line first, because its chunk or frame begins with its size.
+            line_bytes = 0
             async with aclosing(self._pieces(message)) as pieces:
                 async for last_piece in pieces:
-                    size += len(last_piece)
+                    line_bytes += len(last_piece)
             await trio.lowlevel.checkpoint_if_cancelled()  # while the stream can still end with an error line
             self.sent += 1
             self._is_mid_line = True
-            if size == len(last_piece):
+            if line_bytes == len(last_piece):  # the line is one piece, so it need not be converted again
                 await self._writer.write(last_piece)
             else:
                 async with aclosing(self._pieces(message)) as pieces:
-                    await self._writer.write_in_pieces(size, pieces)
+                    await self._writer.write_in_pieces(line_bytes, pieces)
             self._is_mid_line = False
 
     async def _pieces(self, message: bytes) -> AsyncGenerator[bytes, None]:
@@ -127,6 +136,7 @@ class StreamingCall:
         yield f"{text}}}\n".encode()
 
     def finish(self, code: int = 0, message: str = "") -> None:
+        """End the call with a status, and cancel its handler. Only the first status counts."""
         if self.status is None:
             self.status = (int(code), message)
             self._ended.cancel()

@@ -53,7 +53,7 @@ class ErrorFormat:
         status = HTTP_STATUS.get(failure.code, 500)
         message = failure.message
         if failure.streaming:
-            return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), b"")
+            return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), trailers=b"")
         challenge = [("Www-Authenticate", message)] if failure.code == Status.UNAUTHENTICATED else []
         body = dumps({"code": failure.code, "message": message}).encode()
         return ErrorResponse(status, [_JSON, *challenge], body)
@@ -75,10 +75,11 @@ class LegacyErrorFormat(ErrorFormat):
     _STATUS: Final[Mapping[int, int]] = {**HTTP_STATUS, 1: 408, 9: 412}
 
     def response(self, failure: GatewayFailure) -> ErrorResponse:
+        """Return the response for a failed call. An error from a service is chunked, with a trailer."""
         status = self._STATUS.get(failure.code, 500)
         message = failure.message
         if failure.streaming:
-            return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), b"")
+            return ErrorResponse(status, [_JSON], self.stream_line(failure.code, message), trailers=b"")
         body = dumps({"error": message, "message": message, "code": failure.code}).encode()
         if not failure.from_service:
             return ErrorResponse(status, [_JSON], body)

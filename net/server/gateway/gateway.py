@@ -114,15 +114,7 @@ ROUTES: Final[Mapping[str, str]] = {
 
 
 class Gateway:
-    """The gateway of one member.
-
-    Args:
-        methods: The RPC handlers.
-        behavior: Selects the routes, the JSON parser and the format of errors.
-        max_calls: Limit on concurrent calls across all clients, as in etcd, whose gateway is a single gRPC
-            client. Further calls wait. None means no limit.
-        durations: Records the unary calls, unless it is None.
-    """
+    """The gateway of one member."""
 
     def __init__(
         self,
@@ -132,6 +124,15 @@ class Gateway:
         max_calls: int | None = None,
         durations: CallDurations | None = None,
     ) -> None:
+        """Build the tables of routes, under each of the ``PREFIXES``.
+
+        Args:
+            methods: The RPC handlers.
+            behavior: Selects the routes, the JSON parser and the format of errors.
+            max_calls: Limit on concurrent calls across all clients, as in etcd, whose gateway is a single
+                gRPC client. Further calls wait. None means no limit.
+            durations: Records the unary calls, unless it is None.
+        """
         self.errors = ErrorFormat() if behavior.gateway_v2 else LegacyErrorFormat()
         self._parse = parse_protojson if behavior.gateway_v2 else parse_jsonpb
         self._slots = trio.Semaphore(max_calls, max_value=max_calls) if max_calls is not None else None
@@ -164,22 +165,26 @@ class Gateway:
         """Return whether the method responds with a stream of JSON lines."""
         return path in self._stream
 
-    def plain(self, path: str) -> tuple[Method, UnaryHandler] | None:
-        """Return the method and handler for a unary path whose handler is a callback, or None."""
-        method, handler = self._unary.get(path, (None, None))
-        if method is None or handler is None or isinstance(handler, UnaryTask) or self._slots is not None:
+    def callback_route(self, path: str) -> tuple[Method, UnaryHandler] | None:
+        """Return the method and handler of a unary path that can be served without a task, or None."""
+        if path not in self._unary or self._slots is not None:  # waiting for a slot needs a task
+            return None
+        method, handler = self._unary[path]
+        if handler is None or isinstance(handler, UnaryTask):
             return None
         return method, handler
 
     def may_wait(self, path: str) -> bool:
         """Return whether the call may block, and so must be cancelled if its client disconnects."""
-        handler = self._unary[path][1]
-        blocks = isinstance(handler, UnaryTask) and handler.may_block
-        return blocks or (self._slots is not None and self._slots.value == 0)
+        _method, handler = self._unary[path]
+        may_block = isinstance(handler, UnaryTask) and handler.may_block
+        return may_block or (self._slots is not None and self._slots.value == 0)
 
     def start_timer(self, method: Method) -> Callable[[bool], None]:
         """Start timing a unary call. Call the result with its success when it ends."""
-        return (lambda _: None) if self._durations is None else self._durations.start(method.path)
+        if self._durations is None:
+            return lambda _: None
+        return self._durations.start(method.path)
 
     def first_message(self, method: Method, body: bytes) -> bytes:
         """Return the first request in the body, ignoring the rest. An empty body is an empty request."""
@@ -190,7 +195,7 @@ class Gateway:
             raise GatewayFailure(Status.INVALID_ARGUMENT, str(error), from_service=False) from None
         return b""
 
-    def _messages(self, method: Method, body: bytes) -> list[bytes]:
+    def _all_messages(self, method: Method, body: bytes) -> list[bytes]:
         """Return the requests in the body. A parse error after the first one ends the list."""
         messages: list[bytes] = []
         try:
@@ -201,9 +206,10 @@ class Gateway:
                 raise GatewayFailure(self.errors.unparsable_stream, str(error), from_service=False) from None
         return messages
 
-    async def _parsed(
+    async def _parse_body(
         self, world: World, parse: Callable[[Method, bytes], T], method: Method, body: bytes
     ) -> T:
+        """Return ``parse(method, body)``. A large body is parsed outside the event loop."""
         if len(body) <= PARSE_INLINE_BYTES:
             return parse(method, body)
         async with self._parsing:
@@ -221,29 +227,31 @@ class Gateway:
         """Call a unary method and return its JSON response in chunks. Raises ``GatewayFailure``."""
         async with self._slots or nullcontext():
             call = await self._call(world, path, body, metadata, account, remote)
-        return encode_chunked(world, self._unary[path][0], call)
+        method, _handler = self._unary[path]
+        return encode_chunked(world, method, call)
 
     async def _call(
         self, world: World, path: str, body: bytes, metadata: Mapping[str, str], account: Account | None,
         remote: str,
     ) -> CallbackCall:  # fmt: skip
+        """Parse the body, call the handler, and record the call's metrics. Raises ``GatewayFailure``."""
         method, handler = self._unary[path]
-        request = await self._parsed(world, self.first_message, method, body)
+        request = await self._parse_body(world, self.first_message, method, body)
         if handler is None:
             raise _not_implemented(method)
-        record = self.start_timer(method)
+        record_success = self.start_timer(method)
         started = world.clock.monotonic()
-        sent = 0
+        response_bytes = 0
         try:
             call = await call_unary(handler, request, metadata, account=account, remote=remote)
-            sent = sum(map(len, call.parts))
+            response_bytes = sum(map(len, call.parts))
         except RpcError as error:
-            record(False)
+            record_success(False)
             raise GatewayFailure(int(error.code), error.message) from None
         finally:
             if self.traffic is not None:
-                self.traffic.record_call(method.path, metadata, remote, request, sent, started)
-        record(True)
+                self.traffic.record_call(method.path, metadata, remote, request, response_bytes, started)
+        record_success(True)
         return call
 
     async def stream(
@@ -258,15 +266,16 @@ class Gateway:
     ) -> None:
         """Run a streaming method. Raises like ``StreamingCall.run``."""
         method, handler = self._stream[path]
-        messages = await self._parsed(world, self._messages, method, body)
+        messages = await self._parse_body(world, self._all_messages, method, body)
         if not method.client_streaming:
-            messages = messages[:1] or [b""]
+            messages = messages[:1] or [b""]  # exactly one request; an empty body is an empty one
         if handler is None:
             raise _not_implemented(method)
         async with self._slots or nullcontext():
-            await StreamingCall(
+            call = StreamingCall(
                 world.budget, method, self.errors, messages, metadata, remote, writer, account=account
-            ).run(handler)
+            )
+            await call.run(handler)
 
     async def stream_bidirectional(
         self,
@@ -284,13 +293,13 @@ class Gateway:
             raise _not_implemented(method)
 
         async def more() -> list[bytes] | None:
-            found: list[bytes] = []
-            while not found:
+            requests: list[bytes] = []
+            while not requests:
                 text = await receive()
                 if text is None:
                     return None
-                found = await self._parsed(world, self._messages, method, text)
-            return found
+                requests = await self._parse_body(world, self._all_messages, method, text)
+            return requests
 
         async def wait_disconnect() -> None:
             while await receive() is not None:
@@ -301,9 +310,9 @@ class Gateway:
             if method.client_streaming:
                 await new_call([], metadata, remote, writer, more).run(handler)
                 return
-            first = (await more() or [])[:1]
+            requests = await more() or []
             async with in_background(wait_disconnect):  # the service reads no further requests
-                await new_call(first, metadata, remote, writer).run(handler)
+                await new_call(requests[:1], metadata, remote, writer).run(handler)
 
 
 def encode_small(method: Method, parts: Sequence[bytes]) -> bytes | None:

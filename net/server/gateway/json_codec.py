@@ -62,22 +62,22 @@ def parse_jsonpb(message_class: type[Message], body: bytes) -> Iterator[Message]
 
 def documents(text: str) -> Iterator[tuple[int, Any]]:
     """Yield each concatenated JSON value with its offset. Raises ``InputError`` at the first invalid one."""
-    at = 0
+    offset = 0
     while True:
-        while at < len(text) and text[at] in " \t\r\n":
-            at += 1
-        if at >= len(text):
+        while offset < len(text) and text[offset] in " \t\r\n":
+            offset += 1
+        if offset >= len(text):
             return
         try:
-            value, end = _decode(text, at)
+            value, end = _decode(text, offset)
         except json.JSONDecodeError:
-            raise InputError(json_syntax_error(text, at) or "unexpected EOF") from None
+            raise InputError(json_syntax_error(text, offset) or "unexpected EOF") from None
         except ValueError:  # Python's limit on integer digits
             raise InputError(_TOO_LONG) from None
         except RecursionError:
             raise InputError("exceeded max depth") from None
-        yield at, value
-        at = end
+        yield offset, value
+        offset = end
 
 
 def _reject_constant(constant: str) -> None:
@@ -95,20 +95,24 @@ def from_json(message_class: type[Message], value: Any) -> Message:
     return message
 
 
-def _fill(message: Message, value: Any, depth: int) -> None:
-    if depth == 0:
+def _fill(message: Message, value: Any, depth_left: int) -> None:
+    """Set the fields of ``message`` from a JSON object. ``depth_left`` bounds the nesting."""
+    if depth_left == 0:
         raise InputError("exceeded max depth")
     if value is None:
         return
     if not isinstance(value, dict):
         raise _mismatch(value, "map[string]json.RawMessage")
-    known = _names(type(message))
-    before = None
-    for name in sorted(filter(known.__contains__, value), key=known.__getitem__):
-        field = known[name].field
-        if field is not before and value[name] is not None:
-            _set(message, field, value[name], depth)
-        before = field
+    accepted = _names(type(message))
+    names = [name for name in value if name in accepted]
+    names.sort(key=lambda name: accepted[name].position)
+    previous_field = None
+    for name in names:
+        field = accepted[name].field
+        # If a field appears under several names, only the first one counts.
+        if field is not previous_field and value[name] is not None:
+            _set(message, field, value[name], depth_left)
+        previous_field = field
 
 
 class _Name(NamedTuple):
@@ -119,9 +123,13 @@ class _Name(NamedTuple):
 
 
 def _names_of(message_class: type[Message]) -> dict[str, _Name]:
+    """Return the accepted names of a message's fields, numbered in the order in which Go tries them."""
     fields = sorted(cast(Sequence[FieldDescriptor], message_class.DESCRIPTOR.fields), key=_in_oneof)
-    names = [(name, field) for field in fields for name in (field.json_name, _camel(field.name), field.name)]
-    return {name: _Name(position, field) for position, (name, field) in reversed(list(enumerate(names)))}
+    names: dict[str, _Name] = {}
+    for field in fields:
+        for name in (field.json_name, _camel(field.name), field.name):
+            names.setdefault(name, _Name(len(names), field))
+    return names
 
 
 _names: Final[Callable[[Any], dict[str, _Name]]] = cache(_names_of)
@@ -137,12 +145,13 @@ def _camel(name: str) -> str:
     return head + "".join(part[:1].upper() + part[1:] for part in rest)
 
 
-def _set(message: Message, field: FieldDescriptor, value: Any, depth: int) -> None:
+def _set(message: Message, field: FieldDescriptor, value: Any, depth_left: int) -> None:
+    """Set one field from a JSON value that is not null. Raises ``InputError``."""
     if not field.is_repeated:
         if field.message_type is not None:
             inner = getattr(message, field.name)
             inner.SetInParent()
-            _fill(inner, value, depth - 1)
+            _fill(inner, value, depth_left - 1)
         else:
             setattr(message, field.name, _scalar(field, value))
         return
@@ -151,19 +160,20 @@ def _set(message: Message, field: FieldDescriptor, value: Any, depth: int) -> No
     target = getattr(message, field.name)
     for item in value:
         if field.message_type is not None:
-            _fill(target.add(), item, depth - 1)
+            _fill(target.add(), item, depth_left - 1)
         else:
             target.append(_scalar(field, item))
 
 
 def _scalar(field: FieldDescriptor, value: Any) -> Any:
+    """Convert a JSON value for a field that is not a message. Raises ``InputError``."""
     kind = field.type
     if kind == FieldDescriptor.TYPE_BYTES:
         return _bytes(value)
     if kind == FieldDescriptor.TYPE_STRING:
         if not isinstance(value, str):
             raise _mismatch(value, "string")
-        return _clean(value)
+        return _without_surrogates(value)
     if kind == FieldDescriptor.TYPE_BOOL:
         if not isinstance(value, bool):
             raise _mismatch(value, "bool")
@@ -171,15 +181,15 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
     if kind == FieldDescriptor.TYPE_ENUM:
         assert field.enum_type is not None, field.full_name
         return _enum(field.enum_type, value)
-    return _integer(_go_name(field), value)
+    return _integer(_go_integer_type(field), value)
 
 
-def _clean(text: str) -> str:
+def _without_surrogates(text: str) -> str:
     """Replace lone surrogates, which JSON escapes can express but UTF-8 cannot."""
     return text.encode("utf-8", "replace").decode()
 
 
-def _go_name(field: FieldDescriptor) -> str:
+def _go_integer_type(field: FieldDescriptor) -> str:
     if field.type in _SIGNED_64:
         return "int64"
     if field.type in _UNSIGNED_64:
@@ -188,6 +198,7 @@ def _go_name(field: FieldDescriptor) -> str:
 
 
 def _bytes(value: Any) -> bytes:
+    """Decode a base64 string or, as Go also accepts, an array of numbers. Raises ``InputError``."""
     if isinstance(value, list):
         return bytes(_integer("uint8", item) for item in value)
     if not isinstance(value, str):
@@ -196,34 +207,37 @@ def _bytes(value: Any) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        where = _bad_base64_at(value.encode("utf-8", "replace"))
-        raise InputError(f"illegal base64 data at input byte {where}") from None
+        offset = _base64_error_offset(value.encode("utf-8", "replace"))
+        raise InputError(f"illegal base64 data at input byte {offset}") from None
 
 
-def _bad_base64_at(text: bytes) -> int:
+def _base64_error_offset(text: bytes) -> int:
     """Return the error offset that Go reports: it decodes groups of 4 characters and skips newlines."""
     alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-    count = 0  # characters read in the current group
-    for at, character in enumerate(text):
+    in_group = 0  # characters read in the current group
+    for offset, character in enumerate(text):
         if character in b"\r\n":
             continue
         if character in alphabet:
-            count = (count + 1) % 4
+            in_group = (in_group + 1) % 4
             continue
-        if character != b"="[0] or count < 2:
-            return at
-        rest = text[at + 1 :].lstrip(b"\r\n")
-        if count == 3:
-            return len(text) - len(rest)
-        if not rest:
-            return len(text)
-        return at if rest[:1] != b"=" else len(text) - len(rest[1:].lstrip(b"\r\n"))
-    return len(text) - count
+        if character != ord("=") or in_group < 2:  # an illegal character, or padding too early
+            return offset
+        # The padding must complete the group, and nothing may follow it.
+        rest = text[offset + 1 :].lstrip(b"\r\n")
+        if in_group == 2:
+            if not rest:
+                return len(text)
+            if not rest.startswith(b"="):
+                return offset
+            rest = rest[1:].lstrip(b"\r\n")
+        return len(text) - len(rest)
+    return len(text) - in_group  # the last group is incomplete
 
 
 def _enum(enum: EnumDescriptor, value: Any) -> int:
     if isinstance(value, str):
-        value = _clean(value)
+        value = _without_surrogates(value)
         known = enum.values_by_name.get(value)
         if known is None:
             raise InputError(f'unknown value "{value}" for enum {_go_type(enum)}')
@@ -266,9 +280,9 @@ class _Float(float):
     """A non-integer number that prints as it was written."""
 
     def __new__(cls, text: str) -> _Float:
-        made = super().__new__(cls, text)
-        made.text = text
-        return made
+        number = super().__new__(cls, text)
+        number.text = text
+        return number
 
     text: str
 
@@ -277,6 +291,7 @@ class _Float(float):
 
 
 def _mismatch(value: Any, go_type: str) -> InputError:
+    """Return Go's error for a JSON value of the wrong type."""
     match value:
         case bool():
             name = "bool"
@@ -296,11 +311,11 @@ def to_json(message: Message) -> str:
     writers = _writers(type(message))
     parts = []
     for field, value in message.ListFields():
-        start, write = writers[field.number]
+        key_prefix, write = writers[field.number]
         if field.is_repeated:
-            parts.append(f"{start}[{','.join(map(write, value))}]")
+            parts.append(f"{key_prefix}[{','.join(map(write, value))}]")
         else:
-            parts.append(start + write(value))
+            parts.append(key_prefix + write(value))
     return f"{{{','.join(parts)}}}"
 
 
@@ -322,6 +337,7 @@ _writers: Final[Callable[[Any], dict[int, tuple[str, Callable[[Any], str]]]]] = 
 
 
 def _writer(field: FieldDescriptor) -> Callable[[Any], str]:
+    """Return the function that converts one value of a field to JSON."""
     if field.message_type is not None:
         return to_json
     if field.type == FieldDescriptor.TYPE_BYTES:
@@ -329,6 +345,8 @@ def _writer(field: FieldDescriptor) -> Callable[[Any], str]:
     if field.type in _SIGNED_64 or field.type in _UNSIGNED_64:
         return lambda value: f'"{value}"'
     if field.enum_type is not None:
-        names = {number: dumps(row.name) for number, row in field.enum_type.values_by_number.items()}
+        names = {
+            number: dumps(enum_value.name) for number, enum_value in field.enum_type.values_by_number.items()
+        }
         return lambda value: names.get(value) or str(value)
     return dumps

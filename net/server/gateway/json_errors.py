@@ -14,8 +14,10 @@ __all__ = ["json_syntax_error"]
 
 _SPACE: Final = " \t\r\n"
 _LITERALS: Final = {"t": "true", "f": "false", "n": "null"}
+_CLOSING: Final = {"{": "}", "[": "]"}
 _HEX: Final = frozenset("0123456789abcdefABCDEF")
-_END: Final = "unexpected EOF"
+_SHORT_ESCAPES: Final = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r"\r", 92: r"\\"}
+_UNEXPECTED_EOF: Final = "unexpected EOF"
 _SCAN_MAX: Final = 32 << 10  # characters
 #: Matches a possibly incomplete number; its last character determines the error.
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)?(?:\.[0-9]*)?(?:[eE][+-]?[0-9]*)?")
@@ -36,142 +38,144 @@ def json_syntax_error(text: str, start: int = 0, *, alone: bool = False) -> str:
         alone: Reject trailing data, and report truncation as Go does for a standalone value.
     """
     if len(text) - start > _SCAN_MAX:
-        early = json_syntax_error(text[start : start + _SCAN_MAX])
-        return early if early not in ("", _END) else f"invalid JSON after the first {_SCAN_MAX} characters"
+        error_in_prefix = json_syntax_error(text[start : start + _SCAN_MAX])
+        if error_in_prefix not in ("", _UNEXPECTED_EOF):
+            return error_in_prefix
+        return f"invalid JSON after the first {_SCAN_MAX} characters"
     if alone:
         text += " "  # Go detects a truncated literal or number this way
     try:
-        end = _skip(text, _value(text, _skip(text, start)))
+        value_end = _scan_value(text, _skip_space(text, start))
     except _SyntaxError as error:
-        return "unexpected end of JSON input" if alone and str(error) == _END else str(error)
+        return "unexpected end of JSON input" if alone and str(error) == _UNEXPECTED_EOF else str(error)
+    end = _skip_space(text, value_end)
     if alone and end < len(text):
         return f"invalid character {_quote_char(text[end])} after top-level value"
     return ""
 
 
-def _value(text: str, at: int) -> int:
+def _scan_value(text: str, at: int) -> int:
     """Scan one value and return its end offset. Iterative, because bodies may nest deeply."""
-    stack: list[str] = []
+    open_brackets: list[str] = []
     while True:
-        at = _simple(text, at) if _at(text, at) not in "[{" else _opened(text, at, stack)
-        if at < 0:  # a container was opened; a value follows
-            at = -at
-            continue
-        while True:  # after a value
-            if not stack:
-                return at
-            at = _skip(text, at)
-            found = _at(text, at)
-            if found == ("}" if stack[-1] == "{" else "]"):
-                stack.pop()
-                at += 1
+        # A value begins here.
+        character = _character_at(text, at)
+        if character in _CLOSING:
+            at = _skip_space(text, at + 1)
+            if _character_at(text, at) != _CLOSING[character]:  # the container has a first value
+                open_brackets.append(character)
+                if character == "{":
+                    at = _scan_key(text, at)
                 continue
-            if found != ",":
-                where = "object key:value pair" if stack[-1] == "{" else "array element"
-                raise _SyntaxError(f"invalid character {_quote_char(found)} after {where}")
-            at = _skip(text, at + 1)
-            if stack[-1] == "{":
-                at = _key(text, at)
-            break
+            at += 1
+        else:
+            at = _scan_scalar(text, at)
+
+        # The value has ended, and so may the containers around it.
+        while open_brackets:
+            at = _skip_space(text, at)
+            if _character_at(text, at) != _CLOSING[open_brackets[-1]]:
+                break
+            open_brackets.pop()
+            at += 1
+        if not open_brackets:
+            return at
+
+        # A comma and the next value must follow.
+        is_in_object = open_brackets[-1] == "{"
+        if text[at] != ",":
+            raise _invalid(text[at], "after object key:value pair" if is_in_object else "after array element")
+        at = _skip_space(text, at + 1)
+        if is_in_object:
+            at = _scan_key(text, at)
 
 
-def _opened(text: str, at: int, stack: list[str]) -> int:
-    """Scan an opening bracket. Return the first value's offset, negated, or the end if it is empty."""
-    bracket = text[at]
-    at = _skip(text, at + 1)
-    if _at(text, at) == ("}" if bracket == "{" else "]"):
-        return at + 1
-    stack.append(bracket)
-    return -(_key(text, at) if bracket == "{" else at)
-
-
-def _key(text: str, at: int) -> int:
+def _scan_key(text: str, at: int) -> int:
     """Scan a key and its colon, and return the offset of the value."""
-    found = _at(text, at)
-    if found != '"':
-        raise _SyntaxError(
-            f"invalid character {_quote_char(found)} looking for beginning of object key string"
-        )
-    at = _skip(text, _string(text, at))
-    found = _at(text, at)
-    if found != ":":
-        raise _SyntaxError(f"invalid character {_quote_char(found)} after object key")
-    return _skip(text, at + 1)
+    if _character_at(text, at) != '"':
+        raise _invalid(text[at], "looking for beginning of object key string")
+    at = _skip_space(text, _scan_string(text, at))
+    if _character_at(text, at) != ":":
+        raise _invalid(text[at], "after object key")
+    return _skip_space(text, at + 1)
 
 
-def _simple(text: str, at: int) -> int:
-    found = _at(text, at)
-    if found == '"':
-        return _string(text, at)
-    if found in _LITERALS:
-        return _literal(text, at, _LITERALS[found])
-    if found == "-" or (found.isascii() and found.isdigit()):
-        return _number(text, at)
-    raise _SyntaxError(f"invalid character {_quote_char(found)} looking for beginning of value")
+def _scan_scalar(text: str, at: int) -> int:
+    """Scan a string, a literal or a number, and return its end offset."""
+    character = _character_at(text, at)
+    if character == '"':
+        return _scan_string(text, at)
+    if character in _LITERALS:
+        return _scan_literal(text, at, _LITERALS[character])
+    if character == "-" or (character.isascii() and character.isdigit()):
+        return _scan_number(text, at)
+    raise _invalid(character, "looking for beginning of value")
 
 
-def _literal(text: str, at: int, wanted: str) -> int:
-    for position, expected in enumerate(wanted):
-        found = _at(text, at + position)
-        if found != expected:
-            raise _SyntaxError(
-                f"invalid character {_quote_char(found)} in literal {wanted} (expecting "
-                f"{_quote_char(expected)})"
-            )
-    return at + len(wanted)
+def _scan_literal(text: str, at: int, literal: str) -> int:
+    """Scan ``true``, ``false`` or ``null``, and return its end offset."""
+    for position, expected in enumerate(literal):
+        character = _character_at(text, at + position)
+        if character != expected:
+            raise _invalid(character, f"in literal {literal} (expecting {_quote_char(expected)})")
+    return at + len(literal)
 
 
-def _number(text: str, at: int) -> int:
+def _scan_number(text: str, at: int) -> int:
+    """Scan a number, and return its end offset. If it is incomplete, its last character selects the error."""
     matched = _NUMBER.match(text, at)
     end = matched.end() if matched else at
     last = text[end - 1]
     if last == "-" and end == at + 1:
-        raise _SyntaxError(f"invalid character {_quote_char(_at(text, end))} in numeric literal")
+        raise _invalid(_character_at(text, end), "in numeric literal")
     if last == ".":
-        raise _SyntaxError(
-            f"invalid character {_quote_char(_at(text, end))} after decimal point in numeric literal"
-        )
+        raise _invalid(_character_at(text, end), "after decimal point in numeric literal")
     if last in "eE+-":
-        raise _SyntaxError(f"invalid character {_quote_char(_at(text, end))} in exponent of numeric literal")
+        raise _invalid(_character_at(text, end), "in exponent of numeric literal")
     return end
 
 
-def _string(text: str, at: int) -> int:
+def _scan_string(text: str, at: int) -> int:
+    """Scan a string from its opening quote, and return the offset after the closing one."""
     at += 1
     while True:
-        found = _at(text, at)
-        if found == '"':
+        character = _character_at(text, at)
+        if character == '"':
             return at + 1
-        if found < " ":
-            raise _SyntaxError(f"invalid character {_quote_char(found)} in string literal")
+        if character < " ":
+            raise _invalid(character, "in string literal")
         at += 1
-        if found == "\\":
-            at = _escape(text, at)
+        if character == "\\":
+            at = _scan_escape(text, at)
 
 
-def _escape(text: str, at: int) -> int:
-    found = _at(text, at)
-    if found == "u":
+def _scan_escape(text: str, at: int) -> int:
+    """Scan what follows a backslash in a string, and return its end offset."""
+    character = _character_at(text, at)
+    if character == "u":
         for position in range(at + 1, at + 5):
-            if _at(text, position) not in _HEX:
-                raise _SyntaxError(
-                    f"invalid character {_quote_char(text[position])} in \\u hexadecimal character escape"
-                )
+            if _character_at(text, position) not in _HEX:
+                raise _invalid(text[position], "in \\u hexadecimal character escape")
         return at + 5
-    if found not in 'bfnrt\\/"':
-        raise _SyntaxError(f"invalid character {_quote_char(found)} in string escape code")
+    if character not in 'bfnrt\\/"':
+        raise _invalid(character, "in string escape code")
     return at + 1
 
 
-def _skip(text: str, at: int) -> int:
+def _invalid(character: str, context: str) -> _SyntaxError:
+    return _SyntaxError(f"invalid character {_quote_char(character)} {context}")
+
+
+def _skip_space(text: str, at: int) -> int:
     while at < len(text) and text[at] in _SPACE:
         at += 1
     return at
 
 
-def _at(text: str, at: int) -> str:
+def _character_at(text: str, at: int) -> str:
+    """Return the character at an offset. Raises ``_SyntaxError`` if the text ends before it."""
     if at >= len(text):
-        raise _SyntaxError(_END)
+        raise _SyntaxError(_UNEXPECTED_EOF)
     return text[at]
 
 
@@ -181,9 +185,9 @@ def _quote_char(character: str) -> str:
         return r"'\''"
     if character == '"':
         return "'\"'"
-    first = character.encode("utf-8", "surrogateescape")[0]
-    if first < 0x80:
-        short = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r"\r", 92: r"\\"}
-        plain = chr(first) if 32 <= first < 127 else f"\\x{first:02x}"
-        return f"'{short.get(first, plain)}'"
-    return f"'{chr(first)}'" if first >= 0xA1 and first != 0xAD else f"'\\u{first:04x}'"
+    byte = character.encode("utf-8", "surrogateescape")[0]
+    if byte in _SHORT_ESCAPES:
+        return f"'{_SHORT_ESCAPES[byte]}'"
+    if chr(byte).isprintable():
+        return f"'{chr(byte)}'"
+    return f"'\\x{byte:02x}'" if byte < 0x80 else f"'\\u{byte:04x}'"

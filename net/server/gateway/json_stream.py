@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -28,8 +28,19 @@ __all__ = ["PIECE_BYTES", "json_chunks", "json_pieces"]
 #: Approximate bytes converted per step; a few milliseconds of work.
 PIECE_BYTES: Final = 128 << 10
 
+# Protobuf's wire types.
 _VARINT = 0
 _BYTES = 2
+
+
+class _Run(NamedTuple):
+    """Adjacent values of one field in a serialized message, between two offsets."""
+
+    field: FieldDescriptor
+    start: int
+    end: int
+    #: If the run is one large nested message, the offset of that message; otherwise None.
+    nested_start: int | None = None
 
 
 async def json_chunks(
@@ -54,6 +65,7 @@ async def json_chunks(
 
 
 def _next_chunk(pieces: Iterator[str]) -> str:
+    """Join the next pieces until they have ``PIECE_BYTES``. Return "" after the last one."""
     chunk = ""
     for piece in pieces:
         chunk += piece
@@ -72,72 +84,86 @@ def json_pieces(message_class: type[Message], data: memoryview) -> Iterator[str]
         yield to_json(message_class.FromString(bytes(data)))
         return
     fields = cast("Mapping[int, FieldDescriptor]", message_class.DESCRIPTOR.fields_by_number)
-    before, listed = 0, False  # last field number written, and whether its array is still open
+    previous: FieldDescriptor | None = None
     yield "{"
-    for field, begin, content, end in _runs(fields, data):
-        number = field.number
-        if number != before:
-            yield ("]," if listed else "," if before else "") + _opening(field)
-        else:
+    for run in _runs(fields, data):
+        field = run.field
+        if previous is None:
+            yield _opening(field)
+        elif field.number != previous.number:
+            yield _closing(previous) + "," + _opening(field)
+        else:  # the same array continues
             yield ","
-        before = number
-        listed = bool(field.is_repeated)
-        if content:
+        previous = field
+        if run.nested_start is not None:
             assert field.message_type is not None
-            yield from json_pieces(GetMessageClass(field.message_type), data[content:end])
+            yield from json_pieces(GetMessageClass(field.message_type), data[run.nested_start : run.end])
         else:
-            yield to_json(message_class.FromString(bytes(data[begin:end])))[
-                1 + len(_opening(field)) : -2 if listed else -1
-            ]
-    yield "]}" if listed else "}"
+            # Convert a message that has only this run, and cut out its values.
+            text = to_json(message_class.FromString(bytes(data[run.start : run.end])))
+            yield text[len("{" + _opening(field)) : -len(_closing(field) + "}")]
+    yield "}" if previous is None else _closing(previous) + "}"
 
 
 def _opening(field: FieldDescriptor) -> str:
+    """Return the JSON that precedes the first value of a field."""
     return f'"{field.name}":[' if field.is_repeated else f'"{field.name}":'
 
 
-def _runs(
-    fields: Mapping[int, FieldDescriptor], data: memoryview
-) -> Iterator[tuple[FieldDescriptor, int, int, int]]:
-    """Yield (field, begin, content, end) for each run of one field, about ``PIECE_BYTES`` at most.
-
-    ``content`` is 0, except for a single oversized nested message, where it is the offset of the payload.
-    """
-    run: FieldDescriptor | None = None
-    begin = at = 0
-    while at < len(data):
-        tag, content = _varint(data, at)
-        field = fields.get(tag >> 3)
-        end = content
-        if tag & 7 == _BYTES:
-            size, content = _varint(data, content)
-            end = content + size
-        elif tag & 7 == _VARINT:
-            _, end = _varint(data, content)
-        if end > len(data) or tag & 7 not in (_BYTES, _VARINT):
-            raise DecodeError(f"cannot decode field {tag >> 3}")
-        alone = field is not None and field.message_type is not None and end - content > PIECE_BYTES
-        if run is not None and (field is not run or alone or end - begin > PIECE_BYTES):
-            yield run, begin, 0, at
-            run = None
-        if alone and field is not None:
-            yield field, at, content, end
-        elif run is None:
-            run = field
-            begin = at
-        at = end
-    if run is not None:
-        yield run, begin, 0, at
+def _closing(field: FieldDescriptor) -> str:
+    """Return the JSON that follows the last value of a field."""
+    return "]" if field.is_repeated else ""
 
 
-def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """Return the varint at ``at`` and its end offset."""
-    number = shift = 0
-    while at < len(data):
-        byte = data[at]
-        at += 1
+def _runs(fields: Mapping[int, FieldDescriptor], data: memoryview) -> Iterator[_Run]:
+    """Split a serialized message into runs of about ``PIECE_BYTES`` at most. Unknown fields are skipped."""
+    run_field: FieldDescriptor | None = None  # of the run that is being collected
+    run_start = 0
+    offset = 0
+    while offset < len(data):
+        number, value_start, end = _read_field(data, offset)
+        field = fields.get(number)
+        is_message = field is not None and field.message_type is not None
+        is_large_message = is_message and end - value_start > PIECE_BYTES
+        is_run_full = end - run_start > PIECE_BYTES
+        if run_field is not None and (field is not run_field or is_large_message or is_run_full):
+            yield _Run(run_field, run_start, offset)
+            run_field = None
+        if is_large_message and field is not None:
+            yield _Run(field, offset, end, nested_start=value_start)
+        elif run_field is None:
+            run_field = field
+            run_start = offset
+        offset = end
+    if run_field is not None:
+        yield _Run(run_field, run_start, offset)
+
+
+def _read_field(data: memoryview, offset: int) -> tuple[int, int, int]:
+    """Return the number of the field at ``offset``, and the start and the end of its value."""
+    tag, start = _varint(data, offset)
+    number = tag >> 3
+    wire_type = tag & 7
+    end = start
+    if wire_type == _BYTES:
+        size, start = _varint(data, start)
+        end = start + size
+    elif wire_type == _VARINT:
+        _, end = _varint(data, start)
+    if end > len(data) or wire_type not in (_BYTES, _VARINT):
+        raise DecodeError(f"cannot decode field {number}")
+    return number, start, end
+
+
+def _varint(data: memoryview, offset: int) -> tuple[int, int]:
+    """Return the varint at ``offset`` and its end offset."""
+    number = 0
+    shift = 0
+    while offset < len(data):
+        byte = data[offset]
+        offset += 1
         number |= (byte & 127) << shift
         if byte < 128:
-            return number, at
+            return number, offset
         shift += 7
     raise DecodeError("truncated varint")

@@ -82,6 +82,7 @@ def document() -> Json:
 
 
 def _operation(path: str, method: Method, schemas: dict[str, Json]) -> Json:
+    """Return the POST operation of a gateway route, and add its message types to ``schemas``."""
     service, name = method.path[1:].split("/")
     request = method.request.DESCRIPTOR
     response = method.response.DESCRIPTOR
@@ -123,6 +124,7 @@ def _reference(message: Any, schemas: dict[str, Json]) -> Json:
 
 
 def _field(field: FieldDescriptor, schemas: dict[str, Json]) -> Json:
+    """Return the schema of a field, and add its message or enum type to ``schemas``."""
     if field.message_type is not None:
         schema = _reference(field.message_type, schemas)
     elif field.enum_type is not None:
@@ -138,6 +140,7 @@ def _enumeration(enum: EnumDescriptor, schemas: dict[str, Json]) -> Json:
 
 
 def _endpoints() -> dict[str, Json]:
+    """Return the path items of the endpoints outside the gateway, by path."""
     exclude = _parameter("exclude", "A check or alarm to exclude; may be repeated.")
     serializable = _parameter("serializable", "If true, check only this member, without the leader.")
     verbose = _parameter("verbose", "If present, list every check.")
@@ -149,20 +152,21 @@ def _endpoints() -> dict[str, Json]:
     text: Json = {"text/plain": {"schema": {"type": "string"}}}
     return {
         "/health": _endpoint(
-            "Whether the member is healthy.", _json(health), [exclude, serializable], fails=True
+            "Whether the member is healthy.", _json(health), [exclude, serializable], may_fail=True
         ),
-        "/livez": _endpoint("Whether the process is alive.", text, [exclude, verbose], fails=True),
+        "/livez": _endpoint("Whether the process is alive.", text, [exclude, verbose], may_fail=True),
         "/readyz": _endpoint(
-            "Whether the member is ready for requests.", text, [exclude, verbose], fails=True
+            "Whether the member is ready for requests.", text, [exclude, verbose], may_fail=True
         ),
         "/version": _endpoint("The versions of the member and of the cluster.", _json(version), []),
         "/metrics": _endpoint("Metrics in the Prometheus text format.", text, []),
     }
 
 
-def _endpoint(summary: str, content: Json, parameters: list[Json], *, fails: bool = False) -> Json:
+def _endpoint(summary: str, content: Json, parameters: list[Json], *, may_fail: bool = False) -> Json:
+    """Return the path item of a GET endpoint. With ``may_fail``, it also has a 503 response."""
     responses: Json = {"200": {"description": summary, "content": content}}
-    if fails:
+    if may_fail:
         responses["503"] = {"description": "The check failed; the body gives the reason.", "content": content}
     operation: Json = {"tags": ["Pages"], "summary": summary, "responses": responses}
     if parameters:

@@ -47,7 +47,9 @@ class _Parser:
     def __init__(self, text: str, start: int) -> None:
         self._text = text
         self._start = start
-        self._begin = self._end = start  # of the last token
+        # The offsets of the last token.
+        self._begin = start
+        self._end = start
         self._next = start  # the offset that ``_peek`` found
 
     def fill(self, message: Message, depth: int) -> None:
@@ -58,25 +60,31 @@ class _Parser:
         fields = _fields(type(message))
         seen: set[object] = set()  # fields and oneofs
         while self._peek() != "}":
-            field = fields.get(self._read())
+            name = self._read()
+            field = fields.get(name)
             if field is None:
-                self._peek()
-                self._end = _decode(self._text, self._next)[1]
+                self._skip_value()
                 continue
             if field in seen:
                 raise self._error(f"duplicate field {self._token}")
             seen.add(field)
-            if self._peek() == "n":
+            if self._peek() == "n":  # null
                 self._read()
                 continue
-            if (oneof := field.containing_oneof) is not None:
+            oneof = field.containing_oneof
+            if oneof is not None:
                 if oneof in seen:
                     raise self._error(f"error parsing {self._token}, oneof {oneof.full_name} is already set")
                 seen.add(oneof)
             self._set(message, field, depth)
-        self._read()
+        self._read()  # the closing brace
+
+    def _skip_value(self) -> None:
+        self._peek()
+        _, self._end = _decode(self._text, self._next)
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
+        """Read the value of a field into ``message``. An unknown enum name leaves the field unset."""
         if field.is_repeated:
             self._extend(getattr(message, field.name), field, depth)
         elif field.message_type is not None:
@@ -86,13 +94,14 @@ class _Parser:
             setattr(message, field.name, value)
 
     def _extend(self, items: Any, field: FieldDescriptor, depth: int) -> None:
+        """Read an array into ``items``, the container of a repeated field."""
         self._expect("[")
         while self._peek() != "]":
             if field.message_type is not None:
                 self.fill(items.add(), depth - 1)
             elif (value := self._scalar(field)) is not None:
                 items.append(value)
-        self._read()
+        self._read()  # the closing bracket
 
     def _scalar(self, field: FieldDescriptor) -> Any:
         """Read the value of a scalar field; None for an unknown enum name."""
@@ -142,9 +151,10 @@ class _Parser:
     def _token(self) -> str:
         return self._text[self._begin : self._end]
 
-    def _error(self, problem: str, kind: str = "") -> InputError:
-        *lines, last = self._text[self._start : self._begin].split("\n")
-        return InputError(f"proto: {kind}(line {len(lines) + 1}:{len(last) + 1}): {problem}")
+    def _error(self, problem: str, prefix: str = "") -> InputError:
+        """Return an error with the line and the column of the last token."""
+        *earlier_lines, line_so_far = self._text[self._start : self._begin].split("\n")
+        return InputError(f"proto: {prefix}(line {len(earlier_lines) + 1}:{len(line_so_far) + 1}): {problem}")
 
 
 _KINDS: Final[dict[int, str]] = {
@@ -164,18 +174,23 @@ _fields: Final[Callable[[Any], dict[str, FieldDescriptor]]] = cache(_fields_of)
 def _integer(kind: str, text: str) -> int:
     """Convert a JSON number to an integer of this protobuf type. Raises ``ValueError``."""
     low, high = INTEGER_BOUNDS[kind]
-    if not _NUMBER.fullmatch(text) or not low <= (number := Decimal(text)) <= high or number != int(number):
+    if not _NUMBER.fullmatch(text):
+        raise ValueError(text)
+    number = Decimal(text)
+    if not low <= number <= high or number != int(number):
         raise ValueError(text)
     return int(number)
 
 
 def _bytes(text: str) -> bytes:
-    """Decode base64. Raises ``ValueError``."""
-    url_safe = "-" in text or "_" in text
-    padded = len(text) % 4 == 0
+    """Decode base64 in the standard or the URL-safe alphabet, padded or not. Raises ``ValueError``."""
+    is_url_safe = "-" in text or "_" in text
+    is_padded = len(text) % 4 == 0  # line breaks count here
     text = text.replace("\r", "").replace("\n", "")
-    if (url_safe and ("+" in text or "/" in text)) or (not padded and "=" in text):
+    if is_url_safe and ("+" in text or "/" in text):
         raise ValueError(text)
-    return base64.b64decode(
-        text if padded else text + "=" * (-len(text) % 4), b"-_" if url_safe else None, True
-    )
+    if not is_padded:
+        if "=" in text:
+            raise ValueError(text)
+        text += "=" * (-len(text) % 4)
+    return base64.b64decode(text, altchars=b"-_" if is_url_safe else None, validate=True)

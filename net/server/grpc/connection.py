@@ -60,17 +60,19 @@ class GrpcConnection:
     """Runs one connection. ``ClientServer`` creates it after detecting the HTTP/2 preface."""
 
     def __init__(self, server: ServerState, transport: Connection) -> None:
+        """Set up the HTTP/2 state and the memory accounts of a connection. Nothing is read before ``run``."""
         self.server = server
         self.remote = transport.remote
         #: The common name of the client certificate, or "" if there is none.
         self.client_common_name = client_common_name(transport)
         self.protocol = ServerConnection(server.limits.http2, server.routes, server.flusher.dirty)
         self.protocol.owner = self
-        self.protocol.account = self.account = Account(server.world.response_memory, self._evict)
+        self.account = Account(server.world.response_memory, self._close_stalled_reader)
+        self.protocol.account = self.account
         self.protocol.needs_admission = True
-        requests = RequestAccount(server.world.request_memory, self._evict_sender)
+        request_account = RequestAccount(server.world.request_memory, self._close_stalled_sender)
         self._large_requests = LargeRequests(
-            self.protocol, requests, server.flusher.request, self.client_common_name
+            self.protocol, request_account, server.flusher.request, self.client_common_name
         )
         self._completed: list[Completion] = []
         self.protocol.completed = self._completed
@@ -78,9 +80,12 @@ class GrpcConnection:
         self.backlog_bytes = 0
         #: Unparked whenever the backlog becomes empty.
         self.drained = trio.lowlevel.ParkingLot()
+        self._started_at = server.world.clock.monotonic()
         #: Monotonic time at which data was last received.
-        self._started_at = self.last_received = server.world.clock.monotonic()
-        self._unread = (0, self.last_received)  # unread bytes, and since when
+        self.last_received = self._started_at
+        # For ``is_stalled``: the bytes that flow control held back at the last progress, and its time.
+        self._queued_at_progress = 0
+        self._progress_at = self._started_at
         self._transport = transport
         self._backlog: deque[memoryview] = deque()
         self._deferred: deque[Callable[[], None]] = deque()  # calls to start; reading pauses meanwhile
@@ -93,14 +98,14 @@ class GrpcConnection:
         self._nursery: trio.Nursery | None = None
         self._reading = trio.CancelScope()
 
-    async def run(self, first: bytes) -> None:
+    async def run(self, first_bytes: bytes) -> None:
         """Serve until disconnect, protocol shutdown or cancellation, then close the transport."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
                     with self._reading:
-                        await self._read(first)
+                        await self._read(first_bytes)
                 finally:
                     self._nursery = None  # no new tasks after this point
                     self._deferred.clear()
@@ -116,11 +121,16 @@ class GrpcConnection:
             self._record_completed()
             # Break the reference cycles. Garbage collections are rare, so closed connections would pile up.
             self.protocol.owner = None
-            self.account.disconnect = self._large_requests.account.disconnect = _already_closed
+            self.account.disconnect = _already_closed
+            self._large_requests.account.disconnect = _already_closed
 
-    async def _read(self, data: bytes) -> None:
+    async def _read(self, first_bytes: bytes) -> None:
+        """Read and dispatch requests until the client disconnects or the protocol ends the connection.
+
+        Reading pauses while deferred calls have yet to start, and while the output has a large backlog.
+        """
         protocol = self.protocol
-        self._on_data(data)
+        self._on_data(first_bytes)
         while not (protocol.closed or protocol.drained):
             if self._deferred:
                 await self.server.dispatch_budget.call(self._deferred.popleft())
@@ -177,8 +187,8 @@ class GrpcConnection:
         limits = self.server.limits
         clock = self.server.world.clock
         data = b""
-        left = max(0.0, self._started_at + limits.first_bytes_seconds - clock.monotonic())
-        with clock.timeout(left), contextlib.suppress(OSError):
+        seconds_left = max(0.0, self._started_at + limits.first_bytes_seconds - clock.monotonic())
+        with clock.timeout(seconds_left), contextlib.suppress(OSError):
             data = await self._transport.receive(_READ_BYTES)
         return data
 
@@ -189,12 +199,13 @@ class GrpcConnection:
             self._nursery.start_soon(self._close_gracefully)
 
     async def _close_gracefully(self) -> None:
+        """Send the backlog and half-close. Abort if the client has not closed within ``linger_seconds``."""
         with self.server.world.clock.timeout(self.server.limits.linger_seconds):
             while self.backlog_bytes:
                 await self.drained.park()
             with contextlib.suppress(OSError, trio.ClosedResourceError):
                 self._transport.close_sending()  # the client then closes, which ends the reader
-            await trio.Event().wait()
+            await trio.Event().wait()  # until the timeout, or until ``run`` cancels this task
         self.abort()
 
     async def _linger(self) -> None:
@@ -220,9 +231,10 @@ class GrpcConnection:
             if isinstance(event, UnaryRequest):
                 handler = event.head.route.handler
                 if type(handler) is UnaryTask:
-                    event.context = task = GrpcUnaryTask(self, event)
+                    task = GrpcUnaryTask(self, event)
+                    event.context = task
                     self._start(partial(task.run, handler))
-                elif budget.is_spent or self._deferred:
+                elif budget.is_spent or self._deferred:  # a callback must not overtake the deferred ones
                     self._deferred.append(partial(_serve_if_open, event))
                 else:
                     handler(event)
@@ -237,16 +249,18 @@ class GrpcConnection:
                 call.half_close()
             elif type(event) is StreamWritable:
                 call.writable()
-            else:
+            else:  # the stream was reset
                 self._reset.append(call)
         if self.with_input:
             self._start_batches()
+        # A few handlers are cancelled now. Many need a task, unless an earlier call has started one.
         if 0 < len(self._reset) <= _STREAMS_PER_STEP:
             self._cancel_some()
         elif self._reset and self._nursery is not None and not was_cancelling:
             self._nursery.start_soon(self._cancel_all)
 
     def _start_batches(self) -> None:
+        """Pass the requests that pipelined streams have received in this read to their handlers."""
         calls = self.with_input
         self.with_input = []
         for call in calls:
@@ -258,19 +272,23 @@ class GrpcConnection:
             self._reset.pop().cancel()
 
     async def _cancel_all(self) -> None:
+        """Cancel the handlers of all reset streams, in steps within the member's work budget."""
         while self._reset:
             await self.server.world.budget.reserve(_STREAMS_PER_STEP * _STREAM_SECONDS)
             self._cancel_some()
 
     def _open(self, stream: Stream) -> None:
+        """Start serving a stream that the client has opened."""
         handler = stream.head.route.handler
         if type(handler) is PipelinedStream:
             stream.context = GrpcPipelinedCall(self, stream, handler.handler)
         else:
-            stream.context = call = GrpcStreamCall(self, stream)
+            call = GrpcStreamCall(self, stream)
+            stream.context = call
             self._start(partial(call.run, handler))
 
     def _start(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Start the task of a handler: now, or later if the dispatch budget is spent."""
         if self.server.dispatch_budget.is_spent:
             self._deferred.append(partial(self._start_now, task))
         else:
@@ -293,25 +311,24 @@ class GrpcConnection:
         if self._broken or not data:
             return
         self.server.sent_bytes += len(data)
-        if not self._writing:
+        sent = 0
+        if not self._writing:  # otherwise the data must follow the backlog
             try:
-                taken = self._transport.try_send(data)
+                sent = self._transport.try_send(data)
             except (OSError, trio.ClosedResourceError):
                 self.abort()
                 return
-            if taken == len(data):
+            if sent == len(data):
                 if self.account.unread or self.protocol.queued_bytes:
-                    self.count_unread(taken)
+                    self.count_unread(sent)
                 self._resume_output()
                 return
-            rest = memoryview(data)[taken:]
-        else:
-            rest = memoryview(data)
+        rest = memoryview(data)[sent:]
         self._backlog.append(rest)
         self.backlog_bytes += len(rest)
-        self.count_unread(len(data) - len(rest))
+        self.count_unread(sent)
         if self.backlog_bytes > self.server.limits.max_backlog_bytes:
-            self._evict()
+            self._close_stalled_reader()
         elif not self._writing and self._nursery is not None:
             self._writing = True
             self._nursery.start_soon(self._write)
@@ -321,20 +338,20 @@ class GrpcConnection:
         protocol = self.protocol
         self.account.set_unread(protocol.queued_bytes + self.backlog_bytes, sent, protocol.unary_bytes)
 
-    def _evict(self) -> None:
+    def _close_stalled_reader(self) -> None:
         self.server.world.probe.log(
             "warn", "closing a client connection that is not reading", remote=self.remote
         )
         self.abort()
 
-    def _evict_sender(self) -> None:
+    def _close_stalled_sender(self) -> None:
         self.server.world.probe.log(
             "warn", "closing a client connection that has stopped sending its request", remote=self.remote
         )
         self.abort()
 
     async def _write(self) -> None:
-        """Write the backlog until it is empty."""
+        """Write the backlog until it is empty. Abort the connection if that stalls or fails."""
         backlog = self._backlog
         clock = self.server.world.clock
         while backlog and not self._broken:
@@ -346,7 +363,7 @@ class GrpcConnection:
                     contextlib.suppress(OSError, trio.ClosedResourceError),
                 ):
                     sent = await send_some(self._transport, rest[:_PIECE_BYTES])
-                if not sent:
+                if not sent:  # the client has stalled or disconnected
                     self.abort()
                     return
                 rest = rest[sent:]
@@ -357,11 +374,12 @@ class GrpcConnection:
         self.drained.unpark_all()
 
     def is_stalled(self, now: float) -> bool:
-        """Return whether the client's backlog has stalled. Must be called periodically."""
+        """Return whether the client has been behind without progress for too long. Call it periodically."""
         protocol = self.protocol
-        if not protocol.is_behind or protocol.queued_bytes != self._unread[0]:
-            self._unread = (protocol.queued_bytes, now)
-        return now - self._unread[1] > self.server.limits.stall_seconds
+        if not protocol.is_behind or protocol.queued_bytes != self._queued_at_progress:
+            self._queued_at_progress = protocol.queued_bytes
+            self._progress_at = now
+        return now - self._progress_at > self.server.limits.stall_seconds
 
     def _resume_output(self) -> None:
         """After a complete write, schedule the output that the protocol held back."""

@@ -42,11 +42,11 @@ class CallDurations:
 
     def merged(self, paths: Container[str]) -> Histogram:
         """Return one histogram of all calls to these methods."""
-        found = Histogram(_BOUNDS)
+        total = Histogram(_BOUNDS)
         for (path, _), histogram in self._histograms.items():
             if path in paths:
-                found.add(histogram)
-        return found
+                total.add(histogram)
+        return total
 
     def of(self, path: str) -> Iterator[tuple[bool, Histogram]]:
         """Yield the histograms of a method's successful and failed calls, if there were any."""

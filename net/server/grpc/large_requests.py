@@ -31,7 +31,7 @@ class LargeRequests:
         common_name: Of the client certificate; "" if there is none.
     """
 
-    __slots__ = ("_common_name", "_flush", "_most_open", "_offsets", "_protocol", "_uploads", "account")
+    __slots__ = ("_common_name", "_flush", "_offsets", "_peak_uploads", "_protocol", "_uploads", "account")
 
     def __init__(
         self, protocol: ServerConnection, account: RequestAccount, flush: Callable[[], None], common_name: str
@@ -44,7 +44,7 @@ class LargeRequests:
         self._uploads: dict[int, Upload] = {}
         self._offsets: dict[int, int] = {}
         # The peak size of ``_uploads`` since it was empty.
-        self._most_open = 0
+        self._peak_uploads = 0
 
     def update(self) -> None:
         """Charge what has arrived, request the next windows, and release the requests that have ended."""
@@ -53,16 +53,19 @@ class LargeRequests:
             stream = protocol.streams.get(stream_id)
             upload = self._uploads.get(stream_id)
             if upload is not None and type(stream) is UnaryRequest and not _may_block(stream):
+                # The request is complete, and counts until it has a response. It stays active, because the
+                # protocol does not report that response.
                 if not upload.has_arrived:
                     self.account.receive(upload, upload.size)
                     self.account.arrive(upload)
-                continue  # it stays active, because the protocol does not report its response
-            del protocol.active_requests[stream_id]  # thousands may wait, so do not visit them
+                continue
+            # Thousands may wait, so visit a stream again only when the protocol reports it.
+            del protocol.active_requests[stream_id]
             if isinstance(stream, (PartialRequest, Stream)) and protocol.has_large_message(stream):
                 self._on_data(stream)
             elif upload is not None and type(stream) is PartialRequest:
                 self.account.receive(upload, upload.size)  # the client has yet to end the stream
-            else:
+            else:  # the call has ended, or its message no longer counts
                 del protocol.large_requests[stream_id]
                 self._release(stream_id, stream)
 
@@ -75,9 +78,11 @@ class LargeRequests:
         self._protocol.active_requests.clear()
 
     def _on_data(self, stream: PartialRequest | Stream) -> None:
+        """Charge the bytes of an incomplete large message, and request more window if it needs that."""
         stream_id = stream.stream_id
-        received = stream.reader.pending
-        if self._offsets.get(stream_id) != stream.received - received:
+        received = stream.reader.pending  # of the current message
+        message_offset = stream.received - received
+        if self._offsets.get(stream_id) != message_offset:  # a new message
             self._release(stream_id, stream)  # the previous message of a streaming call
             if type(stream) is PartialRequest and self.account.is_full:
                 self._protocol.refuse(stream, TOO_MANY_REQUESTS)
@@ -92,9 +97,10 @@ class LargeRequests:
             self.account.request(upload, min(upload.size, WINDOW_GROWTH * received))
 
     def _begin(self, stream: PartialRequest | Stream) -> None:
+        """Register the upload for the message that a stream is receiving."""
         received = stream.reader.pending
         if not self._uploads:
-            self._most_open = 0
+            self._peak_uploads = 0
         window = self._protocol.limits.announced_window
         on_granted = partial(self._on_granted, stream)
         upload = self.account.begin(
@@ -102,10 +108,10 @@ class LargeRequests:
         )
         # grpc-go begins all its requests before it continues one, which takes long on a slow link. Only a
         # new peak is progress, or a client could keep its share by resetting streams forever.
-        if len(self._uploads) == self._most_open:
-            self._most_open += 1
+        if len(self._uploads) == self._peak_uploads:
+            self._peak_uploads += 1
         else:
-            upload.received = min(received, window)
+            upload.received = min(received, window)  # so that these bytes do not count as progress
         self._uploads[stream.stream_id] = upload
         self._offsets[stream.stream_id] = stream.received - received
 

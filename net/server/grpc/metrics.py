@@ -5,6 +5,7 @@ The counters live on each ``Route``, so a request costs one increment.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from tercet.core.rpc_errors import Status
@@ -23,7 +24,8 @@ CODE_NAMES = {
     for code in Status
 }
 
-_KINDS = {
+#: By whether the client streams and whether the server does.
+_GRPC_TYPES = {
     (False, False): "unary",
     (True, False): "client_stream",
     (False, True): "server_stream",
@@ -31,12 +33,12 @@ _KINDS = {
 }
 
 
-def _kind(path: str, route: Route) -> str:
+def _grpc_type(path: str, route: Route) -> str:
     """Return grpc-go's ``grpc_type`` label for a method."""
     method = METHODS.get(path)
     if method is None:  # a Tercet-specific service
         return "bidi_stream" if route.streaming else "unary"
-    return _KINDS[method.client_streaming, method.server_streaming]
+    return _GRPC_TYPES[method.client_streaming, method.server_streaming]
 
 
 def _request_type(path: str) -> str:
@@ -45,13 +47,14 @@ def _request_type(path: str) -> str:
     if service == "Auth":
         return method if method.startswith("Auth") else f"Auth{method}"
     if service in ("KV", "Lease") or method == "Alarm":
-        return {"Compact": "Compaction", "LeaseKeepAlive": ""}.get(method, method)
+        exceptions = {"Compact": "Compaction", "LeaseKeepAlive": ""}
+        return exceptions.get(method, method)
     return ""
 
 
 def _labels(path: str, route: Route) -> Labels:
     service, _, method = path[1:].rpartition("/")
-    return (("grpc_method", method), ("grpc_service", service), ("grpc_type", _kind(path, route)))
+    return (("grpc_method", method), ("grpc_service", service), ("grpc_type", _grpc_type(path, route)))
 
 
 def duration_samples(server: ServerState) -> Iterator[HistogramSample]:
@@ -77,31 +80,31 @@ def grpc_samples(server: ServerState, in_flight: Mapping[Route, int]) -> Iterato
     """
     yield Sample("etcd_network_client_grpc_received_bytes_total", server.received_bytes)
     yield Sample("etcd_network_client_grpc_sent_bytes_total", server.sent_bytes)
-    requests: dict[tuple[str, str], int] = {}
+    client_requests: Counter[tuple[str, str]] = Counter()  # by API version and call type
     for path, route in server.routes.items():
-        kind = _kind(path, route)
+        call_type = "unary" if _grpc_type(path, route) == "unary" else "stream"
         labels = _labels(path, route)
         started = 0
         received = 0
         sent = 0
-        handled = {0: 0}
-        for version, one in (("unknown", route), *route.versions.items()):
-            begun = one.ok + sum(one.failed.values()) + in_flight.get(one, 0)
-            started += begun
-            received += one.received if one.streaming else begun
-            sent += one.sent if one.streaming else one.ok
-            handled[0] += one.ok
-            for code, count in one.failed.items():
+        handled = {0: 0}  # by status code
+        # Calls that name the client's API version are counted apart from the others.
+        for version, counters in (("unknown", route), *route.versions.items()):
+            version_started = counters.ok + sum(counters.failed.values()) + in_flight.get(counters, 0)
+            started += version_started
+            received += counters.received if counters.streaming else version_started
+            sent += counters.sent if counters.streaming else counters.ok
+            handled[0] += counters.ok
+            for code, count in counters.failed.items():
                 handled[code] = handled.get(code, 0) + count
-            shape = "unary" if kind == "unary" else "stream"
-            requests[version, shape] = requests.get((version, shape), 0) + begun
+            client_requests[version, call_type] += version_started
         yield Sample("grpc_server_started_total", started, labels)
         yield Sample("grpc_server_msg_received_total", received, labels)
         yield Sample("grpc_server_msg_sent_total", sent, labels)
         for code, count in sorted(handled.items()):
             name = CODE_NAMES[Status(code)] if 0 <= code <= 16 else str(code)
             yield Sample("grpc_server_handled_total", count, (("grpc_code", name), *labels))
-    for (version, shape), count in requests.items():
+    for (version, call_type), count in client_requests.items():
         if count:
-            client_labels = (("client_api_version", version), ("type", shape))
+            client_labels = (("client_api_version", version), ("type", call_type))
             yield Sample("etcd_server_client_requests_total", count, client_labels)

@@ -97,12 +97,16 @@ class _OpenStream:
             self._record_duration(success)
 
     def _write(self, messages: Sequence[bytes]) -> None:
-        if self._connection.protocol.send_message(self._stream, *messages):
+        is_blocked = self._connection.protocol.send_message(self._stream, *messages)
+        if is_blocked:
             self._connection.count_unread()  # blocked output causes no flush
         self._stream.head.route.sent += len(messages)
 
     def _must_wait_for_window(self) -> bool:
-        """Return whether flow control blocks too many bytes. If so, ``writable`` follows once it does not."""
+        """Return whether flow control holds back too many bytes of this stream.
+
+        If so, mark the stream, so that the connection calls ``writable`` when that has changed.
+        """
         if self._stream.queued <= self._connection.server.limits.stream_queue_bytes:
             return False
         self._stream.starved = True
@@ -209,12 +213,14 @@ class GrpcPipelinedCall(_OpenStream):
     def start_batches(self) -> None:
         """Pass the requests that have arrived to the handler."""
         stream = self._stream
-        name = self._connection.client_common_name
+        common_name = self._connection.client_common_name
         stream.head.route.received += len(self._arrived)
         while self._arrived and not stream.finished:
             messages = self._arrived[:_BATCH_REQUESTS]
             del self._arrived[:_BATCH_REQUESTS]
-            batch = RequestBatch(messages, self.metadata, name, self._client, stream.deadline, self.writable)
+            batch = RequestBatch(
+                messages, self.metadata, common_name, self._client, stream.deadline, done=self.writable
+            )
             self._batches.append(batch)
             self._handler(batch)
         self._arrived.clear()
@@ -230,7 +236,7 @@ class GrpcPipelinedCall(_OpenStream):
         stream = self._stream
         while batches and batches[0].responded and not stream.finished and not self._must_wait_for_window():
             batch = batches.popleft()
-            self._connection.protocol.consumed(stream, batch.messages)
+            self._connection.protocol.consumed(stream, batch.messages)  # returns their share of the window
             if batch.responses:
                 self._write(batch.responses)
                 self._connection.server.flusher.request()

@@ -20,10 +20,12 @@ def canonical_path(path: str) -> str:
     kept: list[str] = []
     for segment in path.split("/"):
         if segment == "..":
-            del kept[-1:]
+            if kept:
+                kept.pop()
         elif segment not in ("", "."):
             kept.append(segment)
-    return "/" + "/".join(kept) + ("/" if kept and path.endswith("/") else "")
+    trailing_slash = "/" if kept and path.endswith("/") else ""
+    return "/" + "/".join(kept) + trailing_slash
 
 
 def redirect(request: Request) -> Response | None:

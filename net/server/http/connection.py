@@ -74,7 +74,8 @@ def make_http1_handler(
         durations: Records the gateway's calls, unless it is None.
         health_monitor: Supplies that report and the metrics of the cluster's health. None omits them.
     """
-    return make_router_handler(Handlers(node, config, methods, v2, gate, durations, health_monitor), v2, gate)
+    handlers = Handlers(node, config, methods, v2, gate, durations, health_monitor)
+    return make_router_handler(handlers, inline=v2, gate=gate)
 
 
 def make_metrics_handler(
@@ -139,30 +140,37 @@ class _HttpConnection:
 
     async def serve(self, first_bytes: bytes) -> None:
         """Serve requests until either side closes the connection."""
-        self._http.open(first_bytes, self, self._lines([]))
+        self._http.open(first_bytes, self, self._encode_headers([]))
         with closing(self._http), suppress(ConnectionError):
             try:
-                while found := await self._http.next_request():
-                    head, body = found
+                while received := await self._http.next_request():
+                    head, body = received
                     request = Request(
-                        head.method, head.target, head.fields.headers, body, self._connection.remote,
+                        head.method,
+                        head.target,
+                        head.fields.headers,
+                        body,
+                        self._connection.remote,
                         self._http.account,
-                    )  # fmt: skip
+                    )
                     try:
                         await self._respond(request)
                     except Response as response:
                         await self._send(response)
                     except Exception as error:
                         if isinstance(error, ConnectionError) or self._http.streaming:
-                            raise
+                            raise  # no error response can be sent
                         status = status_of(self._world.probe, error)
                         await self._fail(GatewayFailure(status.code, status.message, from_service=False))
-                    del found, body, request  # an idle connection must not keep its last body
+                    del received, body, request  # an idle connection must not keep its last body
             except ProtocolError as error:
                 await self._send(plain_error(error.status, error.text))
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
-        """See ``InlineRouter``. A request with an Origin header is never offered."""
+        """Return the inline handler for requests with this head, or None if they need the task.
+
+        A request with an Origin header never gets here, so only the Host must be checked.
+        """
         if self._gate is not None and not self._gate.is_open:
             return None
         if not self._allows_host(head.fields.headers["host"]):
@@ -172,6 +180,11 @@ class _HttpConnection:
         return self._inline.bind(head, http) if self._inline is not None else None
 
     async def _respond(self, request: Request) -> None:
+        """Route a request to the gateway or the router, and send the response.
+
+        Raises:
+            Response: A rejection or redirect that the caller must send.
+        """
         gateway = self._gateway
         self._admit(request)
         if request.method == "CONNECT":  # a 200 would turn the connection into a tunnel
@@ -194,9 +207,9 @@ class _HttpConnection:
         elif request.method != "POST":
             await self._send_error(self._errors.no_route(HTTPStatus.METHOD_NOT_ALLOWED))
         elif gateway.is_stream(request.path):
-            await self._stream(gateway, request)
+            await self._serve_stream(gateway, request)
         else:
-            await self._call(gateway, request)
+            await self._serve_call(gateway, request)
 
     def _admit(self, request: Request) -> None:
         """Raise 403 for a foreign Origin, 421 for a plaintext request with a Host that is not listed."""
@@ -214,38 +227,46 @@ class _HttpConnection:
             raise plain_error(421, host_error_text(host))
 
     def _allows_host(self, host: str) -> bool:
+        """Return whether the Host header is acceptable. With TLS, every host is."""
         listed = self._router.config.host_whitelist
         return allowed_host(listed, host) or getattr(self._connection, "secure", False)
 
-    async def _call(self, gateway: Gateway, request: Request) -> None:
-        bodies: list[AsyncGenerator[bytes, None]] = []
+    async def _serve_call(self, gateway: Gateway, request: Request) -> None:
+        """Serve a unary gateway call. A large response is sent in chunks, as it is encoded."""
+        body: AsyncGenerator[bytes, None] | None = None
 
         async def call() -> None:
+            nonlocal body
             metadata = metadata_of(request.headers)
             account = self._http.account
             body = await gateway.call(
                 self._world, request.path, request.body, metadata, account, request.remote
             )
-            bodies.append(body)
 
         try:
-            await (self._while_connected(call) if gateway.may_wait(request.path) else call())
+            if gateway.may_wait(request.path):
+                await self._while_connected(call)
+            else:
+                await call()
         except GatewayFailure as failure:
             await self._fail(failure)
             return
-        async with aclosing(bodies[0]) as body:
+        assert body is not None
+        async with aclosing(body):
             first = await anext(body)
             if len(first) <= BUFFER_BYTES:
-                await self._send(Response(200, _SUCCESS, first + b"".join([rest async for rest in body])))
+                rest = [piece async for piece in body]
+                await self._send(Response(200, _SUCCESS, first + b"".join(rest)))
                 return
-            await self._http.begin(200, self._lines(_SUCCESS))
+            await self._http.begin(200, self._encode_headers(_SUCCESS))
             await self._http.write(first)
             async for piece in body:
                 await self._http.write(piece)
         await self._http.end()
 
     async def _fail(self, failure: GatewayFailure) -> None:
-        if self._http.legacy:  # HTTP/1.0 has no chunks
+        """Send the error response of a gateway call."""
+        if self._http.is_http_1_0:  # it has no chunks, and therefore no trailers
             failure = GatewayFailure(failure.code, failure.message, from_service=False)
         await self._send_error(self._errors.response(failure))
 
@@ -253,11 +274,11 @@ class _HttpConnection:
         if error.trailers is None:
             await self._send(Response(error.status, error.headers, error.body))
         else:
-            await self._http.begin(error.status, self._lines(error.headers))
+            await self._http.begin(error.status, self._encode_headers(error.headers))
             await self._http.write(error.body)
             await self._http.end(error.trailers)
 
-    async def _stream(self, gateway: Gateway, request: Request) -> None:
+    async def _serve_stream(self, gateway: Gateway, request: Request) -> None:
         """Stream JSON lines until the service finishes or the client disconnects."""
         metadata = metadata_of(request.headers)
         try:
@@ -280,17 +301,18 @@ class _HttpConnection:
         if not self._http.streaming:  # the stream ended without a response
             if not self._router.config.behavior.gateway_v2:
                 raise ConnectionError("etcd 3.4 closes the connection")
-            await self._http.begin(200, self._lines([]))
+            await self._http.begin(200, self._encode_headers([]))
         await self._http.end()
 
     async def _serve_websocket(self, gateway: Gateway, request: Request) -> None:
         """Serve a streaming method over a WebSocket. The connection ends with the stream."""
-        config = self._router.config  # with reject_cross_origin, _admit has checked the origin
+        config = self._router.config
+        # With ``reject_cross_origin``, ``_admit`` has checked the origin already.
         if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
             raise plain_error(403, "Forbidden")
-        early = await self._http.switch_protocols(encode_headers(accepting_headers(request.headers)))
+        early_bytes = await self._http.switch_protocols(encode_headers(accepting_headers(request.headers)))
         headers = with_token(request.headers)
-        socket = WebSocket(self._connection, early, self._http.account, self._http.uploads, headers)
+        socket = WebSocket(self._connection, early_bytes, self._http.account, self._http.uploads, headers)
 
         async def receive() -> bytes | None:
             message = None
@@ -334,7 +356,7 @@ class _HttpConnection:
     async def _send_streamed(self, response: StreamedResponse) -> None:
         """Send the headers immediately and the body as it is produced."""
         try:
-            await self._http.begin(response.status, self._lines(response.headers))
+            await self._http.begin(response.status, self._encode_headers(response.headers))
             await self._while_connected(partial(response.produce, self._write))
         finally:
             response.end()
@@ -350,7 +372,7 @@ class _HttpConnection:
         """Send a chunk of a body within ``_while_connected``. A gateway stream begins with its first line."""
         try:
             if not self._http.streaming:
-                await self._http.begin(200, self._lines(_SUCCESS))
+                await self._http.begin(200, self._encode_headers(_SUCCESS))
             await send_chunk()
         except ConnectionError:
             # Do not raise through the service: its nursery would wrap the error in an ExceptionGroup.
@@ -385,13 +407,13 @@ class _HttpConnection:
             raise failure
 
     async def _send(self, response: Response) -> None:
-        lines = self._lines([header for header in response.headers if header != CHUNKED])
+        lines = self._encode_headers([header for header in response.headers if header != CHUNKED])
         with response.reservation or nullcontext():
             await self._http.send_response(
                 response.status, lines, response.body, chunked=CHUNKED in response.headers
             )
 
-    def _lines(self, headers: Headers) -> bytes:
+    def _encode_headers(self, headers: Headers) -> bytes:
         """Encode the headers of a response, with the CORS headers on a client port."""
         cors = cors_headers(self._router.config.cors, self._origin) if self._router.gateway else []
         return encode_headers([*cors, *headers])
@@ -407,16 +429,17 @@ def _bind_call(
     world: World, gateway: Gateway, head: Head, http: HttpProtocol, remote: str
 ) -> InlineHandler | None:
     """Return the inline handler for a gateway method that has a callback, or None for other requests."""
-    found = gateway.plain(head.target)
-    if found is None or head.method != "POST" or (head.fields.length or 0) > PARSE_INLINE_BYTES:
+    route = gateway.callback_route(head.target)
+    if route is None or head.method != "POST" or (head.fields.length or 0) > PARSE_INLINE_BYTES:
         return None
-    method, handler = found
+    method, handler = route
     metadata = metadata_of(head.fields.headers)
     traffic = gateway.traffic
     now = world.clock.monotonic
 
-    def on_finished(record: Callable[[bool], None], started: float, call: CallbackCall) -> None:
-        record(call.error is None)
+    def on_finished(record_duration: Callable[[bool], None], started: float, call: CallbackCall) -> None:
+        """Record the call's metrics, and send its error or its response as JSON."""
+        record_duration(call.error is None)
         if traffic is not None:
             traffic.record_call(
                 method.path, metadata, remote, call.message, sum(map(len, call.parts)), started
@@ -425,7 +448,7 @@ def _bind_call(
             error = gateway.errors.response(GatewayFailure(call.error.code, call.error.message))
             http.reply(error.status, encode_headers(error.headers), error.body, error.trailers or b"")
         elif (text := encode_small(method, call.parts)) is not None:
-            if call.reservation is not None:
+            if call.reservation is not None:  # the protobuf response is no longer needed
                 call.reservation.resize(0)
             http.reply(200, _SUCCESS_LINES, text)
         else:
@@ -435,7 +458,7 @@ def _bind_call(
         try:
             message = gateway.first_message(method, body)
         except GatewayFailure:
-            return False
+            return False  # the connection's task repeats the request and reports the error
         done = partial(on_finished, gateway.start_timer(method), now())
         handler(CallbackCall(message, metadata, done, account=http.account, remote=remote))
         return True

@@ -35,7 +35,9 @@ def allowed_origin(origins: Sequence[str], origin: str, host: str) -> bool:
     It passes if it has no Origin (""), comes from a page of the same host and port, or is listed in
     ``origins``. Unlike in ``cors_headers``, "*" matches nothing, because it is the default of ``--cors``.
     """
-    return origin in ("", f"http://{host}", f"https://{host}") or (origin != "*" and origin in origins)
+    if origin in ("", f"http://{host}", f"https://{host}"):
+        return True
+    return origin != "*" and origin in origins
 
 
 def host_name(header: str) -> str:

@@ -26,7 +26,12 @@ class _Level(msgspec.Struct):
 
 def variables(node: Node) -> bytes:
     """Return the JSON body of ``/debug/vars``."""
-    state = "StateLeader" if node.is_leader else "StateLearner" if node.is_learner else "StateFollower"
+    if node.is_leader:
+        state = "StateLeader"
+    elif node.is_learner:
+        state = "StateLearner"
+    else:
+        state = "StateFollower"
     raft = {
         "id": f"{node.member_id:x}",
         "term": node.durable_term,
@@ -50,7 +55,7 @@ def set_log_level(probe: Probe, body: bytes) -> str:
     level = requested.lower()
     if level not in LEVELS:
         raise InvalidLogLevel(f"Invalid log level {requested}")
-    change = getattr(probe, "set_log_level", None)
-    if change is not None:
-        change(level)
+    set_level = getattr(probe, "set_log_level", None)
+    if set_level is not None:
+        set_level(level)
     return level

@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, unquote
 import msgspec
 from google.protobuf.json_format import MessageToJson
 
+from tercet.core.members import MemberView
 from tercet.net.config import UNBOUNDED_STREAMS, MemberConfig
 from tercet.net.node.node import Node
 from tercet.net.peers.log_position import LOG_POSITION_PATH, log_position
@@ -92,6 +93,26 @@ def plain_error(status: int, text: str, extra: Headers | None = None) -> Respons
     return Response(status, [*(extra or []), TEXT, _NO_SNIFF], f"{text}\n".encode())
 
 
+def _not_found() -> Response:
+    return plain_error(404, "404 page not found")
+
+
+def _method_not_allowed(allowed_method: str) -> Response:
+    return plain_error(405, "Method Not Allowed", [("Allow", allowed_method)])
+
+
+def _member_json(member: MemberView) -> dict[str, object]:
+    """Return an element of the peer port's ``/members``. As in etcd, empty optional fields are omitted."""
+    fields: dict[str, object] = {"id": member.id, "peerURLs": list(member.peer_urls)}
+    if member.is_learner:
+        fields["isLearner"] = True
+    if member.name:
+        fields["name"] = member.name
+    if member.client_urls:
+        fields["clientURLs"] = list(member.client_urls)
+    return fields
+
+
 class Request:
     """A parsed request with its body."""
 
@@ -103,6 +124,7 @@ class Request:
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, remote: str,
         account: Account | None = None,
     ) -> None:  # fmt: skip
+        """Split ``target`` into the decoded ``path``, the raw ``search`` string and the parsed ``query``."""
         self.account = account  # of the connection
         self.record: RequestRecord | None = None  # of a change through the v2 API, for the audit log
         self.target = target  # raw path and query
@@ -148,23 +170,25 @@ class Handlers:
         durations: CallDurations | None = None,
         health_monitor: HealthMonitor | None = None,
     ) -> None:
+        """Create the handlers. ``connection.make_http1_handler`` describes the arguments."""
         self._health_monitor = health_monitor
         self._node = node
         self._v2 = v2
         self.config = config
         self._health = HealthChecks(node, gate)
         self._failed_checks = {name: RepeatedWarning("health check failed") for name in ("health", *CHECKS)}
+        # A member's services have a console and a recorder; other implementations of ``Methods`` do not.
         console: Any = getattr(methods, "console", None)
-        self._console: Callable[[World, Request], Awaitable[Response]] | None = console and console.handle
+        self._console: Callable[[World, Request], Awaitable[Response]] | None = None
+        if console is not None:
+            self._console = console.handle
         self._recorder: RequestRecorder | None = getattr(methods, "request_recorder", None)
         self._scrapes = 0  # in flight
         streams = config.max_concurrent_streams
-        bound = streams if 0 < streams < UNBOUNDED_STREAMS else None
-        self.gateway = (
-            Gateway(methods, config.behavior, max_calls=bound, durations=durations)
-            if methods is not None
-            else None
-        )
+        max_calls = streams if 0 < streams < UNBOUNDED_STREAMS else None
+        self.gateway: Gateway | None = None
+        if methods is not None:
+            self.gateway = Gateway(methods, config.behavior, max_calls=max_calls, durations=durations)
 
     async def handle(self, world: World, request: Request) -> Response:
         """Return the response to a request that is not a gateway call."""
@@ -175,15 +199,18 @@ class Handlers:
             return Response(200, [])
         if self._v2 is not None and path.startswith("/v2/"):
             return await self._v2.handle(world, request)
-        if path.split("/")[1:2] == ["ui"] and self._console is not None:
+        is_console_path = path.split("/")[1:2] == ["ui"]
+        if is_console_path and self._console is not None:
             return await self._console(world, request)
         return await self._serve_open(world, request, OPEN_PATHS)
 
     async def _serve_open(self, world: World, request: Request, paths: frozenset[str]) -> Response:
         """Serve a request without credentials if its path is one of ``paths``."""
         endpoint, _, check = request.path[1:].partition("/")
-        path = f"/{endpoint}" if endpoint in CHECKS else request.path
-        match path if path in paths else None:
+        path = f"/{endpoint}" if endpoint in CHECKS else request.path  # "/readyz/NAME" runs one check
+        if path not in paths:
+            return _not_found()
+        match path:
             case "/version":
                 return self._version(request)
             case "/health":
@@ -197,34 +224,29 @@ class Handlers:
                 return Response(200, headers, variables(self._node))
             case "/config/local/log":
                 return self._serve_log_level(world, request)
-        return plain_error(404, "404 page not found")
+        return _not_found()
 
     def _serve_peer(self, request: Request) -> Response:
+        """Serve the peer port: the version, the health report, the log position and the members."""
         if request.path == "/version":
             return self._version(request)
         if request.path == "/report" and self._health_monitor is not None:
             if request.method != "GET":
-                return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+                return _method_not_allowed("GET")
             return Response(200, [JSON], MessageToJson(self._health_monitor.own_report()).encode())
         if request.path == LOG_POSITION_PATH:
             return Response(200, [JSON], msgspec.json.encode(log_position(self._node)))
         if request.path == "/members":
             if request.method != "GET":
-                return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-            rows = [
-                {"id": row.id, "peerURLs": list(row.peer_urls)}
-                | ({"isLearner": True} if row.is_learner else {})
-                | ({"name": row.name} if row.name else {})
-                | ({"clientURLs": list(row.client_urls)} if row.client_urls else {})
-                for row in self._node.members()
-            ]
+                return _method_not_allowed("GET")
+            members = [_member_json(member) for member in self._node.members()]
             cluster = ("X-Etcd-Cluster-Id", f"{self._node.cluster_id:x}")
-            return Response(200, [JSON, cluster], dumps(rows).encode() + b"\n")
-        return plain_error(404, "404 page not found")
+            return Response(200, [JSON, cluster], dumps(members).encode() + b"\n")
+        return _not_found()
 
     def _version(self, request: Request) -> Response:
         if request.method != "GET":
-            return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+            return _method_not_allowed("GET")
         cluster = self._node.machine.cluster_version
         body = {"etcdserver": self.config.reported_version, "etcdcluster": cluster or "not_decided"}
         if self.config.behavior.storage_fields:
@@ -232,8 +254,9 @@ class Handlers:
         return Response(200, [JSON], dumps(body).encode())
 
     async def _serve_health(self, world: World, request: Request) -> Response:
+        """Serve ``/health``: 200 if the member is healthy, otherwise 503 with the reason."""
         if request.method != "GET":
-            return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+            return _method_not_allowed("GET")
         serializable = request.query.get("serializable", [""])[0] == "true"
         exclude = [name for name in request.query.get("exclude", []) if name]
         reason = await self._health.health(world, serializable=serializable, exclude=exclude)
@@ -246,12 +269,13 @@ class Handlers:
         return Response(200, [TEXT], body.encode())
 
     async def _serve_checks(self, world: World, request: Request, endpoint: str, only: str) -> Response:
+        """Serve ``/livez`` or ``/readyz``. ``only`` names one check; "" runs all that are not excluded."""
         if request.method != "GET":
-            return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+            return _method_not_allowed("GET")
         names = [name for name in CHECKS[endpoint] if name not in request.query.get("exclude", [])]
         if only:
             if only not in CHECKS[endpoint]:
-                return plain_error(404, "404 page not found")
+                return _not_found()
             names = [only]
         lines: list[str] = []
         failures: list[str] = []
@@ -278,7 +302,7 @@ class Handlers:
 
     def _serve_log_level(self, world: World, request: Request) -> Response:
         if request.method != "PUT":
-            return plain_error(405, "Method Not Allowed", [("Allow", "PUT")])
+            return _method_not_allowed("PUT")
         try:
             level = set_log_level(world.probe, request.body)
         except InvalidLogLevel as error:
@@ -288,9 +312,10 @@ class Handlers:
         return Response(204, [])
 
     async def _serve_metrics(self, world: World) -> Response:
+        """Serve ``/metrics``. The samples are gathered in the event loop, and rendered outside it."""
         metrics = getattr(world.probe, "metrics", None)
         if not isinstance(metrics, Metrics):  # a simulated member has no metrics registry
-            return plain_error(404, "404 page not found")
+            return _not_found()
         if self._health_monitor is not None:
             await self._health_monitor.prepare_samples()
         metrics.count("promhttp_metric_handler_requests_total", labels={"code": "200"})
@@ -307,4 +332,5 @@ class MetricsHandler(Handlers):
     """The endpoints of ``--listen-metrics-urls``."""
 
     async def handle(self, world: World, request: Request) -> Response:
+        """Serve only the metrics and the health checks."""
         return await self._serve_open(world, request, _MONITORING_PATHS)

@@ -52,7 +52,7 @@ class Fields:
     headers: Mapping[str, str]  # by lowercase name; the last of several values wins
     length: int | None  # of the body; None if it is chunked
     keep_alive: bool
-    plain: bool  # no header asks for special treatment, as Origin, Expect and Upgrade do
+    is_plain: bool  # no header asks for special treatment, as Origin, Expect and Upgrade do
 
 
 @dataclass(slots=True)
@@ -61,7 +61,7 @@ class Head:
 
     method: str
     target: str  # the path and query as sent, but with non-ASCII bytes percent-encoded
-    legacy: bool  # HTTP/1.0 or older
+    is_http_1_0: bool  # HTTP/1.0 or older
     fields: Fields
     #: Set by the connection, so that it is cached with the head. See ``protocol.InlineRouter``.
     handler: Callable[[bytes], bool] | None = None
@@ -89,17 +89,21 @@ class RequestParser:
         if self.head is not None:
             return self.head
         data = self.buffer
-        found = _HEAD_END.search(data, self._searched, HEAD_BYTES_MAX)
-        if found is None:
+        head_end = _HEAD_END.search(data, self._searched, HEAD_BYTES_MAX)
+        if head_end is None:
             if len(data) >= HEAD_BYTES_MAX:
                 raise _bad_request("request head too large", 431)
-            if b"" < data[:1] <= b" ":  # such as a TLS handshake
+            if b"" < data[:1] <= b" ":  # a control character or a space, as in a TLS handshake
                 raise _bad_request("illegal request line")
-            self._searched = max(0, len(data) - 2)
+            self._searched = max(0, len(data) - 2)  # the last 2 bytes may begin the end of the head
             return None
-        end = found.end()
-        raw = data[:end]
-        head = self.head = self._heads.get(raw) or _remember(self._heads, raw, self._parse_head(raw))
+        end = head_end.end()
+        raw_head = data[:end]
+        head = self._heads.get(raw_head)
+        if head is None:
+            head = self._parse_head(raw_head)
+            _remember(self._heads, raw_head, head)
+        self.head = head
         self.buffer = data[end:]
         self._searched = 0
         return head
@@ -108,22 +112,23 @@ class RequestParser:
         """Return the current request's body, or None if it is incomplete. Raises ``ProtocolError``."""
         assert self.head is not None
         length = self.head.fields.length
-        if length is None:
+        if length is None:  # the body is chunked
             self._chunks = self._chunks or _Chunks(self._body)
             used = self._chunks.decode(self.buffer)
-            complete = self._chunks.complete
+            is_complete = self._chunks.complete
         else:
             used = min(length - len(self._body), len(self.buffer))
             self._body += self.buffer[:used]
-            complete = len(self._body) == length
+            is_complete = len(self._body) == length
         self.buffer = self.buffer[used:]
         if len(self._body) > self._body_bytes_max:
             raise ProtocolError(413, "http: request body too large")
-        if not complete:
+        if not is_complete:
             return None
         body = bytes(self._body)
         self._body = bytearray()
-        self.head = self._chunks = None
+        self.head = None
+        self._chunks = None
         return body
 
     @property
@@ -138,6 +143,7 @@ class RequestParser:
         self.head = None
 
     def _parse_head(self, raw: bytes) -> Head:
+        """Parse a request line and its headers, up to the empty line. Raises ``ProtocolError``."""
         line = _REQUEST_LINE.match(raw)
         if line is None:
             raise _bad_request("illegal request line")
@@ -145,23 +151,26 @@ class RequestParser:
         if not target.isascii():
             target = _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
         block = raw[line.end() :]
-        fields = self._fields.get(block) or _remember(self._fields, block, _parse_fields(block))
-        legacy = version < b"1.1"
-        if not legacy and "host" not in fields.headers:
+        fields = self._fields.get(block)
+        if fields is None:
+            fields = _parse_fields(block)
+            _remember(self._fields, block, fields)
+        is_http_1_0 = version < b"1.1"
+        if not is_http_1_0 and "host" not in fields.headers:
             raise _bad_request("missing required Host header")
-        return Head(method.decode(), target.decode(), legacy, fields)
+        return Head(method.decode(), target.decode(), is_http_1_0, fields)
 
 
 def _bad_request(reason: str, status: int = 400) -> ProtocolError:
     return ProtocolError(status, f"400 Bad Request: {reason}")
 
 
-def _remember(cache: dict[bytes, _T], key: bytes, value: _T) -> _T:
+def _remember(cache: dict[bytes, _T], key: bytes, value: _T) -> None:
+    """Cache a value, unless its key is too long. A full cache is emptied first."""
     if len(key) <= _CACHE_KEY_BYTES_MAX:
         if len(cache) >= _CACHE_ENTRIES_MAX:
             cache.clear()
         cache[key] = value
-    return value
 
 
 class _HeaderList(list[tuple[str, str]]):
@@ -181,19 +190,21 @@ def _parse_fields(block: bytes) -> Fields:
     except httptools.HttpParserUpgrade:
         pass  # the router accepts or ignores the offer
     except httptools.HttpParserError:
+        # An unsupported transfer encoding also causes this error, but gets its own status below.
         if dict(pairs).get("transfer-encoding", "chunked").lower() == "chunked":
             raise _bad_request("illegal header line") from None
     headers = dict(pairs)
     codings = [value.lower() for name, value in pairs if name == "transfer-encoding"]
     if codings not in ([], ["chunked"]):
         raise _bad_request("unsupported transfer encoding", 501)
-    if len(headers) < len(pairs) and sum(name == "host" for name, _ in pairs) > 1:
+    has_repeated_names = len(headers) < len(pairs)
+    if has_repeated_names and sum(name == "host" for name, _ in pairs) > 1:
         raise _bad_request("too many Host headers")
-    options = [value for name, value in pairs if name == "connection"]
-    keep_alive = "close" not in map(str.strip, ",".join(options).lower().split(","))
-    plain = keep_alive and all(name.startswith("grpc-metadata-") for name in headers.keys() - _PLAIN)
+    connection_values = [value for name, value in pairs if name == "connection"]
+    keep_alive = "close" not in map(str.strip, ",".join(connection_values).lower().split(","))
+    is_plain = keep_alive and all(name.startswith("grpc-metadata-") for name in headers.keys() - _PLAIN)
     length = None if codings else int(headers.get("content-length", "").lstrip("0") or 0)
-    return Fields(headers, length, keep_alive, plain)
+    return Fields(headers, length, keep_alive, is_plain)
 
 
 class _Chunks:
@@ -202,7 +213,7 @@ class _Chunks:
     def __init__(self, body: bytearray) -> None:
         self.complete = False
         self._body = body
-        self._framing = 0  # bytes since the last chunk data
+        self._framing_bytes = 0  # bytes since the last chunk data
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         self._parser.feed_data(_FIXED_LINE + b"Transfer-Encoding: chunked\r\n\r\n")
 
@@ -210,20 +221,22 @@ class _Chunks:
         """Decode ``data`` up to the end of the body and return the number of bytes used."""
         used = 0
         while used < len(data) and self._parser is not None:
-            end = data.find(b"\n", used) + 1 or len(data)  # the body can only end where a line does
-            self._framing += end - used
+            # Feed one line at a time: ``httptools`` does not report where the body ends, but a line ends too.
+            newline = data.find(b"\n", used)
+            end = len(data) if newline < 0 else newline + 1
+            self._framing_bytes += end - used
             try:
                 self._parser.feed_data(data[used:end])
             except (httptools.HttpParserError, httptools.HttpParserUpgrade):
                 raise _bad_request("illegal chunk header") from None
-            if self._framing > HEAD_BYTES_MAX:
+            if self._framing_bytes > HEAD_BYTES_MAX:
                 raise _bad_request("chunk header or trailer too large", 431)
             used = end
         return used
 
     def on_body(self, data: bytes) -> None:
         self._body += data
-        self._framing = 0
+        self._framing_bytes = 0
 
     def on_message_complete(self) -> None:
         self.complete = True

@@ -87,10 +87,11 @@ class HttpProtocol:
     """
 
     def __init__(self, world: World, connection: Connection, max_request_bytes: int) -> None:
+        """Set up the parser and the memory accounts. A body may be at least twice ``max_request_bytes``."""
         self.account = Account(world.response_memory, connection.close)
         self.uploads = Uploads(RequestAccount(world.request_memory, connection.close))
         self.headers: Mapping[str, str] = {}  # of the task's request
-        self.legacy = False  # the task's request is HTTP/1.0, which has no chunks
+        self.is_http_1_0 = False  # the task's request is HTTP/1.0, which has no chunks
         self.streaming = False  # the task has begun a response and not ended it
         self._bodiless = False  # the task's response must not have a body
         self._clock = world.clock
@@ -102,12 +103,12 @@ class HttpProtocol:
         self._ended = False  # the client sent EOF
         self._active_at = 0.0  # when the last request or response was processed
         self._waiting = trio.CancelScope()  # cancel it to wake the task
-        self._for_task = False  # the parser's current request is not served inline
+        self._needs_task = False  # the parser's current request is not served inline
         self._busy = False  # an inline response is outstanding
-        self._blocked = False  # further input waits for that response
+        self._is_input_blocked = False  # further input waits for that response
         self._unfinished: Callable[[], Awaitable[None]] | None = None  # sends the rest of that response
         self._on_release: Callable[[], None] | None = None  # set while its body is deferred
-        self._second = -1  # the second that ``_date`` represents
+        self._date_second = -1  # the second that ``_date`` represents
         self._date = b""
 
     def open(self, first_bytes: bytes, router: InlineRouter, inline_headers: bytes) -> None:
@@ -118,7 +119,8 @@ class HttpProtocol:
 
     def close(self) -> None:
         """Release a deferred response and break reference cycles. The caller closes the connection."""
-        self._router = self._unfinished = None
+        self._router = None
+        self._unfinished = None
         self._parser.clear()
         self.account.close()
         self.uploads.release()
@@ -134,31 +136,35 @@ class HttpProtocol:
         """
         if self.streaming or not self._keep_alive:
             return None
-        self._keep_alive = self._bodiless = False  # in case the head is malformed
+        # These two apply to the error response if the head is malformed.
+        self._keep_alive = False
+        self._bodiless = False
         head = await self._wait_for_head()
-        self._for_task = False
+        self._needs_task = False
         if head is None:
             return None
         self.headers = head.fields.headers
-        self.legacy = head.legacy
+        self.is_http_1_0 = head.is_http_1_0
         self._bodiless = head.method == "HEAD"
-        if not head.legacy and self.headers.get("expect", "").lower() == "100-continue":
+        if not head.is_http_1_0 and self.headers.get("expect", "").lower() == "100-continue":
             await self._send(_STATUS[100] + b"\r\n")
         body = await self._read_body_while_it_arrives()
         if body is None:
             return None
-        self._keep_alive = head.fields.keep_alive and not head.legacy and head.method != "CONNECT"
+        self._keep_alive = head.fields.keep_alive and not head.is_http_1_0 and head.method != "CONNECT"
         return head, body
 
     async def _read_body_while_it_arrives(self) -> bytes | None:
         """Like ``_read_body``, but also return None if the client sends too little for ``IDLE_SECONDS``."""
         while True:
-            received = self._parser.body_bytes
+            bytes_before = self._parser.body_bytes
             body = None
             with self._clock.timeout(IDLE_SECONDS) as scope:
                 body = await self._read_body()
-            if not scope.cancelled_caught or self._parser.body_bytes - received < PROGRESS_BYTES:
+            if not scope.cancelled_caught:
                 return body
+            if self._parser.body_bytes - bytes_before < PROGRESS_BYTES:
+                return None
 
     async def _read_body(self) -> bytes | None:
         """Return the body, or None at EOF. A large one counts until its response begins."""
@@ -177,6 +183,7 @@ class HttpProtocol:
             pass
 
     async def _receive(self) -> bool:
+        """Append received bytes to the parser's buffer. Return False if the client has disconnected."""
         try:
             data = await self._connection.receive(_READ_BYTES)
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -185,63 +192,77 @@ class HttpProtocol:
         return bool(data)
 
     async def _wait_for_head(self) -> Head | None:
+        """Serve inline requests until one needs the task. Return its head, or None to close."""
         clock = self._clock
         self._active_at = clock.monotonic()
         while True:
             self._serve_inline()
-            if self._for_task:
+            if self._needs_task:
                 return self._parser.head
             if self._unfinished is not None:
                 await self._unfinished()
-                self._unfinished, self._busy, self._active_at = None, False, clock.monotonic()
+                self._unfinished = None
+                self._busy = False
+                self._active_at = clock.monotonic()
                 continue
-            deferred = self._on_release is not None  # a long poll: no timeout, but notice a disconnect
-            if deferred:
-                if self._ended or len(self._parser.buffer) > HEAD_BYTES_MAX:
-                    return None
-            elif (self._ended and not self._busy) or clock.monotonic() - self._active_at >= IDLE_SECONDS:
+            if self._must_close():
                 return None
+            is_deferred = self._on_release is not None
             with clock.timeout(IDLE_SECONDS / 2) as self._waiting:
-                if self._blocked and not deferred:
-                    await trio.sleep_forever()  # backpressure: read nothing until the response is sent
+                # Backpressure: read nothing until the response is sent. A long poll must see a disconnect.
+                if self._is_input_blocked and not is_deferred:
+                    await trio.sleep_forever()
                 try:
                     await self._connection.receive_each(self._on_data)
                 except (trio.BrokenResourceError, trio.ClosedResourceError):
                     return None
+
+    def _must_close(self) -> bool:
+        """Return whether the client has finished, has been idle for too long, or has pipelined too much."""
+        if self._on_release is not None:  # a long poll has no timeout
+            return self._ended or len(self._parser.buffer) > HEAD_BYTES_MAX
+        if self._ended and not self._busy:
+            return True
+        return self._clock.monotonic() - self._active_at >= IDLE_SECONDS
 
     def _on_data(self, data: bytes) -> bool:
         """Serve what was received. Return False to wake the task."""
         self._parser.buffer += data
         self._ended = not data
         self._serve_inline()
-        return not (self._for_task or self._blocked or self._ended)
+        return not (self._needs_task or self._is_input_blocked or self._ended)
 
     def _serve_inline(self) -> None:
         """Serve buffered requests until one is incomplete, has no response yet, or needs the task."""
         parser = self._parser
-        self._blocked, until = False, self._clock.monotonic() + SLICE_SECONDS
-        while not (self._busy or self._for_task) and (head := parser.read_head()) is not None:
+        self._is_input_blocked = False
+        slice_end = self._clock.monotonic() + SLICE_SECONDS
+        while not (self._busy or self._needs_task) and (head := parser.read_head()) is not None:
             handler = head.handler or self._bind(head)
-            if handler is None or self._active_at > until:  # the task lets others run between requests
-                self._for_task = True
+            # After the time slice, the task takes over, because it lets others run between requests.
+            if handler is None or self._active_at > slice_end:
+                self._needs_task = True
                 return
             data = parser.buffer
             length = head.fields.length or 0
-            if len(data) < length:
+            if len(data) < length:  # the body is incomplete
                 return
-            self._busy, self._active_at = True, self._clock.monotonic()
-            if not handler(data[:length]):
+            self._busy = True  # until the handler responds, which may be before it returns
+            self._active_at = self._clock.monotonic()
+            is_accepted = handler(data[:length])
+            if not is_accepted:
                 self._busy = False
-                self._for_task = True
+                self._needs_task = True
                 return
             parser.head = None
             parser.buffer = data[length:]
             if len(data) == length:
                 break
-        self._blocked = self._busy and (self._ended or bool(parser.buffer))
+        self._is_input_blocked = self._busy and (self._ended or bool(parser.buffer))
 
     def _bind(self, head: Head) -> InlineHandler | None:
-        if head.fields.plain and not head.legacy and (head.fields.length or 0) <= SMALL_BODY_BYTES:
+        """Get an inline handler from the router if the request is small and plain. ``head`` caches it."""
+        if head.fields.is_plain and not head.is_http_1_0 and (head.fields.length or 0) <= SMALL_BODY_BYTES:
             assert self._router is not None
             head.handler = self._router.bind(head, self)
         return head.handler
@@ -275,18 +296,21 @@ class HttpProtocol:
         ``on_release`` is called once, when the body is sent or the client disconnects.
         """
         self._on_release = on_release
-        if self._blocked:
+        if self._is_input_blocked:
             self._waiting.cancel()  # the task must watch for a disconnect
         head = self._format(200, self._inline_headers + headers, _CHUNKED)
-        return partial(self._send_deferred, head[self._try_send(head) :])
+        sent = self._try_send(head)
+        return partial(self._send_deferred, head[sent:])
 
     def _send_deferred(self, unsent_head: bytes, body: bytes) -> None:
+        """Complete a response of ``defer_body``, unless it is complete or the connection has closed."""
         if self._on_release is not None:
             self._release()
             self._active_at = self._clock.monotonic()
             self._finish(unsent_head + _chunk(body) + b"0\r\n\r\n")
 
     def _release(self) -> None:
+        """Call the ``on_release`` of a deferred response, at most once."""
         on_release = self._on_release
         self._on_release = None
         if on_release is not None:
@@ -294,15 +318,16 @@ class HttpProtocol:
 
     def _finish(self, data: bytes) -> None:
         """Send the final part of an inline response."""
-        taken = self._try_send(data)
-        if taken < len(data):
-            self._finish_in_task(partial(self._send, data[taken:]))
+        sent = self._try_send(data)
+        if sent < len(data):
+            self._finish_in_task(partial(self._send, data[sent:]))
             return
         self._busy = False
-        if self._blocked:
-            self._waiting.cancel()
+        if self._is_input_blocked:
+            self._waiting.cancel()  # the task continues with the next request
 
     def _finish_in_task(self, send: Callable[[], Awaitable[None]]) -> None:
+        """Wake the connection's task, so that it sends the rest of an inline response with ``send``."""
         self._unfinished = send
         self._waiting.cancel()
 
@@ -318,32 +343,32 @@ class HttpProtocol:
     async def send_response(self, status: int, headers: bytes, body: bytes, *, chunked: bool) -> None:
         """Send a complete response. The body is omitted where HTTP forbids one."""
         if chunked:
-            data = self._begin(status, headers, None) + self._piece(body) + self._end(b"")
+            data = self._encode_head(status, headers, None) + self._encode_piece(body) + self._encode_end(b"")
         else:
-            data = self._begin(status, headers, len(body)) + (b"" if self._bodiless else body)
+            data = self._encode_head(status, headers, len(body)) + (b"" if self._bodiless else body)
         await self._send(data)
 
     async def begin(self, status: int, headers: bytes) -> None:
         """Begin a streamed response. Unless ``end`` follows, the connection is not reused."""
         self.streaming = True
-        await self._send(self._begin(status, headers, None))
+        await self._send(self._encode_head(status, headers, None))
 
     async def write(self, piece: bytes) -> None:
         """Send a piece of a streamed response."""
-        await self._send(self._piece(piece))
+        await self._send(self._encode_piece(piece))
 
     async def write_in_pieces(self, size: int, pieces: AsyncIterator[bytes]) -> None:
         """Send one chunk of ``size`` bytes, which must be positive, and produce it as the client reads it."""
-        if not self.legacy:
+        if not self.is_http_1_0:
             await self._send(b"%x\r\n" % size)
         async for piece in pieces:
             await self._send(piece)
-        if not self.legacy:
+        if not self.is_http_1_0:
             await self._send(b"\r\n")
 
     async def end(self, trailers: bytes = b"") -> None:
         """End a streamed response. An HTTP/1.0 client does not get the trailers."""
-        await self._send(self._end(trailers))
+        await self._send(self._encode_end(trailers))
         self.streaming = False
 
     async def switch_protocols(self, headers: bytes) -> bytes:
@@ -352,31 +377,37 @@ class HttpProtocol:
         await self._send(_STATUS[101] + headers + b"\r\n")
         return self._parser.buffer
 
-    def _begin(self, status: int, headers: bytes, length: int | None) -> bytes:
+    def _encode_head(self, status: int, headers: bytes, length: int | None) -> bytes:
         """Return the head of a response. Without a length, HTTP/1.0 ends the body by closing."""
-        self._bodiless |= status in (204, 304)
+        if status in (204, 304):
+            self._bodiless = True
         if status == 204:
             framing = b""
         elif length is not None:
             framing = b"Content-Length: %d\r\n" % length
         else:
-            framing = b"" if self.legacy else _CHUNKED
+            framing = b"" if self.is_http_1_0 else _CHUNKED
         closing = b"" if self._keep_alive else b"Connection: close\r\n"
         return self._format(status, headers, framing + closing)
 
-    def _piece(self, data: bytes) -> bytes:
-        return b"" if self._bodiless else data if self.legacy else _chunk(data)
+    def _encode_piece(self, data: bytes) -> bytes:
+        if self._bodiless:
+            return b""
+        return data if self.is_http_1_0 else _chunk(data)
 
-    def _end(self, trailers: bytes) -> bytes:
-        return b"" if self._bodiless or self.legacy else b"0\r\n%b\r\n" % trailers
+    def _encode_end(self, trailers: bytes) -> bytes:
+        return b"" if self._bodiless or self.is_http_1_0 else b"0\r\n%b\r\n" % trailers
 
     def _format(self, status: int, headers: bytes, framing: bytes, body: bytes = b"") -> bytes:
+        """Return a response with a Date header. ``framing`` has the headers that delimit the body."""
         now = int(self._clock.wall())
-        if now != self._second:
-            self._second, self._date = now, f"Date: {formatdate(now, usegmt=True)}\r\n\r\n".encode()
+        if now != self._date_second:
+            self._date_second = now
+            self._date = f"Date: {formatdate(now, usegmt=True)}\r\n\r\n".encode()
         return b"".join((_STATUS[status], headers, framing, self._date, body))
 
     async def _send(self, data: bytes) -> None:
+        """Send all of ``data``, which counts as unread until then. Raises ``ConnectionError``."""
         self.uploads.release()
         rest = memoryview(data)
         sent = 0
@@ -386,7 +417,7 @@ class HttpProtocol:
                 sent = 0
                 with self._clock.timeout(IDLE_SECONDS):
                     sent = await send_some(self._connection, rest[:_WRITE_BYTES])
-                if not sent:
+                if not sent:  # timed out
                     break
                 rest = rest[sent:]
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as error:

@@ -31,6 +31,9 @@ MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 _READ_BYTES: Final = 64 * 1024
 _WRITE_BYTES: Final = 256 * 1024
 _BEARER: Final = "Bearer"
+# Status codes of a close frame (RFC 6455, section 7.4.1).
+_NORMAL_CLOSURE: Final = 1000
+_PROTOCOL_ERROR: Final = 1002
 _TOO_BIG: Final = 1009
 _FINAL_TEXT_FRAME: Final = 0x81  # the first byte of a frame: the FIN bit and the opcode
 
@@ -45,7 +48,7 @@ def is_websocket_upgrade(method: str, headers: Mapping[str, str]) -> bool:
     )
 
 
-def _protocols(headers: Mapping[str, str]) -> list[str]:
+def _subprotocols(headers: Mapping[str, str]) -> list[str]:
     return [part.strip() for part in headers.get("sec-websocket-protocol", "").split(",")]
 
 
@@ -53,14 +56,14 @@ def accepting_headers(headers: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return the headers of the 101 response."""
     token = generate_accept_token(headers["sec-websocket-key"].encode()).decode()
     accepting = [("Upgrade", "websocket"), ("Connection", "Upgrade"), ("Sec-WebSocket-Accept", token)]
-    if _protocols(headers)[0] == _BEARER:
+    if _subprotocols(headers)[0] == _BEARER:
         accepting.append(("Sec-WebSocket-Protocol", _BEARER))
     return accepting
 
 
 def with_token(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the headers, adding Authorization if the subprotocols carry a token."""
-    protocols = _protocols(headers)
+    protocols = _subprotocols(headers)
     if protocols[0] == _BEARER and len(protocols) == 2:
         return {**headers, "authorization": f"{_BEARER} {protocols[1]}"}
     return dict(headers)
@@ -121,9 +124,9 @@ class WebSocket:
                             await self.close(event.code, "")
                             return None
                 data = await self._connection.receive(_READ_BYTES)
-                self._frames.receive_data(data or None)
+                self._frames.receive_data(data or None)  # None signals EOF
             except RemoteProtocolError as error:
-                await self.close(1002, str(error))
+                await self.close(_PROTOCOL_ERROR, str(error))
                 return None
         return None
 
@@ -140,7 +143,7 @@ class WebSocket:
                 async for piece in pieces:
                     await self._write(piece)
 
-    async def close(self, code: int = 1000, reason: str = "") -> None:
+    async def close(self, code: int = _NORMAL_CLOSURE, reason: str = "") -> None:
         """Send a close frame. Idempotent. The caller closes the underlying connection."""
         if self._closed:
             return
@@ -156,6 +159,7 @@ class WebSocket:
             await self._write(frame)
 
     async def _write(self, data: bytes) -> None:
+        """Send all of ``data``, which counts as unread until then. The caller holds ``_sending``."""
         rest = memoryview(data)
         sent = 0
         try:

@@ -58,27 +58,41 @@ class Services:
     """
 
     def __init__(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
-        node = parts.node
-        limits = config.shared_limits
-        election_timeout = config.election_timeout_ms / 1000
+        """Create all services, and subscribe them to the events of the node and the backend."""
+        self._create_shared_components(parts, world, config)
+        self._create_stateful_services(parts, world, config)
+        methods = self._register_methods(parts, world, config)
+        #: The handlers of the unary and the streaming methods, and the rules of each method, by gRPC path.
+        self.unary = methods.unary
+        self.stream = methods.stream
+        self.rules = methods.rules
+        #: The unary methods whose duration does not depend on other clients.
+        self.timed_paths = {path for path in self.unary if not self.rules[path].may_block}
+        self.traffic.timed_paths = self.timed_paths
+        self._subscribe(parts, world)
 
-        # The components that several services share.
-        responses = ResponseWriter(node, world.probe)
+    def _create_shared_components(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
+        """Create the components that several services use, such as the authenticator and the queues."""
+        node = parts.node
+        self._responses = ResponseWriter(node, world.probe)
         checkpoint_interval = config.lease_checkpoint_interval if config.enable_lease_checkpoint else None
         self.leases = LeaseExpirer(
             world,
             node,
             parts.peer_calls,
-            election_timeout=election_timeout,
+            election_timeout=config.election_timeout_ms / 1000,
             checkpoint_interval=checkpoint_interval,
         )
-        leader = LeaderCalls(
-            world, parts.peer_calls, timeout=config.request_timeout, window=limits.peer_calls
+        self._leader = LeaderCalls(
+            world, parts.peer_calls, timeout=config.request_timeout, window=config.shared_limits.peer_calls
         )
-        self._leader = leader
-        tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
+        self._tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
         authenticator = Authenticator(
-            node, tokens, world.clock, config.behavior, client_cert_auth=config.client_tls.client_cert_auth
+            node,
+            self._tokens,
+            world.clock,
+            config.behavior,
+            client_cert_auth=config.client_tls.client_cert_auth,
         )
         self._authenticator = authenticator
         world.request_memory.is_authenticated = authenticator.is_known
@@ -89,24 +103,25 @@ class Services:
             world, parts, config, authenticator, self.health_monitor, self.request_recorder
         )
         self.quota = Quota(node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room)
-        reads = ReadScheduler(
-            WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
+        self.read_scheduler = ReadScheduler(
+            WorkBudget(world.clock.monotonic), self._responses.fail, world.response_memory, parts.flush
         )
-        self.read_scheduler = reads
-        self.write_queue = WriteQueue(world.clock, parts, responses)
-        self._write_responses = WriteResponses(world.clock, node, responses, reads)
+        self.write_queue = WriteQueue(world.clock, parts, self._responses)
+        self._write_responses = WriteResponses(world.clock, node, self._responses, self.read_scheduler)
 
-        # The services that this class uses again later, for example to run or stop them.
+    def _create_stateful_services(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
+        """Create the services that ``run`` or ``shutdown`` uses."""
+        node = parts.node
         self.watch = WatchService(
             world,
             node,
-            responses,
-            authenticator,
+            self._responses,
+            self._authenticator,
             self.traffic,
-            election_timeout=election_timeout,
+            election_timeout=config.election_timeout_ms / 1000,
             fragment_bytes=config.max_request_bytes,
             progress_needs_watch=config.behavior.progress_needs_watch,
-            limits=limits,
+            limits=config.shared_limits,
         )
         self._progress_interval = config.watch_progress_notify_interval
         self._key_waiters = KeyWaiters(node)
@@ -114,28 +129,33 @@ class Services:
         self._lease = LeaseService(
             world,
             node,
-            responses,
-            authenticator,
+            self._responses,
+            self._authenticator,
             self.leases,
-            leader,
+            self._leader,
             self.quota,
-            reads,
+            self.read_scheduler,
             election_timeout_ms=config.election_timeout_ms,
-            limits=limits,
+            limits=config.shared_limits,
         )
         self._machines = MachineService(
-            world, parts, config, responses, authenticator, self.quota, self.write_queue
+            world, parts, config, self._responses, self._authenticator, self.quota, self.write_queue
         )
         machine_names = [definition.name for definition in config.machines]
         self._machine_events = MachineEventService(world.clock, node, machine_names)
+        on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
+        self._maintenance = MaintenanceService(world, parts, config, on_defragment)
+
+    def _register_methods(self, parts: MemberParts, world: World, config: MemberConfig) -> Dispatcher:
+        """Create the remaining services, and return a dispatcher with the methods of all services."""
+        node = parts.node
+        responses = self._responses
+        authenticator = self._authenticator
+        reads = self.read_scheduler
         methods = Dispatcher(
             world.probe, node, authenticator, responses, reads, self.traffic, self.request_recorder
         )
         locks = LockQueue(node, methods, authenticator, self._key_waiters, world.budget)
-        on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
-        self._maintenance = MaintenanceService(world, parts, config, on_defragment)
-
-        # Register the methods of all services.
         methods.add(
             KvService(
                 parts,
@@ -157,24 +177,17 @@ class Services:
             self._machine_events,
             MachineInspectService(),
             MachineExportService(node),
-            AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), tokens, world.probe),
-            ClusterService(world, parts, leader, config),
+            AuthService(node, authenticator, Passwords(world, config.bcrypt_cost), self._tokens, world.probe),
+            ClusterService(world, parts, self._leader, config),
             self._maintenance,
             DowngradeService(node),
-            SnapshotService(world, partial(open_view, parts), partial(confirm_revision, parts.node)),
+            SnapshotService(world, partial(open_view, parts), partial(confirm_revision, node)),
             TrafficService(world, parts, self.traffic),
             ClusterHealthService(self.health_monitor),
             self._health,
             ReflectionService(),
         )
-        #: The handlers of the unary and the streaming methods, and the rules of each method, by gRPC path.
-        self.unary = methods.unary
-        self.stream = methods.stream
-        self.rules = methods.rules
-        #: The unary methods whose duration does not depend on other clients.
-        self.timed_paths = {path for path in self.unary if not self.rules[path].may_block}
-        self.traffic.timed_paths = self.timed_paths
-        self._subscribe(parts, world)
+        return methods
 
     def _subscribe(self, parts: MemberParts, world: World) -> None:
         """Register for backend commits, snapshot installations and metric scrapes."""

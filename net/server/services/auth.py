@@ -93,8 +93,9 @@ class AuthService:
     ) -> Reply:
         """Grant a permission, unless it is missing or its range is empty."""
         start, end = interval(request.perm.key, request.perm.range_end)
-        if self._behavior.checks_permission_range and not (start and (end is None or start < end)):
-            await caller.require(check_admin)
+        is_valid_range = bool(start) and (end is None or start < end)
+        if self._behavior.checks_permission_range and not is_valid_range:
+            await caller.require(check_admin)  # a denial takes precedence over the errors below
             if not request.HasField("perm"):
                 raise rpc_errors.PERMISSION_NOT_GIVEN.with_traceback(None)
             raise rpc_errors.INVALID_AUTH_MANAGEMENT.with_traceback(None)
@@ -111,15 +112,16 @@ class AuthService:
     @unary(_SERVICE + "UserAdd", access=Access.BY_REQUEST, calls_max=_PASSWORD_CALLS_MAX)
     async def user_add(self, request: rpc.AuthUserAddRequest, caller: Caller) -> Reply:
         """Add a user. The password is hashed first, so it never enters the log."""
-        request.hashedPassword = (
-            "" if request.options.no_password else await self._hash(request.password, caller)
-        )
+        if request.options.no_password:
+            request.hashedPassword = ""
+        else:
+            request.hashedPassword = await self._hash(request.password, caller)
         request.ClearField("password")
         return await self.propose(request, caller)
 
     @unary(_SERVICE + "UserChangePassword", access=Access.BY_REQUEST, calls_max=_PASSWORD_CALLS_MAX)
     async def user_change_password(self, request: rpc.AuthUserChangePasswordRequest, caller: Caller) -> Reply:
-        """Change a password, hashing it as in ``user_add``, or to the given hash if it is empty."""
+        """Change a password. It is hashed as in ``user_add``; a client may send only a hash instead."""
         if request.password or not self._behavior.checks_new_password:
             request.hashedPassword = await self._hash(request.password, caller)
             request.ClearField("password")
@@ -135,12 +137,12 @@ class AuthService:
         """Verify a user's password against the latest state and issue a token."""
         await caller.read_index()
         for _ in range(_ATTEMPTS):
-            revision = await self._verify_password(request, caller)
+            auth_revision = await self._verify_password(request, caller)
             if not self._behavior.ignores_unneeded_token:
                 await self._authenticator.authenticate(caller.call)
             self._tokens.require_signing()
             secret, digest = self._tokens.generate_secret()
-            payload = encode_authenticate(request.name, revision, digest)
+            payload = encode_authenticate(request.name, auth_revision, digest)
             try:
                 if self._node.is_learner:  # it accepts no other proposal, but its readers need tokens
                     applied = Reply.of(await self._node.propose_and_wait(AUTHENTICATE, payload))
@@ -148,10 +150,11 @@ class AuthService:
                     applied = await caller.propose(AUTHENTICATE, payload)
             except RpcError as error:
                 if error == rpc_errors.AUTH_OLD_REVISION:
-                    continue
+                    continue  # the password may have changed since it was verified
                 raise
-            index = rpc.AuthenticateResponse.FromString(applied.parts[0]).token
-            token = self._tokens.issue(secret, index, request.name, revision)
+            # Applying the entry returns its log index in place of the token.
+            entry_index = rpc.AuthenticateResponse.FromString(applied.parts[0]).token
+            token = self._tokens.issue(secret, entry_index, request.name, auth_revision)
             return Reply(applied.revision, [rpc.AuthenticateResponse(token=token).SerializeToString()])
         raise rpc_errors.AUTH_OLD_REVISION.with_traceback(None)
 

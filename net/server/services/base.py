@@ -26,17 +26,19 @@ _LONG_BYTES = 256 << 10  # larger responses are not copied into one buffer
 class ResponseWriter:
     """Builds the responses of one member."""
 
-    __slots__ = ("_bare", "_node", "_prefix", "_probe")
+    __slots__ = ("_node", "_prefix", "_prefix_without_revision", "_probe")
 
     def __init__(self, node: Node, probe: Probe) -> None:
         self._node = node
         self._probe = probe
         self._prefix = HeaderPrefix(node.cluster_id, node.member_id)
-        self._bare = HeaderPrefix(node.cluster_id, node.member_id)
+        # An encoder caches only its last header, so the two kinds of headers have one each.
+        self._prefix_without_revision = HeaderPrefix(node.cluster_id, node.member_id)
 
     def header(self, revision: int) -> bytes:
         """Return the encoded response header. Revision 0 is omitted."""
-        return (self._prefix if revision else self._bare).encode(revision, self._node.durable_term)
+        prefix = self._prefix if revision else self._prefix_without_revision
+        return prefix.encode(revision, self._node.durable_term)
 
     def fail(self, call: UnaryCall, error: Exception) -> None:
         """Fail a call whose handler has raised ``error``."""
@@ -73,13 +75,17 @@ class ResponseWriter:
             self.reply(call, outcome.revision, outcome.body)
 
     def resume(
-        self, call: UnaryCall, step: Callable[..., None], arguments: tuple[Any, ...], error: RpcError | None
+        self,
+        call: UnaryCall,
+        continuation: Callable[..., None],
+        arguments: tuple[Any, ...],
+        error: RpcError | None,
     ) -> None:
-        """Call ``step(call, *arguments)`` after a ReadIndex round, or fail the call with its ``error``."""
+        """Call ``continuation(call, *arguments)`` after a wait, or fail the call with its ``error``."""
         if error is not None:
             self.fail(call, error)
             return
         try:
-            step(call, *arguments)
+            continuation(call, *arguments)
         except Exception as problem:
             self.fail(call, problem)

@@ -40,7 +40,7 @@ class Reply(NamedTuple):
 class Caller(Permission):
     """The client of one unary call. All methods raise ``RpcError``."""
 
-    __slots__ = ("_node", "_reads", "call", "held")
+    __slots__ = ("_node", "_reads", "call", "reservation")
 
     def __init__(
         self, call: UnaryCall, node: Node, authenticator: Authenticator, reads: ReadScheduler
@@ -48,7 +48,7 @@ class Caller(Permission):
         super().__init__(authenticator, call)
         self.call = call
         #: The memory of the response of ``read``.
-        self.held = Reservation(account_of(call.client), 0)
+        self.reservation = Reservation(account_of(call.client), 0)
         self._node = node
         self._reads = reads
 
@@ -68,21 +68,29 @@ class Caller(Permission):
             self.recheck()  # the client decides how long the read has waited
             return (yield from begin(machine))
 
-        return Reply(*await self._reads.read(self.call, lambda: self._node.machine, authorized, self.held))
+        revision, parts = await self._reads.read(
+            self.call, lambda: self._node.machine, authorized, self.reservation
+        )
+        return Reply(revision, parts)
 
     async def propose(self, kind: int, payload: bytes) -> Reply:
         """Replicate a command that only this member authorizes. After a timeout, the outcome is unknown."""
         self.recheck()
         propose = partial(
-            self._node.propose, kind, payload, deadline=self.call.deadline, client=self.call.client,
+            self._node.propose,
+            kind,
+            payload,
+            deadline=self.call.deadline,
+            client=self.call.client,
             origin=self.call,
-        )  # fmt: skip
+        )
         return Reply.of(await wait_applied(propose))
 
     async def propose_as_user(self, kind: int, payload: bytes) -> Reply:
         """Like ``propose``, for a command that every member authorizes when it applies the entry."""
         user = await self._authenticator.authenticate(self.call)
-        return await self.propose(*as_user(user, kind, payload))
+        kind, payload = as_user(user, kind, payload)
+        return await self.propose(kind, payload)
 
     async def propose_change(self, command: MemberCommand, payload: bytes) -> Reply:
         """Like ``propose``, for a membership change."""

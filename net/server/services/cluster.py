@@ -43,8 +43,10 @@ READY_FRACTION: Final = 0.9
 STEP_DOWN_POLL_SECONDS: Final = 0.005  # Fixed: only the interval of a poll.
 STEPPED_DOWN: Final = rpc_errors.NOT_LEADER
 
+#: The responses of this service have a header without a revision.
+_NO_REVISION: Final = 0
 #: Permanent errors from the leader; these are not retried.
-_FINAL: Final = (
+_FINAL_ERRORS: Final = (
     rpc_errors.LEARNER_NOT_READY, rpc_errors.MEMBER_NOT_LEARNER, rpc_errors.MEMBER_NOT_FOUND,
     rpc_errors.NOT_ENOUGH_STARTED,
 )  # fmt: skip
@@ -77,7 +79,7 @@ class ClusterService:
         """List the members from local state, after ReadIndex if the request is linearizable."""
         if request.linearizable:
             await caller.read_index()
-        return Reply(0, [list_body(self._node.machine.members)])
+        return Reply(_NO_REVISION, [list_body(self._node.machine.members)])
 
     @unary("/etcdserverpb.Cluster/MemberAdd", access=Access.ADMIN, validate=_peer_urls_of)
     async def add(self, request: rpc.MemberAddRequest, caller: Caller) -> Reply:
@@ -85,12 +87,12 @@ class ClusterService:
         urls = _peer_urls_of(request)
         if request.isLearner and self._max_learners <= 0:
             raise rpc_errors.TOO_MANY_LEARNERS.with_traceback(None)
-        self._check_adding(request.isLearner)
+        self._check_adding(is_learner=request.isLearner)
         added = rpc.Member(
             ID=added_member_id(urls, int(self._clock.wall())), peerURLs=urls, isLearner=request.isLearner
         )
         applied = await caller.propose_change(MemberCommand.ADD, added_member(added, self._max_learners))
-        return Reply(0, applied.parts)
+        return Reply(_NO_REVISION, applied.parts)
 
     @unary("/etcdserverpb.Cluster/MemberRemove", access=Access.ADMIN)
     async def remove(self, request: rpc.MemberRemoveRequest, caller: Caller) -> Reply:
@@ -99,7 +101,7 @@ class ClusterService:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         self._check_removing(request.ID)
         payload = caller.call.message
-        if self._node.leader_id == request.ID and self._others(request.ID):
+        if self._node.leader_id == request.ID and self._voters_except(request.ID):  # one can take over
             with suppress(RpcError):  # without the transfer, the failover is only slower
                 await self._leader.wait("member/step-aside", payload, caller.call, final=(STEPPED_DOWN,))
         if self._node.member_id == request.ID:
@@ -108,7 +110,7 @@ class ClusterService:
             applied = await caller.propose_change(MemberCommand.REMOVE, payload)
         if len(self._node.machine.members.voters()) == 1:
             await self._wait_until_last_voter_has_saved()
-        return Reply(0, applied.parts)
+        return Reply(_NO_REVISION, applied.parts)
 
     async def _remove_local_member(self, caller: Caller) -> Reply:
         """Propose this member's removal, and return when it has applied that or a voter has reported it."""
@@ -124,7 +126,7 @@ class ClusterService:
             async with in_background(cancel_when_reported):
                 return await caller.propose_change(MemberCommand.REMOVE, caller.call.message)
         remaining = [member.message() for member in node.members() if member.id != node.member_id]
-        return Reply(0, [rpc.MemberListResponse(members=remaining).SerializeToString()])
+        return Reply(_NO_REVISION, [rpc.MemberListResponse(members=remaining).SerializeToString()])
 
     async def _wait_until_last_voter_has_saved(self) -> None:
         """Wait until the only remaining voter has saved an applied removal, or raise TIMEOUT.
@@ -144,10 +146,11 @@ class ClusterService:
     @unary("/etcdserverpb.Cluster/MemberUpdate", access=Access.ADMIN)
     async def update(self, request: rpc.MemberUpdateRequest, caller: Caller) -> Reply:
         """Update a member's peer URLs. Invalid URLs are rejected."""
-        known = self._node.machine.members.get(request.ID) is not None
-        if known and not (request.peerURLs and all(map(_is_url, request.peerURLs))):
+        is_member = self._node.machine.members.get(request.ID) is not None
+        if is_member and not (request.peerURLs and all(map(_is_url, request.peerURLs))):
             raise rpc_errors.MEMBER_BAD_URLS.with_traceback(None)
-        return Reply(0, (await caller.propose(Command.MEMBER_UPDATE, caller.call.message)).parts)
+        applied = await caller.propose(Command.MEMBER_UPDATE, caller.call.message)
+        return Reply(_NO_REVISION, applied.parts)
 
     @unary("/etcdserverpb.Cluster/MemberPromote", access=Access.ADMIN)
     async def promote(self, request: rpc.MemberPromoteRequest, caller: Caller) -> Reply:
@@ -155,12 +158,14 @@ class ClusterService:
         if not request.ID:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         try:
-            body = await self._leader.wait("member/promote", caller.call.message, caller.call, _FINAL)
+            body = await self._leader.wait(
+                "member/promote", caller.call.message, caller.call, final=_FINAL_ERRORS
+            )
         except RpcError as error:
             self._probe.count("etcd_server_learner_promote_failures", Reason=error.message)
             raise
         self._probe.count("etcd_server_learner_promote_successes")
-        return Reply(0, [body])
+        return Reply(_NO_REVISION, [body])
 
     # Calls from other members.
 
@@ -169,9 +174,9 @@ class ClusterService:
         node = self._node
         if node.member_id != rpc.MemberRemoveRequest.FromString(payload).ID or not node.is_leader:
             raise STEPPED_DOWN.with_traceback(None)
-        node.transfer_leadership(0)
+        node.transfer_leadership(0)  # to the most up-to-date voter
         with self._clock.timeout(node.limits.peer_timeout):
-            while node.leader_id in (0, node.member_id):
+            while node.leader_id in (0, node.member_id):  # until another member leads
                 await self._clock.sleep(STEP_DOWN_POLL_SECONDS)
         return b""
 
@@ -189,63 +194,68 @@ class ClusterService:
             and learner_index < leader_index * READY_FRACTION
         ):
             raise rpc_errors.LEARNER_NOT_READY.with_traceback(None)
-        others = self._others(member_id)  # the learner counts as one more started voter
-        if self._strict and not _is_quorum(1 + _started(others), 1 + len(others)):
+        others = self._voters_except(member_id)  # the learner counts as one more started voter
+        if self._strict and not _is_quorum(1 + _count_started(others), 1 + len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
-        return (await wait_applied(partial(node.propose_change, MemberCommand.PROMOTE, payload))).body
+        applied = await wait_applied(partial(node.propose_change, MemberCommand.PROMOTE, payload))
+        return applied.body
 
     # Strict reconfiguration checks.
 
-    def _others(self, member_id: int) -> tuple[MemberView, ...]:
-        """Return all voters except ``member_id``."""
-        return tuple(one for one in self._node.machine.members.voters() if one.id != member_id)
+    def _voters_except(self, member_id: int) -> tuple[MemberView, ...]:
+        return tuple(voter for voter in self._node.machine.members.voters() if voter.id != member_id)
 
-    def _check_adding(self, is_learner: bool) -> None:
+    def _check_adding(self, *, is_learner: bool) -> None:
+        """Raise ``RpcError`` if the cluster would have no quorum until a new member starts."""
         if not self._strict:
             return
         voters = self._node.machine.members.voters()
-        started = _started(voters)
-        alone = len(voters) == 1 and started == 1  # adding a second member is always allowed
-        after = len(voters) + (not alone)  # as in etcd, a learner counts as the voter that it will become
-        if not is_learner and not _is_quorum(started, after):
+        started = _count_started(voters)
+        if len(voters) == 1 and started == 1:
+            voters_after = 1  # a single member could never grow otherwise
+        else:
+            voters_after = len(voters) + 1  # as in etcd, a learner counts as the voter that it will become
+        if not is_learner and not _is_quorum(started, voters_after):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
         # With 1 of 3 down, a fourth voter would block the cluster until it starts. Unlike etcd, this check
         # also requires new members to start one at a time.
-        if started < len(voters) or not _is_quorum(self._connected(voters), after):
+        if started < len(voters) or not _is_quorum(self._count_connected(voters), voters_after):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
     def _check_removing(self, member_id: int) -> None:
+        """Raise ``RpcError`` unless a quorum of the remaining voters is started and connected."""
         members = self._node.machine.members
         leaving = members.get(member_id)
         if not self._strict or (leaving is not None and leaving.is_learner):
             return
-        others = self._others(member_id)
-        if not _is_quorum(_started(others), len(others)):
+        others = self._voters_except(member_id)
+        if not _is_quorum(_count_started(others), len(others)):
             raise rpc_errors.NOT_ENOUGH_STARTED.with_traceback(None)
-        own_id = self._node.member_id
-        if member_id != own_id and self._node.connected_since(member_id) is None:
+        if member_id != self._node.member_id and self._node.connected_since(member_id) is None:
             return  # it is down, so the current quorum does not depend on it
         voters = members.voters()
-        if self._connected(voters) - 1 < 1 + (len(voters) - 1) // 2:
+        if not _is_quorum(self._count_connected(voters) - 1, len(voters) - 1):
             raise rpc_errors.UNHEALTHY.with_traceback(None)
 
-    def _connected(self, voters: tuple[MemberView, ...]) -> int:
+    def _count_connected(self, voters: tuple[MemberView, ...]) -> int:
         """Count the voters that have been connected for long enough, including this member."""
-        latest = self._clock.monotonic() - HEALTHY_SECONDS
-        return sum(one.id == self._node.member_id or self._connected_before(one.id, latest) for one in voters)
+        cutoff = self._clock.monotonic() - HEALTHY_SECONDS
+        return sum(
+            voter.id == self._node.member_id or self._is_connected_since(voter.id, cutoff) for voter in voters
+        )
 
-    def _connected_before(self, member_id: int, latest: float) -> bool:
+    def _is_connected_since(self, member_id: int, cutoff: float) -> bool:
         since = self._node.connected_since(member_id)
-        return since is not None and since <= latest
+        return since is not None and since <= cutoff
 
 
-def _started(members: tuple[MemberView, ...]) -> int:
+def _count_started(members: tuple[MemberView, ...]) -> int:
     return sum(member.is_started for member in members)
 
 
-def _is_quorum(started: int, voters: int) -> bool:
-    """Return whether ``started`` members are a quorum of ``voters``."""
-    return started >= voters // 2 + 1
+def _is_quorum(count: int, voters: int) -> bool:
+    """Return whether ``count`` members are a quorum of ``voters``."""
+    return count >= voters // 2 + 1
 
 
 def _is_url(text: str) -> bool:

@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial, wraps
-from heapq import nlargest
-from operator import attrgetter
 from typing import Any, TypeAlias
 
 import trio
@@ -52,7 +50,7 @@ __all__ = ["SESSION_TTL", "ElectionService", "LockQueue", "LockService", "Waiter
 
 #: Lease TTL in seconds for a contender that supplies no lease.
 SESSION_TTL = 60
-_LEADER_KV = b"\x12"  # the field ``kv`` of a ``LeaderResponse``
+_LEADER_KV_TAG = b"\x12"  # the field ``kv`` of a ``LeaderResponse``
 
 Handler: TypeAlias = Callable[[Any, Any, Caller], Awaitable[Reply | Message]]
 
@@ -70,7 +68,7 @@ class Waiter:
 
 def prefix_of(name: bytes) -> tuple[bytes, bytes]:
     """Return the key range under a name."""
-    return name + b"/", name + b"0"
+    return name + b"/", name + b"0"  # "0" is the character after "/"
 
 
 class LockQueue:
@@ -85,11 +83,11 @@ class LockQueue:
         node: Node,
         methods: Methods,
         authenticator: Authenticator,
-        changes: KeyWaiters,
+        key_waiters: KeyWaiters,
         budget: WorkBudget,
     ) -> None:
         self._authenticator = authenticator
-        self.changes = changes
+        self.key_waiters = key_waiters
         self._node = node
         self._methods = methods
         self._budget = budget
@@ -99,9 +97,12 @@ class LockQueue:
         path = f"/etcdserverpb.{method}"
         handler = self._methods.unary[path]
         call = await call_unary(
-            handler, request.SerializeToString(), client.metadata, client.client_common_name,
+            handler,
+            request.SerializeToString(),
+            client.metadata,
+            client.client_common_name,
             remote=remote_of(client),
-        )  # fmt: skip
+        )
         return METHODS[path].response.FromString(call.response)
 
     def _start_txn(
@@ -119,9 +120,11 @@ class LockQueue:
 
     async def session(self, lease: int, client: Credentials) -> int:
         """Return ``lease``, or grant a new lease if it is 0."""
-        return (
-            lease or (await self.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=SESSION_TTL), client)).ID
-        )
+        if lease:
+            return lease
+        request = rpc.LeaseGrantRequest(TTL=SESSION_TTL)
+        response: rpc.LeaseGrantResponse = await self.call("Lease/LeaseGrant", request, client)
+        return response.ID
 
     async def enter(self, name: bytes, lease: int, value: bytes, client: Credentials) -> Waiter:
         """Put the contender's key unless it exists, and return the contender's position.
@@ -140,31 +143,33 @@ class LockQueue:
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
         )
         finished = trio.Event()
-        cancelled = False
+        is_cancelled = False
 
         def on_finished(call: CallbackCall) -> None:
             finished.set()
-            if cancelled and call.error is None:
-                late = rpc.TxnResponse.FromString(call.response)
-                if late.succeeded:
-                    waiter = Waiter(prefix, key, late.header.revision, late.header, None)
+            if is_cancelled and call.error is None:
+                late_response = rpc.TxnResponse.FromString(call.response)
+                if late_response.succeeded:
+                    waiter = Waiter(
+                        prefix, key, late_response.header.revision, late_response.header, value=None
+                    )
                     self._withdraw(waiter, client)
 
         call = self._start_txn(request, client, on_finished)
         try:
             await finished.wait()
         except trio.Cancelled:
-            cancelled = True
-            if call.responded:
+            is_cancelled = True
+            if call.responded:  # the response and the cancellation arrived together
                 on_finished(call)
             raise
         if call.error is not None:
             raise call.error
         response = rpc.TxnResponse.FromString(call.response)
         if response.succeeded:
-            return Waiter(prefix, key, response.header.revision, response.header, None)
-        found = response.responses[0].response_range.kvs[0]
-        return Waiter(prefix, key, found.create_revision, response.header, found.value)
+            return Waiter(prefix, key, response.header.revision, response.header, value=None)
+        existing = response.responses[0].response_range.kvs[0]
+        return Waiter(prefix, key, existing.create_revision, response.header, existing.value)
 
     async def wait_for_turn(self, waiter: Waiter, client: Credentials) -> rpc.ResponseHeader | None:
         """Wait until no earlier key remains. On cancellation, delete the contender's key.
@@ -177,15 +182,19 @@ class LockQueue:
                 deletion has been requested.
             LookupError: The key no longer exists, typically because its lease expired.
         """
-        waited = False
+        has_waited = False
         try:
             if waiter.value is None:  # a new key must be cleaned up if the call was cancelled
                 await trio.lowlevel.checkpoint_if_cancelled()
-            while (earlier := await self._predecessor(waiter)) and self._exists(waiter.key, waiter.revision):
-                waited = True
+            while True:
+                earlier = await self._predecessor(waiter)
+                is_queued = self._exists(waiter.key, waiter.revision)
+                if earlier is None or not is_queued:
+                    break
+                has_waited = True
                 if self._exists(earlier.key, earlier.create_revision):  # it may have left during the search
                     await self._wait_for_change(earlier.key, waiter.key, client)
-            if earlier is None and not waited and self._exists(waiter.key, waiter.revision):
+            if is_queued and not has_waited:
                 return None
             response: rpc.RangeResponse = await self.call(
                 "KV/Range", rpc.RangeRequest(key=waiter.key), client
@@ -197,16 +206,17 @@ class LockQueue:
             raise LookupError("session expired")
         return response.header
 
-    async def _wait_for_change(self, earlier: bytes, own: bytes, client: Credentials) -> None:
+    async def _wait_for_change(self, earlier_key: bytes, own_key: bytes, client: Credentials) -> None:
         """Wait until one of the two keys changes. Raises ``RpcError`` if the client loses its permission."""
 
         async def monitor() -> None:
             permission = Permission(self._authenticator, client, is_stream=True)
-            await permission.require(partial(check_keys, key=own, range_end=b"", kind=READ))
+            await permission.require(partial(check_keys, key=own_key, range_end=b"", kind=READ))
             await permission.monitor()
 
-        async with in_background(monitor) if self._authenticator.auth.enabled else nullcontext():
-            await self.changes.wait(_single_key_range(earlier), _single_key_range(own))
+        monitoring = in_background(monitor) if self._authenticator.auth.enabled else nullcontext()
+        async with monitoring:
+            await self.key_waiters.wait(_single_key_range(earlier_key), _single_key_range(own_key))
 
     async def _predecessor(self, waiter: Waiter) -> Record | None:
         """Return the contender's immediate predecessor, or None if it is first.
@@ -214,7 +224,8 @@ class LockQueue:
         Local state suffices: it contains the contender's key, no earlier key can appear, and deletions are
         final.
         """
-        return await self._budget.run(restarting(lambda: self._node.machine, partial(_last_before, waiter)))
+        search = restarting(lambda: self._node.machine, partial(_last_before, waiter))
+        return await self._budget.run(search)
 
     def _exists(self, key: bytes, create_revision: int) -> bool:
         record = self._node.machine.store.latest(key)
@@ -230,19 +241,20 @@ def _last_before(waiter: Waiter, machine: Machine) -> Steps[Record | None]:
     """Find the newest key of the queue that was created before the contender's, one page per step."""
     store = machine.store
     revision = machine.revision
-    last: list[Record] = []
+    start, end = prefix_of(waiter.prefix.removesuffix(b"/"))
+    newest: Record | None = None
     store.pin(revision)
     try:
-        for number, page in enumerate(
-            select_in_pages(store, waiter.prefix, waiter.prefix[:-1] + b"0", revision)
-        ):
-            if number:
+        for page_number, page in enumerate(select_in_pages(store, start, end, revision)):
+            if page_number > 0:
                 yield
-            earlier = last + [record for record in page if record.create_revision < waiter.revision]
-            last = nlargest(1, earlier, key=attrgetter("create_revision"))
+            for record in page:
+                is_earlier = record.create_revision < waiter.revision
+                if is_earlier and (newest is None or record.create_revision > newest.create_revision):
+                    newest = record
     finally:
         store.unpin(revision)
-    return last[0] if last else None
+    return newest
 
 
 def created_at(key: bytes, revision: int) -> rpc.Compare:
@@ -259,7 +271,7 @@ def _single_key_range(key: bytes) -> tuple[bytes, bytes]:
     return key, key + b"\0"
 
 
-def _recipe(path: str) -> Callable[[Handler], Handler]:
+def _lock_queue_method(path: str) -> Callable[[Handler], Handler]:
     """Declare a method that is built on ``LockQueue.call``, which authorizes its reads and writes.
 
     Errors other than an expired deadline get status UNKNOWN, as in the services that etcd builds on its
@@ -287,7 +299,7 @@ class LockService:
     def __init__(self, lock_queue: LockQueue) -> None:
         self._lock_queue = lock_queue
 
-    @_recipe("/v3lockpb.Lock/Lock")
+    @_lock_queue_method("/v3lockpb.Lock/Lock")
     async def lock(self, request: lockpb.LockRequest, caller: Caller) -> lockpb.LockResponse:
         """Respond with the ownership key once the caller holds the lock."""
         lock_queue = self._lock_queue
@@ -299,7 +311,7 @@ class LockService:
             raise rpc_errors.MUTEX_SESSION_EXPIRED.with_traceback(None) from None
         return lockpb.LockResponse(header=header or waiter.header, key=waiter.key)
 
-    @_recipe("/v3lockpb.Lock/Unlock")
+    @_lock_queue_method("/v3lockpb.Lock/Unlock")
     async def unlock(self, request: lockpb.UnlockRequest, caller: Caller) -> lockpb.UnlockResponse:
         """Delete the owner's key. A missing key is not an error."""
         deletion = rpc.DeleteRangeRequest(key=request.key)
@@ -314,7 +326,7 @@ class ElectionService:
         self._responses = responses
         self._lock_queue = lock_queue
 
-    @_recipe("/v3electionpb.Election/Campaign")
+    @_lock_queue_method("/v3electionpb.Election/Campaign")
     async def campaign(
         self, request: electionpb.CampaignRequest, caller: Caller
     ) -> electionpb.CampaignResponse:
@@ -331,7 +343,7 @@ class ElectionService:
             raise rpc_errors.ELECTION_NOT_LEADER.with_traceback(None) from None
         return electionpb.CampaignResponse(header=waiter.header, leader=leader)
 
-    @_recipe("/v3electionpb.Election/Proclaim")
+    @_lock_queue_method("/v3electionpb.Election/Proclaim")
     async def proclaim(
         self, request: electionpb.ProclaimRequest, caller: Caller
     ) -> electionpb.ProclaimResponse:
@@ -349,23 +361,23 @@ class ElectionService:
             raise rpc_errors.ELECTION_NOT_LEADER.with_traceback(None)
         return electionpb.ProclaimResponse(header=response.header)
 
-    @_recipe("/v3electionpb.Election/Leader")
+    @_lock_queue_method("/v3electionpb.Election/Leader")
     async def leader(self, request: electionpb.LeaderRequest, caller: Caller) -> Reply:
         """Respond with the current leader, once the connection has memory for its value."""
-
-        def read(_: Machine) -> Steps[Reply]:
-            changes = self._lock_queue.changes
-            revision = found.header.revision
-            data = changes.data_of(changes.record_at(found.kvs[0].key, revision))
-            yield from ()
-            return Reply(revision, [_LEADER_KV + encode_varint(len(data)), data])
-
-        found = await self._first(request.name, caller.call)
-        if not found.kvs:
+        response = await self._read_leader_key(request.name, caller.call)
+        if not response.kvs:
             raise rpc_errors.ELECTION_NO_LEADER.with_traceback(None)
-        return await caller.read(read)
 
-    @_recipe("/v3electionpb.Election/Resign")
+        def read_value(_: Machine) -> Steps[Reply]:
+            key_waiters = self._lock_queue.key_waiters
+            revision = response.header.revision
+            data = key_waiters.data_of(key_waiters.record_at(response.kvs[0].key, revision))
+            yield from ()  # a generator with a single step
+            return Reply(revision, [_LEADER_KV_TAG + encode_varint(len(data)), data])
+
+        return await caller.read(read_value)
+
+    @_lock_queue_method("/v3electionpb.Election/Resign")
     async def resign(self, request: electionpb.ResignRequest, caller: Caller) -> electionpb.ResignResponse:
         """Delete the leader's key. It is not an error if the key is missing or was recreated."""
         if not request.HasField("leader"):
@@ -381,26 +393,26 @@ class ElectionService:
         try:
             await caller.require(partial(check_keys, key=start, range_end=end, kind=READ))
             while True:
-                await self._observe_one(caller, request)
+                await self._observe_one_leader(caller, request)
         except RpcError:
             raise RpcError(Status.UNKNOWN, "election: observe closed early") from None
 
-    async def _observe_one(self, caller: StreamCaller, request: electionpb.LeaderRequest) -> None:
+    async def _observe_one_leader(self, caller: StreamCaller, request: electionpb.LeaderRequest) -> None:
         """Wait for a leader and stream its values until its key is deleted."""
-        changes = self._lock_queue.changes
-        current = await self._first(request.name, caller.call)
+        key_waiters = self._lock_queue.key_waiters
+        current = await self._read_leader_key(request.name, caller.call)
         revision = current.header.revision
         if current.kvs:
-            leader = changes.record_at(current.kvs[0].key, revision)
+            leader = key_waiters.record_at(current.kvs[0].key, revision)
         else:
             leader = await self._next_leader(request.name, revision + 1)
             revision = leader.mod_revision
         await self._send_leader(caller, revision, leader)
-        after = revision + 1
+        next_revision = revision + 1
         while True:
-            found, after = await changes.events(leader.key, leader.key + b"\0", after)
-            for event in found:
-                if not event.record.version:
+            events, next_revision = await key_waiters.events(*_single_key_range(leader.key), next_revision)
+            for event in events:
+                if not event.record.version:  # a deletion
                     return
                 await self._send_leader(caller, event.record.mod_revision, event.record)
 
@@ -408,25 +420,29 @@ class ElectionService:
         """Return the first key put under ``name`` at or after ``revision``."""
         start, end = prefix_of(name)
         while True:
-            found, revision = await self._lock_queue.changes.events(start, end, revision)
-            for event in found:
-                if event.record.version:
+            events, revision = await self._lock_queue.key_waiters.events(start, end, revision)
+            for event in events:
+                if event.record.version:  # not a deletion
                     return event.record
 
     async def _send_leader(self, caller: StreamCaller, revision: int, leader: Record) -> None:
         """Send a ``LeaderResponse``. Its value is copied only once the connection has memory for it."""
-        data_of = self._lock_queue.changes.data_of
+        data_of = self._lock_queue.key_waiters.data_of
         size = len(data_of(leader))
         with await account_of(caller.call).reserve(size):
-            head = self._responses.header(revision) + _LEADER_KV + encode_varint(size)
+            head = self._responses.header(revision) + _LEADER_KV_TAG + encode_varint(size)
             await caller.send(head + data_of(leader))
 
-    async def _first(self, name: bytes, client: Credentials) -> rpc.RangeResponse:
+    async def _read_leader_key(self, name: bytes, client: Credentials) -> rpc.RangeResponse:
         """Read the leader's key, without its value."""
         start, end = prefix_of(name)
         request = rpc.RangeRequest(
-            key=start, range_end=end, limit=1, keys_only=True,
-            sort_target=rpc.RangeRequest.CREATE, sort_order=rpc.RangeRequest.ASCEND,
-        )  # fmt: skip
+            key=start,
+            range_end=end,
+            limit=1,
+            keys_only=True,
+            sort_target=rpc.RangeRequest.CREATE,
+            sort_order=rpc.RangeRequest.ASCEND,
+        )
         response: rpc.RangeResponse = await self._lock_queue.call("KV/Range", request, client)
         return response

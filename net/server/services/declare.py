@@ -73,15 +73,16 @@ class Rule:
     path: str
     access: Access
     on_learner: bool = False  # a learner serves it too
-    may_block: bool = (
-        False  # it waits for other clients or the disk, so its duration says nothing of the load
-    )
+    #: It waits for other clients or the disk, so its duration says nothing of the load.
+    may_block: bool = False
     calls_max: int = CALLS_MAX
     #: Raises ``RpcError`` for a request that etcd rejects before it checks the caller.
     validate: Callable[[Any], object] | None = None
 
 
 def _declare(rule: Rule) -> Callable[[F], F]:
+    """Return a decorator that adds ``rule`` to the attribute ``rules`` of a handler; see ``rules_of``."""
+
     def decorate(handler: F) -> F:
         vars(handler).setdefault("rules", []).append(rule)
         return handler

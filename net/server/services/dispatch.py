@@ -55,6 +55,7 @@ class Dispatcher:
         self, probe: Probe, node: Node, authenticator: Authenticator, responses: ResponseWriter,
         reads: ReadScheduler, traffic: TrafficMonitor, recorder: RequestRecorder,
     ) -> None:  # fmt: skip
+        """Create a dispatcher without methods. ``add`` fills ``unary``, ``stream`` and ``rules``."""
         self.unary: dict[str, UnaryHandler | UnaryTask] = {}
         self.stream: dict[str, StreamHandler] = {}
         self.rules: dict[str, Rule] = {}
@@ -78,9 +79,9 @@ class Dispatcher:
                 self.rules[path] = rule
                 if rule.kind == Kind.UNARY:
                     self.unary[path] = UnaryTask(partial(self._record_unary, rule, handler), rule.may_block)
-                elif rule.kind != Kind.CALLBACK:
+                elif rule.kind in (Kind.SERVER_STREAM, Kind.BIDIRECTIONAL):
                     self.stream[path] = partial(self._serve_stream, rule, handler)
-                elif METHODS[path].client_streaming:
+                elif METHODS[path].client_streaming:  # a callback that gets batches of requests
                     serve = partial(self._serve_batch, path, self._callback(rule, handler))
                     self.stream[path] = PipelinedStream(serve)
                 else:
@@ -89,6 +90,7 @@ class Dispatcher:
     async def _record_unary(
         self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
     ) -> None:
+        """Serve a unary call, with a record for the diagnostics if its method needs one."""
         if rule.path not in self._recorder.paths:
             await self._serve_unary(rule, handler, call)
             return
@@ -101,30 +103,34 @@ class Dispatcher:
     async def _serve_unary(
         self, rule: Rule, handler: Callable[[Any, Caller], Awaitable[Reply | Message]], call: UnaryCall
     ) -> None:
+        """Admit and authorize a call, run its handler, and respond. An exception fails the call."""
         caller = Caller(call, self._node, self._authenticator, self._reads)
         try:
             self._admit(rule, call)
             with self._counted(rule, call):
                 request = await self._authorize_and_parse(rule, caller, call.message)
                 response = await handler(request, caller)
-            self._responses.reply_in_parts(call, *self._as_reply(response))
+            reply = self._as_reply(response)
+            self._responses.reply_in_parts(call, reply.revision, reply.parts)
         except Exception as error:
             self._responses.fail(call, error)
         finally:
-            if caller.held.size > SMALL_BYTES:
+            if caller.reservation.size > SMALL_BYTES:
                 self._reads.flush()  # the transport takes over the memory
-            if caller.held.size:
-                caller.held.resize(0)
+            if caller.reservation.size:
+                caller.reservation.resize(0)
 
     async def _serve_stream(
         self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall
     ) -> None:
+        """Admit a streaming call and run its handler. Any exception is raised as its ``RpcError``."""
         try:
             self._admit(rule, call)
             if rule.kind == Kind.BIDIRECTIONAL:
                 await handler(call)
                 return
-            if (message := await call.receive()) is None:
+            message = await call.receive()
+            if message is None:  # the client has half-closed without sending a request
                 raise rpc_errors.undecodable(METHODS[rule.path].request.DESCRIPTOR.full_name)
             await self._record_responses(rule, handler, call, message)
         except Exception as error:
@@ -133,8 +139,9 @@ class Dispatcher:
     async def _record_responses(
         self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, message: bytes
     ) -> None:
+        """Call ``_serve_responses`` with a record for the diagnostics, which ends with the call's status."""
         record = self._recorder.begin(rule.path, message, call, remote_of(call))
-        status: RpcError | None = rpc_errors.CANCELED
+        status: RpcError | None = rpc_errors.CANCELED  # remains if the task is cancelled
         try:
             await self._serve_responses(rule, handler, call, record)
             status = None
@@ -174,6 +181,10 @@ class Dispatcher:
         serve(batch)
 
     def _callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
+        """Wrap a callback in the checks of its rule. An exception fails the call.
+
+        The result runs for nearly every request, so it skips the checks that cannot fail.
+        """
         node = self._node
         authenticator = self._authenticator
         responses = self._responses
@@ -182,12 +193,13 @@ class Dispatcher:
         # The renewals of a keep-alive stream arrive in batches, and have no records.
         recorded_paths = () if METHODS[path].client_streaming else self._recorder.paths
 
-        def authorized(call: UnaryCall) -> None:
+        def authorize_and_handle(call: UnaryCall) -> None:
             if rule.access == Access.USER:
                 authenticator.require(authenticator.identify(call), check_user)
             handler(call)
 
         def serve(call: UnaryCall) -> None:
+            """Admit and authorize a call, and pass it to the handler now or after ReadIndex."""
             if path in recorded_paths:
                 call = wrap(path, call)
             try:
@@ -197,9 +209,10 @@ class Dispatcher:
                 if not (node.machine.auth.enabled or "token" in metadata or "authorization" in metadata):
                     handler(call)
                 elif authenticator.token_is_ahead(call):
-                    node.read_index(partial(responses.resume, call, authorized, ()), call.deadline)
+                    # Another member has issued the token, with an entry that this one has yet to apply.
+                    node.read_index(partial(responses.resume, call, authorize_and_handle, ()), call.deadline)
                 else:
-                    authorized(call)
+                    authorize_and_handle(call)
             except Exception as error:
                 responses.fail(call, error)
 
@@ -217,21 +230,27 @@ class Dispatcher:
         """Count a call for the duration of the block. Raises ``RpcError`` if its client exceeds a limit."""
         client = call.client
         calls = self._calls[rule.path]
-        size = len(call.message) if len(call.message) > _SMALL_BYTES else 0
-        has_room = not size or self._request_bytes.admits(client, REQUEST_BYTES_MAX)
+        counted_bytes = len(call.message) if len(call.message) > _SMALL_BYTES else 0
+        has_room = counted_bytes == 0 or self._request_bytes.admits(client, REQUEST_BYTES_MAX)
         if not (has_room and calls.admits(client, rule.calls_max)):
             raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
         calls.add(client, 1)
-        self._request_bytes.add(client, size)
+        self._request_bytes.add(client, counted_bytes)
         try:
             yield
         finally:
             calls.add(client, -1)
-            self._request_bytes.add(client, -size)
+            self._request_bytes.add(client, -counted_bytes)
             if not calls:
                 del self._calls[rule.path]
 
     async def _authorize_and_parse(self, rule: Rule, caller: Permission, message: bytes) -> Message:
+        """Apply the method's access rule, and return the parsed request.
+
+        Raises:
+            RpcError: The request is invalid, or access is denied.
+            DecodeError: The request is malformed.
+        """
         parse = METHODS[rule.path].request.FromString
         if rule.validate is not None and len(message) <= _SMALL_BYTES:
             rule.validate(parse(message))
@@ -248,7 +267,7 @@ class Dispatcher:
                 except RpcError as error:
                     text = error.message.replace("etcdserver: ", "auth: ", 1)
                     raise RpcRejected(Status.UNKNOWN, text) from None
-            case _:
+            case _:  # ADMIN, ADMIN_PLAIN_ERRORS, and by default any other
                 await caller.require(check_admin)
         return parse(message)
 
@@ -257,4 +276,5 @@ class Dispatcher:
         if isinstance(response, Reply):
             return response
         needs_header = "header" in response.DESCRIPTOR.fields_by_name and not response.HasField("header")
-        return Reply(self._node.machine.revision if needs_header else None, (response.SerializeToString(),))
+        revision = self._node.machine.revision if needs_header else None
+        return Reply(revision, (response.SerializeToString(),))

@@ -38,25 +38,28 @@ class DowngradeService:
         """Validate, enable or cancel a downgrade. Cancelling succeeds also if none is in progress."""
         if request.action not in rpc.DowngradeRequest.DowngradeAction.values():
             raise _UNKNOWN_ACTION.with_traceback(None)
-        cancels = request.action == rpc.DowngradeRequest.CANCEL
+        is_cancel = request.action == rpc.DowngradeRequest.CANCEL
         wanted = minor_version(request.version)
-        if wanted is None and not cancels:
+        if wanted is None and not is_cancel:
             raise _WRONG_FORMAT.with_traceback(None)
         await caller.read_index()
-        target = "" if cancels else self._check_target(wanted)
+        target = "" if is_cancel else self._check_target(wanted)
         if request.action != rpc.DowngradeRequest.VALIDATE:
             await caller.propose(Command.DOWNGRADE, internal.Downgrade(target=target).SerializeToString())
         return rpc.DowngradeResponse(version=self._node.machine.cluster_version.rpartition(".")[0])
 
     def _check_target(self, wanted: tuple[int, int] | None) -> str:
-        """Return the version that precedes the cluster version. Raises ``RpcError`` unless it is wanted."""
+        """Return the downgrade target, which is one minor version below the cluster version.
+
+        Raises:
+            RpcError: ``wanted`` is another version, or a downgrade is in progress.
+        """
         current = minor_version(self._node.machine.cluster_version)
         if current is None:
             raise _NO_VERSION.with_traceback(None)
-        major = current[0]
-        minor = current[1] - 1
-        if wanted != (major, minor):
+        major, minor = current
+        if wanted != (major, minor - 1):
             raise _INVALID_TARGET.with_traceback(None)
         if self._node.machine.downgrade:
             raise _IN_PROGRESS.with_traceback(None)
-        return f"{major}.{minor}.0"
+        return f"{major}.{minor - 1}.0"

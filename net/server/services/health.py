@@ -29,9 +29,9 @@ class HealthService:
         self._stopped = True
         self._notify()
 
-    def pause(self, on: bool) -> None:
+    def pause(self, is_beginning: bool) -> None:
         """Begin or end a period in which clients should use another member. Calls may nest."""
-        self._pauses += 1 if on else -1
+        self._pauses += 1 if is_beginning else -1
         self._notify()
 
     def _notify(self) -> None:
@@ -57,16 +57,19 @@ class HealthService:
     @server_stream(f"{_SERVICE}/Watch", access=Access.ANYONE, on_learner=True)
     async def watch(self, request: healthpb.HealthCheckRequest, caller: StreamCaller) -> None:
         """Stream the current status and its changes. An unknown service stays unknown."""
-        known = not request.service
+        is_known_service = not request.service
         last_sent: int | None = None
         while True:
+            # Read the state before sending, so that a change during the send is not missed.
             changed = self._changed
-            stopped = self._stopped
-            now = self._current_status() if known else healthpb.HealthCheckResponse.SERVICE_UNKNOWN
-            if now != last_sent:
-                last_sent = now
-                await caller.send(healthpb.HealthCheckResponse(status=now).SerializeToString())
-            if stopped:
+            is_stopped = self._stopped
+            status = (
+                self._current_status() if is_known_service else healthpb.HealthCheckResponse.SERVICE_UNKNOWN
+            )
+            if status != last_sent:
+                last_sent = status
+                await caller.send(healthpb.HealthCheckResponse(status=status).SerializeToString())
+            if is_stopped:
                 return
             await changed.wait()
 

@@ -23,6 +23,8 @@ Range = tuple[bytes, "bytes | None"]
 
 #: A batch with more events wakes all waiters, because a lookup for each event would stall the member.
 _MANY_EVENTS: Final = 10_000
+#: The events of the history that are examined between two checkpoints.
+_EVENTS_PER_STEP: Final = 1000
 
 
 class KeyWaiters:
@@ -32,7 +34,7 @@ class KeyWaiters:
         self._node = node
         self._index: WatchIndex[int] = WatchIndex()
         self._waiting: dict[int, trio.Event] = {}
-        self._next = 0
+        self._last_waiter_id = 0
         self._unsubscribe: Callable[[], None] | None = None
         self._stopped = False
 
@@ -44,17 +46,18 @@ class KeyWaiters:
         """
         if self._stopped:
             raise rpc_errors.STOPPED.with_traceback(None)
-        self._next += 1
-        number = self._next
-        changed = self._waiting[number] = trio.Event()
+        self._last_waiter_id += 1
+        waiter_id = self._last_waiter_id
+        changed = trio.Event()
+        self._waiting[waiter_id] = changed
         for start, end in ranges:
-            self._index.add(start, end, number)
+            self._index.add(start, end, waiter_id)
         if self._unsubscribe is None:
             self._unsubscribe = self._node.subscribe(self._publish)
         try:
             await changed.wait()
         finally:
-            self._leave(number, ranges)
+            self._leave(waiter_id, ranges)
         if self._stopped:
             raise rpc_errors.STOPPED.with_traceback(None)
 
@@ -74,9 +77,9 @@ class KeyWaiters:
             if revision > store.revision:
                 await self.wait((start, end))
                 continue
-            found, revision = store.events_since(revision, start, end, 1000)
-            if found:
-                return found, revision
+            events, revision = store.events_since(revision, start, end, limit=_EVENTS_PER_STEP)
+            if events:
+                return events, revision
             await trio.lowlevel.checkpoint()
 
     def wake_all(self) -> None:
@@ -87,7 +90,8 @@ class KeyWaiters:
     def record_at(self, key: bytes, revision: int) -> Record:
         """Return the record of a key that existed at ``revision``. Raises ``RpcError`` (COMPACTED)."""
         store = self._node.machine.store
-        if revision < store.compacted or (record := store.at(key, revision)) is None:
+        record = store.at(key, revision) if revision >= store.compacted else None
+        if record is None:
             raise rpc_errors.COMPACTED.with_traceback(None)
         return record
 
@@ -105,21 +109,22 @@ class KeyWaiters:
     def stop(self) -> None:
         """Fail all current and future waits, at shutdown."""
         self._stopped = True
-        for changed in self._waiting.values():
-            changed.set()
+        self.wake_all()
 
-    def _leave(self, number: int, ranges: Sequence[Range]) -> None:
-        del self._waiting[number]
+    def _leave(self, waiter_id: int, ranges: Sequence[Range]) -> None:
+        """Unregister a waiter. After the last one, unsubscribe from the node's events."""
+        del self._waiting[waiter_id]
         for start, end in ranges:
-            self._index.remove(start, end, number)
+            self._index.remove(start, end, waiter_id)
         if not self._waiting and self._unsubscribe is not None:
             self._unsubscribe()
             self._unsubscribe = None
 
     def _publish(self, events: Sequence[Event], revision: int) -> None:
+        """Wake the waiters whose ranges contain a key of these newly applied events."""
         if len(events) > _MANY_EVENTS:
             self.wake_all()
             return
         for event in events:
-            for number in self._index.matching(event.record.key):
-                self._waiting[number].set()
+            for waiter_id in self._index.matching(event.record.key):
+                self._waiting[waiter_id].set()

@@ -42,6 +42,8 @@ __all__ = ["KvService"]
 #: Of a read-only transaction, which can repeat a range and so be thousands of times larger than the store.
 TXN_RESPONSE_BYTES_MAX = 64 << 20
 
+_RANGE_METRIC = "etcd_server_range_duration_seconds"
+
 _parse_range = rpc.RangeRequest.FromString
 _parse_put = rpc.PutRequest.FromString
 _parse_txn = rpc.TxnRequest.FromString
@@ -65,7 +67,7 @@ class _CheckedTxn(msgspec.Struct):
 
 
 class KvService:
-    """``etcdserverpb.KV`` of one member. ``max_txn_ops`` limits each list in a transaction."""
+    """``etcdserverpb.KV`` of one member."""
 
     def __init__(
         self,
@@ -80,13 +82,14 @@ class KvService:
         max_txn_ops: int,
         world: World,
     ) -> None:
+        """Create the service.
+
+        Args:
+            max_txn_ops: Limits each list of comparisons or operations in a transaction.
+        """
         self._now = world.clock.monotonic
-        self._range_seconds = {
-            success: histogram_of(
-                world.probe, "etcd_server_range_duration_seconds", success=str(success).lower()
-            )
-            for success in (True, False)
-        }
+        self._range_seconds = histogram_of(world.probe, _RANGE_METRIC, success="true")
+        self._failed_range_seconds = histogram_of(world.probe, _RANGE_METRIC, success="false")
         self._read_scheduler = read_scheduler
         self._write_queue = write_queue
         self._quota = quota
@@ -120,7 +123,7 @@ class KvService:
         if error := check_put(request):
             raise error.with_traceback(None)
         quota_bytes = put_cost(request) if self._quota.near_limit else 0
-        self._write(call, _PUT, quota_bytes, kept_values=request.ignore_value)
+        self._write(call, _PUT, quota_bytes, kept_values=1 if request.ignore_value else 0)
 
     @callback("/etcdserverpb.KV/DeleteRange", access=Access.BY_REQUEST)
     def delete_range(self, call: UnaryCall) -> None:
@@ -129,6 +132,7 @@ class KvService:
         if error := check_delete(request):
             raise error.with_traceback(None)
         if end_to_check(request.key, request.range_end) != request.range_end:
+            # The range is empty, so applying the entry checks nothing. etcd requires access to its start key.
             request.range_end = b""
             user = self._authenticator.identify(call)
             self._authenticator.require(user, partial(check_delete_permission, request=request))
@@ -146,7 +150,7 @@ class KvService:
             raise self._authenticator.behavior.learner_error.with_traceback(None)
         request = _parse_txn(call.message)
         gets = as_multi_get(request, self._max_txn_ops)
-        if gets is None:
+        if gets is None:  # it is more than a list of gets, so it takes the general path
             self._start_txn(call, request)
         elif all(get.serializable for get in gets):
             self._read_multi_get(call, gets)
@@ -166,9 +170,13 @@ class KvService:
         checked = run_first_step(self._check_txn(request))
         if isinstance(checked, _CheckedTxn):
             self._run_txn(call, checked)
-        else:
-            self._authenticator.require(self._authenticator.identify(call), check_user)
+        else:  # more steps remain
+            self._require_user(call)
             self._read_scheduler.enqueue(call, self._parse_and_check_txn(call), partial(self._run_txn, call))
+
+    def _require_user(self, call: UnaryCall) -> None:
+        """Raise ``RpcError`` for an anonymous caller while auth is enabled: it must not fill a queue."""
+        self._authenticator.require(self._authenticator.identify(call), check_user)
 
     def _parse_and_check_txn(self, call: UnaryCall) -> Steps[_CheckedTxn]:
         return (yield from self._check_txn(_parse_txn(call.message)))
@@ -191,7 +199,7 @@ class KvService:
         )
 
     def _run_txn(self, call: UnaryCall, txn: _CheckedTxn) -> None:
-        """Propose a transaction. A read-only one bypasses the log."""
+        """Propose a valid transaction, or serve it locally if it is read-only."""
         if txn.needs_permission_check:
             machine = self._node.machine
             steps = require_txn(machine.auth, self._authenticator.identify(call), txn.request, machine.lessor)
@@ -209,14 +217,20 @@ class KvService:
         self._node.read_index(partial(self._resume, call, read, ()), call.deadline)
 
     def _write(self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int) -> None:
-        """Propose a write now, or when it is its turn. See ``_CheckedTxn`` for the last two arguments."""
+        """Propose a write now, or queue it while the backlog is too large (``write_queue``).
+
+        Args:
+            kind: The ``Command``.
+            quota_bytes: The estimated cost for the quota; 0 if the quota needs no check.
+            kept_values: The number of puts with ``ignore_value``, each of which may copy a large value.
+        """
         queue = self._write_queue
         size = len(call.message) + kept_values * KEPT_VALUE_BYTES
-        queue.credit -= size
+        queue.credit -= size  # while there is credit, the backlog need not be measured
         if queue.credit >= 0 or queue.admits(size):
             self._propose(kind, quota_bytes, kept_values, call, call.deadline)
         else:
-            self._authenticator.require(self._authenticator.identify(call), check_user)
+            self._require_user(call)
             queue.enqueue(call, partial(self._propose, kind, quota_bytes, kept_values))
 
     def _propose(
@@ -224,10 +238,12 @@ class KvService:
     ) -> None:
         """Propose a write that the queue has admitted, unless it exceeds the quota."""
         if quota_bytes and self._quota.has_alarm() and quota_bytes < self._quota.room():
-            # The entry would be rejected, but clients that retry would fill a nearly full disk with the log.
+            # The write fits, but the NOSPACE alarm would reject its entry. Do not propose it, or clients that
+            # retry would fill a nearly full disk with the log.
             # ReadIndex shows whether the alarm has been disarmed through another member.
-            retry = (kind, quota_bytes, kept_values, deadline)
-            self._node.read_index(partial(self._resume, call, self._propose_if_disarmed, retry), deadline)
+            arguments = (kind, quota_bytes, kept_values, deadline)
+            retry = partial(self._resume, call, self._propose_if_disarmed, arguments)
+            self._node.read_index(retry, deadline)
             return
         done = partial(self._finish, call)
         if quota_bytes and self._quota.reject_if_full(quota_bytes, done):
@@ -236,12 +252,14 @@ class KvService:
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
         if kept_values:
-            done = partial(self._release_and_finish, self._write_queue.reserve(kept_values), call)
+            release = self._write_queue.reserve(kept_values)
+            done = partial(self._release_and_finish, release, call)
         self._node.propose(kind, payload, done, deadline, call.client, call)
 
     def _propose_if_disarmed(
         self, call: UnaryCall, kind: int, quota_bytes: int, kept_values: int, deadline: float | None
     ) -> None:
+        """Continue ``_propose`` after ReadIndex. Raises NO_SPACE if the alarm is still active."""
         if self._quota.has_alarm():
             raise NO_SPACE.with_traceback(None)
         self._propose(kind, quota_bytes, kept_values, call, deadline)
@@ -253,6 +271,7 @@ class KvService:
         self._finish(call, outcome)
 
     def _parse_and_read_multi_get(self, call: UnaryCall) -> None:
+        """Continue a transaction of gets after ReadIndex. It waited as bytes, so it is parsed again."""
         gets = as_multi_get(_parse_txn(call.message), self._max_txn_ops)
         assert gets is not None
         self._read_multi_get(call, gets)
@@ -277,18 +296,19 @@ class KvService:
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
         """Authorize and serve a read-only transaction."""
         request = _parse_txn(call.message)
-        auth_revision = machine.auth.active_revision
+        auth_revision = machine.auth.active_revision  # 0 while auth is disabled
         if auth_revision or self._always_authenticates:
             yield from require_txn(machine.auth, self._authenticator.identify(call), request, machine.lessor)
-            if machine.auth.active_revision != auth_revision:  # the check ended with a pause
+            # Entries are applied between the steps of that check, and may have changed the permissions.
+            if machine.auth.active_revision != auth_revision:
                 raise AUTH_OLD_REVISION.with_traceback(None)
         return (yield from machine.read_txn(request))
 
     def _authorize_range(self, call: UnaryCall, request: rpc.RangeRequest) -> None:
+        """Raise ``RpcError`` unless the caller may read the range now."""
+        user = self._authenticator.identify(call)
         end = end_to_check(request.key, request.range_end)
-        if error := check_keys(
-            self._node.machine.auth, self._authenticator.identify(call), request.key, end, READ
-        ):
+        if error := check_keys(self._node.machine.auth, user, request.key, end, READ):
             raise error.with_traceback(None)
 
     def _read(self, call: UnaryCall, request: rpc.RangeRequest) -> None:
@@ -303,10 +323,11 @@ class KvService:
             try:
                 revision, body = machine.range(request)
             except RpcError as error:
-                self._range_seconds[False].observe(self._now() - started)
+                self._failed_range_seconds.observe(self._now() - started)
                 call.fail(error.code, error.message)
             else:
-                self._range_seconds[True].observe(self._read_scheduler.charge(started, len(body)))
+                seconds = self._read_scheduler.charge(started, len(body))
+                self._range_seconds.observe(seconds)
                 self._responses.reply(call, revision, body)
 
     def _timed_range(
@@ -324,9 +345,9 @@ class KvService:
                 revision, body = machine.range(request)
                 parts = [body]
         except RpcError:
-            self._range_seconds[False].observe(self._now() - started)
+            self._failed_range_seconds.observe(self._now() - started)
             raise
-        self._range_seconds[True].observe(self._now() - started)
+        self._range_seconds.observe(self._now() - started)
         return revision, parts
 
     def _reply_incrementally(
@@ -335,11 +356,14 @@ class KvService:
         begin: Callable[[Machine], Steps[tuple[int, list[bytes]]]],
         bytes_max: float = inf,
     ) -> None:
+        """Let the read scheduler run the steps of ``begin`` and send their result."""
         self._read_scheduler.start_read(
             call, lambda: self._node.machine, begin, self._responses.reply_in_parts, bytes_max
         )
 
 
 def _is_serializable(request: rpc.TxnRequest) -> bool:
-    """Return whether all operations are serializable ranges. Any other operation has an empty range."""
-    return all(each.request_range.serializable for each in request.success[:] + request.failure[:])
+    """Return whether all operations of a read-only transaction are serializable ranges."""
+    operations = request.success[:] + request.failure[:]
+    # For a nested transaction, ``request_range`` is an empty message, which is not serializable.
+    return all(operation.request_range.serializable for operation in operations)

@@ -72,7 +72,7 @@ class LeaderCalls:
         deadline = self._clock.monotonic() + self._timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
-        with self._clock.timeout(max(0.0, deadline - self._clock.monotonic())) as scope:
+        with self._clock.timeout(self._seconds_until(deadline)) as scope:
             await self._windows.acquire(call.client)
         if scope.cancelled_caught:
             raise rpc_errors.TIMEOUT.with_traceback(None)
@@ -84,16 +84,24 @@ class LeaderCalls:
     async def _retry(
         self, method: str, payload: bytes, deadline: float, final: tuple[RpcError, ...] = ()
     ) -> bytes:
-        while (left := deadline - self._clock.monotonic()) > 0:
+        """Call the leader until it responds, and return the response.
+
+        Raises:
+            RpcError: An error that is permanent or in ``final``, or TIMEOUT at the monotonic ``deadline``.
+        """
+        while (seconds_left := self._seconds_until(deadline)) > 0:
             try:
-                with self._clock.timeout(left):
+                with self._clock.timeout(seconds_left):
                     return await self._peer_calls.call_leader(method, payload)
             except RpcError as error:
                 is_transient = error.code in _RETRIED_CODES or error in _OVERLOAD_ERRORS
                 if error in final or not is_transient:
                     raise
-            await self._clock.sleep(min(_RETRY_SECONDS, max(0.0, deadline - self._clock.monotonic())))
+            await self._clock.sleep(min(_RETRY_SECONDS, self._seconds_until(deadline)))
         raise rpc_errors.TIMEOUT.with_traceback(None)
+
+    def _seconds_until(self, deadline: float) -> float:
+        return max(0.0, deadline - self._clock.monotonic())
 
     async def _forward(self, method: str, payload: bytes, done: Callable[[bytes | RpcError], None]) -> None:
         response: bytes | RpcError

@@ -54,6 +54,12 @@ class LeaseService:
         election_timeout_ms: int,
         limits: SharedLimits,
     ) -> None:
+        """Create the service.
+
+        Args:
+            election_timeout_ms: Determines the minimum TTL of a lease.
+            limits: Bound the renewals that wait and that are in flight.
+        """
         self._node = node
         self._read_scheduler = read_scheduler
         self._responses = responses
@@ -62,7 +68,7 @@ class LeaseService:
         self._leader = leader
         self._quota = quota
         self._ids = world.rng.stream("lease-ids")
-        self._minimum = minimum_ttl(election_timeout_ms)
+        self._minimum_ttl = minimum_ttl(election_timeout_ms)
         self._renewals = Renewals(world, node, responses, authenticator, leader, read_scheduler, limits)
 
     @callback("/etcdserverpb.Lease/LeaseGrant", access=Access.USER)
@@ -73,14 +79,20 @@ class LeaseService:
             raise rpc_errors.LEASE_TTL_TOO_LARGE.with_traceback(None)
         quota = self._quota
         if quota.near_limit and quota.reject_if_full(LEASE_COST, partial(self._responses.finish, call)):
-            return
-        request.TTL = max(request.TTL, self._minimum)
-        chosen_here = not request.ID
-        while not request.ID or (chosen_here and request.ID in self._node.machine.lessor):
-            request.ID = 1 << 62 | self._ids.getrandbits(62)  # always 16 hexadecimal digits
+            return  # the call fails once the alarm is raised
+        request.TTL = max(request.TTL, self._minimum_ttl)
+        if not request.ID:
+            request.ID = self._unused_id()
         done = partial(self._on_granted, call)
         payload = request.SerializeToString()
         self._node.propose(Command.LEASE_GRANT, payload, done, call.deadline, call.client, call)
+
+    def _unused_id(self) -> int:
+        """Return a random ID that no applied lease has."""
+        while True:
+            lease_id = 1 << 62 | self._ids.getrandbits(62)  # always 16 hexadecimal digits
+            if lease_id not in self._node.machine.lessor:
+                return lease_id
 
     def _on_granted(self, call: UnaryCall, outcome: ApplyResult | RpcError) -> None:
         if isinstance(outcome, ApplyResult):
@@ -97,18 +109,22 @@ class LeaseService:
         """List all lease IDs. Since etcd 3.5, the caller must be allowed to read all of their keys."""
 
         def read(machine: Machine) -> Steps[Reply]:
+            """List the leases, and check the caller's access to their keys, one page per step."""
             revision = machine.revision
             auth = machine.auth
             is_strict = self._authenticator.behavior.strict_authorization
             must_check = auth.enabled and is_strict and not auth.is_root(caller.user.name)
-            to_check = list(machine.lessor) if must_check else []
+            leases_to_check = list(machine.lessor) if must_check else []
             ids = yield from self._expirer.ids()
-            for start in range(0, len(to_check), PAGE_KEYS):
-                if start:
+            for start in range(0, len(leases_to_check), PAGE_KEYS):
+                if start > 0:
                     yield
-                keys = [*chain.from_iterable(lease.keys for lease in to_check[start : start + PAGE_KEYS])]
-                yield from require_keys(auth, self._authenticator.renew(caller.user, caller.call), keys, READ)
-            return Reply(revision, (yield from _encode_leases(ids)))
+                page = leases_to_check[start : start + PAGE_KEYS]
+                keys = list(chain.from_iterable(lease.keys for lease in page))
+                user = self._authenticator.renew(caller.user, caller.call)
+                yield from require_keys(auth, user, keys, READ)
+            parts = yield from _encode_leases(ids)
+            return Reply(revision, parts)
 
         await caller.read_index()
         return await caller.read(read)
@@ -118,17 +134,19 @@ class LeaseService:
         """Query the leader and respond with the local header. Listing keys requires read access to all."""
 
         def add_keys(machine: Machine) -> Steps[Reply]:
+            """Return the leader's response with the lease's keys, in order and one page per step."""
             revision = machine.revision
             lease = machine.lessor.get(request.ID)
-            response = rpc.LeaseTimeToLiveResponse.FromString(body)
+            response = rpc.LeaseTimeToLiveResponse.FromString(leader_response)
             if lease is None:  # it has ended since the leader responded
                 response = rpc.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             keys = list(lease.keys) if lease is not None and response.TTL >= 0 else []
             if machine.auth.enabled:
                 yield from require_keys(machine.auth, caller.user, keys, READ)
             parts = [response.SerializeToString()]
-            in_order = yield from sorted_in_pages(keys)
-            while page := list(islice(in_order, PAGE_KEYS)):
+            sorted_keys = yield from sorted_in_pages(keys)
+            while page := list(islice(sorted_keys, PAGE_KEYS)):
+                # Concatenated protobuf messages merge into one.
                 parts.append(rpc.LeaseTimeToLiveResponse(keys=page).SerializeToString())
                 if len(page) == PAGE_KEYS:
                     yield
@@ -136,12 +154,12 @@ class LeaseService:
 
         # The keys are read here, so that a call holds none of them while it waits for its client.
         without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
-        body = await self._leader.wait("lease/time-to-live", without_keys, caller.call)
+        leader_response = await self._leader.wait("lease/time-to-live", without_keys, caller.call)
         if request.keys:
             await caller.read_index()
             return await caller.read(add_keys)
         caller.recheck()
-        return Reply(self._node.machine.revision, [body])
+        return Reply(self._node.machine.revision, [leader_response])
 
     @callback("/etcdserverpb.Lease/LeaseKeepAlive", access=Access.USER)
     def keep_alive(self, batch: RequestBatch) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -37,6 +37,13 @@ WAIT_MS_MAX: Final = 10_000  # Fixed: the limit of a long poll, which the client
 _CONVERSION_SECONDS: Final = 0.05  # Fixed: only a pause between attempts.
 
 
+class _Cursor(NamedTuple):
+    """A position among the events of a state machine."""
+
+    machine: str
+    after: int  # the number of the last event that the client has
+
+
 class MachineEventService:
     """``tercetpb.Machines/Events`` of one member. ``classes`` names the state machines that it has."""
 
@@ -44,8 +51,8 @@ class MachineEventService:
         self._classes = classes
         self._clock = clock
         self._node = node
-        #: The waiting requests, by state machine and the number of its last event when they arrived.
-        self._waiting: dict[tuple[str, int], dict[trio.Event, None]] = {}
+        #: The waiting requests, by their position.
+        self._waiting: dict[_Cursor, dict[trio.Event, None]] = {}
         self._fanout = Fanout(trio.Event.set)
         self.run = self._fanout.run
         node.on_applied.append(self._on_applied)
@@ -55,22 +62,28 @@ class MachineEventService:
         """Respond with the next events, when there are any or when the wait ends."""
         await caller.read_index()
         await caller.require(partial(check_call, machine=request.machine, method="@events", kind=READ))
-        groups = self._node.machine.custom.groups
-        known = {*self._classes, *(name.decode() for name in groups.get(SCHEMAS, ()))}
-        if error := unavailability_error(groups, request.machine):
-            raise error
-        if request.machine not in known:
-            names = ", ".join(sorted(known)) or "none"
-            text = f"unknown state machine {request.machine[:100]!r}; available: {names}"
-            raise RpcRejected(Status.NOT_FOUND, text)
+        self._require_available(request.machine)
         if request.wait_ms and not request.only_last and not self._has_events(request.machine, request.after):
             with self._clock.timeout(min(request.wait_ms, WAIT_MS_MAX) / 1000):
-                await self._wait((request.machine, request.after))
+                await self._wait(_Cursor(request.machine, request.after))
         if not request.only_last and _is_converting(self._node.machine, request.machine, request.after):
             await self._clock.sleep(_CONVERSION_SECONDS)
         return await caller.read(partial(_read_events, request))
 
-    async def _wait(self, cursor: tuple[str, int]) -> None:
+    def _require_available(self, machine_name: str) -> None:
+        """Raise ``RpcError`` if the state machine is unknown, or is being imported, renamed or deleted."""
+        groups = self._node.machine.custom.groups
+        if error := unavailability_error(groups, machine_name):
+            raise error
+        stored_names = [name.decode() for name in groups.get(SCHEMAS, ())]
+        known_names = {*self._classes, *stored_names}
+        if machine_name not in known_names:
+            names = ", ".join(sorted(known_names)) or "none"
+            text = f"unknown state machine {machine_name[:100]!r}; available: {names}"
+            raise RpcRejected(Status.NOT_FOUND, text)
+
+    async def _wait(self, cursor: _Cursor) -> None:
+        """Wait until there is an event after ``cursor``."""
         arrived = trio.Event()
         waiting = self._waiting.setdefault(cursor, {})
         waiting[arrived] = None
@@ -78,13 +91,17 @@ class MachineEventService:
             await arrived.wait()
         finally:
             del waiting[arrived]
-            if not waiting and self._waiting.get(cursor) is waiting:
+            if not waiting and self._waiting.get(cursor) is waiting:  # ``_on_applied`` may have removed it
                 del self._waiting[cursor]
 
     def _on_applied(self) -> None:
-        for cursor in [one for one in self._waiting if self._has_events(*one)] if self._waiting else ():
-            for arrived in self._waiting.pop(cursor):
-                self._fanout.notify(arrived)
+        """Wake the requests for which there are new events."""
+        if not self._waiting:
+            return
+        for cursor in list(self._waiting):
+            if self._has_events(cursor.machine, cursor.after):
+                for arrived in self._waiting.pop(cursor):
+                    self._fanout.notify(arrived)
 
     def _has_events(self, name: str, after: int) -> bool:
         return _log_of(self._node.machine, name).last != after
@@ -95,11 +112,13 @@ def _log_of(machine: Machine, name: str) -> EventLog:
 
 
 def _is_converting(machine: Machine, name: str, after: int) -> bool:
+    """Return whether the event after the number ``after`` exists, but still waits for its conversion."""
     events = _log_of(machine, name).after(after, 1)
     return bool(events) and not deliverable_events(machine.custom.groups, name, events)
 
 
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
+    """Return the next events. One that cannot be delivered has an error instead of its data."""
     # An import, renaming or deletion may have begun during the wait.
     if error := unavailability_error(machine.custom.groups, request.machine):
         raise error

@@ -59,23 +59,24 @@ class MachineExportService:
 
 def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:
     """Yield the schema and then the rows. Raises ``RpcRejected`` if the state machine is not available."""
-    names = [name for name in groups_of(machine, groups) if not name.endswith(NOT_EXPORTED)]
+    group_names = [name for name in groups_of(machine, groups) if not name.endswith(NOT_EXPORTED)]
     schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
+    schema = replace(schema, exported=contents_of(groups, machine, schema))
     yield rpc.ExportResponse(
-        schema=msgspec.msgpack.encode(replace(schema, exported=contents_of(groups, machine, schema))),
-        row_count=sum(len(groups[name]) for name in names),
+        schema=msgspec.msgpack.encode(schema),
+        row_count=sum(len(groups[name]) for name in group_names),
         time_shift=stored_time(groups).shift,
     )
     message = rpc.ExportResponse()
-    size = 0
-    for name in names:
+    message_bytes = 0
+    for name in group_names:
         suffix = name.removeprefix(machine)
         for key, value in groups[name].items():
             message.rows.add(group=suffix, key=key, value=value)
-            size += len(key) + len(value)
-            if len(message.rows) == _MESSAGE_ROWS or size >= _MESSAGE_BYTES:
+            message_bytes += len(key) + len(value)
+            if len(message.rows) == _MESSAGE_ROWS or message_bytes >= _MESSAGE_BYTES:
                 yield message
                 message = rpc.ExportResponse()
-                size = 0
+                message_bytes = 0
     if message.rows:
         yield message

@@ -40,15 +40,16 @@ TRANSFER_TOO_LONG: Final = RpcUnknown(
 
 
 class MaintenanceService:
-    """``etcdserverpb.Maintenance`` of one member. See also ``downgrade`` and ``snapshots``.
-
-    Args:
-        on_defragment: Called with True when a requested defragmentation starts and with False when it ends.
-    """
+    """``etcdserverpb.Maintenance`` of one member. See also ``downgrade`` and ``snapshots``."""
 
     def __init__(
         self, world: World, parts: MemberParts, config: MemberConfig, on_defragment: Callable[[bool], None]
     ) -> None:
+        """Create the service, and update the schedule of defragmentations after each backend commit.
+
+        Args:
+            on_defragment: Gets True when a requested defragmentation starts, and False when it ends.
+        """
         self._world = world
         self._node = parts.node
         self._parts = parts
@@ -68,8 +69,8 @@ class MaintenanceService:
         node = self._node
         machine = node.machine
         errors = [] if node.durable_leader_id else ["etcdserver: no leader"]
-        end = "" if self._behavior.trimmed_alarm_text else " "
-        errors += [f"memberID:{alarm.member} alarm:{alarm.name}{end}" for alarm in machine.alarms]
+        suffix = "" if self._behavior.trimmed_alarm_text else " "
+        errors += [f"memberID:{alarm.member} alarm:{alarm.name}{suffix}" for alarm in machine.alarms]
         size, size_in_use = self._parts.database_size()
         response = rpc.StatusResponse(
             version=self._config.reported_version,
@@ -100,8 +101,11 @@ class MaintenanceService:
     @unary(_SERVICE + "Defragment", access=Access.ADMIN_PLAIN_ERRORS, on_learner=True, may_block=True)
     async def defragment(self, request: rpc.DefragmentRequest, caller: Caller) -> Reply:
         """Reclaim free space in this member's database without blocking reads or writes."""
-        self._defragmented = finished = self._defragmented or Future()
-        self._turn_request.cancel()  # it takes seconds while a member is down
+        if self._defragmented is None:  # otherwise this call shares the next defragmentation
+            self._defragmented = Future()
+        finished = self._defragmented
+        # Do not wait for an automatic defragmentation's turn. That takes seconds while a member is down.
+        self._turn_request.cancel()
         self._waker.wake()
         await finished.wait()
         return Reply(None)
@@ -124,7 +128,7 @@ class MaintenanceService:
             self._waker.wake()
 
     async def _wait_until_due(self) -> bool:
-        """Sleep until the next event, and return whether to request a turn for a defragmentation."""
+        """Sleep until woken or until a defragmentation is due. Return whether to request a turn for one."""
         clock = self._world.clock
         self._schedule.update()
         if self._schedule.due is None:
@@ -132,7 +136,9 @@ class MaintenanceService:
             return False
         with clock.timeout(max(0.0, self._schedule.due - clock.monotonic())) as timer:
             await self._waker.sleep()
-        return timer.cancelled_caught and self._schedule.take()
+        if not timer.cancelled_caught:  # woken before it was due
+            return False
+        return self._schedule.take()
 
     async def _request_turn(self) -> bool:
         """Return whether an automatic defragmentation may start. A requested one takes precedence."""
@@ -141,7 +147,7 @@ class MaintenanceService:
         self._turn_request = trio.CancelScope()
         with self._turn_request:
             return await self._turns.is_next()
-        return False
+        return False  # cancelled by ``defragment``
 
     async def _defragment_on_request(self) -> RpcError | None:
         self._on_defragment(True)
@@ -151,6 +157,7 @@ class MaintenanceService:
             self._on_defragment(False)
 
     async def _defragment(self, *, is_automatic: bool) -> RpcError | None:
+        """Defragment the backend, with log lines and metrics. Return the error, or None on success."""
         clock = self._world.clock
         probe = self._world.probe
         started = clock.monotonic()
@@ -171,27 +178,29 @@ class MaintenanceService:
             )
         finally:
             probe.gauge("etcd_disk_defrag_inflight", 0.0)
-        took = clock.monotonic() - started
-        size = self._parts.database_size()[0]
-        self._schedule.record(took, has_failed=False)
-        probe.observe("etcd_disk_backend_defrag_duration_seconds", took)
-        probe.log("info", "finished defragment", db_size_bytes=size, took=f"{took:.3f}s")
+        seconds = clock.monotonic() - started
+        size, _ = self._parts.database_size()
+        self._schedule.record(seconds, has_failed=False)
+        probe.observe("etcd_disk_backend_defrag_duration_seconds", seconds)
+        probe.log("info", "finished defragment", db_size_bytes=size, took=f"{seconds:.3f}s")
         return None
 
     @unary(_SERVICE + "HashKV", access=Access.ADMIN_PLAIN_ERRORS)
     async def hash_kv(self, request: rpc.HashKVRequest, caller: Caller) -> Reply:
         """Hash the key history up to a revision. The result equals etcd's."""
         clock = self._world.clock
-        started = self._world.clock.monotonic()
+        started = clock.monotonic()
         reply = await caller.read(partial(self._hash_history, request.revision))
         self._world.probe.observe("etcd_mvcc_hash_rev_duration_seconds", clock.monotonic() - started)
         return reply
 
     def _hash_history(self, revision: int, machine: Machine) -> Steps[Reply]:
+        """Hash the history up to ``revision`` (0: the newest). Raises ``RpcError`` if it is not stored."""
         store = machine.store
         newest = store.revision
         compacted = store.compacted
-        if revision > 0 and not (revision == compacted and self._behavior.hash_at_compaction):
+        is_allowed_at_compaction = revision == compacted and self._behavior.hash_at_compaction
+        if revision > 0 and not is_allowed_at_compaction:
             error = check_compaction(revision, compacted, newest)
             if error is not None:
                 raise error.with_traceback(None)
@@ -209,8 +218,8 @@ class MaintenanceService:
         target = request.targetID
         if not node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        found = node.machine.members.get(target)
-        if found is None or found.is_learner:
+        transferee = node.machine.members.get(target)
+        if transferee is None or transferee.is_learner:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.with_traceback(None)
         if target != node.member_id:
             node.transfer_leadership(target)

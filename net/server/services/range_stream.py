@@ -59,7 +59,7 @@ class RangeStreamService:
     @server_stream("/etcdserverpb.KV/RangeStream", access=Access.BY_REQUEST, on_learner=True)
     async def range_stream(self, request: rpc.RangeRequest, caller: StreamCaller) -> None:
         """Stream the range at one revision."""
-        if error := check_range(request) or _unsupported(request):
+        if error := check_range(request) or _check_supported(request):
             raise error.with_traceback(None)
         if not request.serializable:
             if self._node.is_learner:
@@ -69,30 +69,33 @@ class RangeStreamService:
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))
         account = account_of(caller.call)
         size = _SLICES * PAGE_BYTES
-        # Clients also use this method for small ranges, which must not wait for other connections.
+        # Clients also use this method for small ranges, which must not wait for other connections. So if
+        # memory is scarce, first attempt to send the range with a small reservation.
         # A failed attempt wastes a slice, so a connection makes one at a time, and none while it waits.
-        if not (account.has_room(size) or account.is_waiting or account in self._attempting):
+        may_attempt = not account.is_waiting and account not in self._attempting
+        if may_attempt and not account.has_room(size):
             self._attempting.add(account)
             try:
-                if await self._serve(request, caller, SMALL_BYTES, if_small=True):
-                    return
+                is_sent = await self._serve(request, caller, SMALL_BYTES, only_if_small=True)
             finally:
                 self._attempting.remove(account)
-        await self._serve(request, caller, size, if_small=False)
+            if is_sent:
+                return
+        await self._serve(request, caller, size, only_if_small=False)
 
     async def _serve(
-        self, request: rpc.RangeRequest, caller: StreamCaller, size: int, *, if_small: bool
+        self, request: rpc.RangeRequest, caller: StreamCaller, size: int, *, only_if_small: bool
     ) -> bool:
-        """Reserve ``size`` bytes and send the range. Return False if ``if_small`` kept it from being sent."""
+        """Reserve ``size`` bytes and send the range. See ``_send`` for ``only_if_small`` and the result."""
         with await self._reserve(account_of(caller.call), size) as reservation:
             caller.recheck()  # in the step that fixes the revision
             revision = request.revision if request.revision > 0 else self._node.machine.revision
             async with in_background(partial(self._fail_when_compacted, revision)):
-                is_sent = await self._send(request, caller, reservation, if_small=if_small)
+                is_sent = await self._send(request, caller, reservation, only_if_small=only_if_small)
         return is_sent
 
     async def _reserve(self, account: Account, size: int) -> Reservation:
-        """Wait for memory. Raises ``RpcError`` if too many streams wait, among them one of this client."""
+        """Wait for memory. Raises ``RpcError`` if too many streams wait and this client has one of them."""
         if self._waiting >= WAITING_MAX and account.is_waiting:
             raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
         self._waiting += 1
@@ -109,36 +112,48 @@ class RangeStreamService:
         raise rpc_errors.COMPACTED.with_traceback(None)
 
     async def _send(
-        self, request: rpc.RangeRequest, caller: StreamCaller, reservation: Reservation, *, if_small: bool
+        self,
+        request: rpc.RangeRequest,
+        caller: StreamCaller,
+        reservation: Reservation,
+        *,
+        only_if_small: bool,
     ) -> bool:
+        """Send one message per slice of the range, and return whether it was sent.
+
+        With ``only_if_small``, nothing is sent unless the range is one slice that fits in ``reservation``.
+        """
         machine = self._node.machine
         header = self._responses.header(machine.revision)
-        rest = b""
+        unsent = b""  # the latest slice; it waits because the last message must carry the header
         slices = machine.range_in_slices(request)
         try:
             for parts in slices:
-                size = sum(map(len, parts))
-                if if_small and (rest or size > reservation.size):
+                slice_bytes = sum(map(len, parts))
+                if only_if_small and (unsent or slice_bytes > reservation.size):
                     return False
-                reservation.resize(max(reservation.size, size if if_small else _SLICES * size))
-                if rest:
-                    await caller.send(_message(rest))
+                needed_bytes = slice_bytes if only_if_small else _SLICES * slice_bytes
+                reservation.resize(max(reservation.size, needed_bytes))
+                if unsent:
+                    await caller.send(_stream_response(unsent))
                 await trio.lowlevel.checkpoint()
                 if self._node.machine is not machine:  # a snapshot replaced the pinned revision
                     raise rpc_errors.COMPACTED.with_traceback(None)
-                rest = b"".join(parts)
+                unsent = b"".join(parts)
         finally:
             slices.close()  # unpins the revision
-        await caller.send(_message(header + rest))
+        await caller.send(_stream_response(header + unsent))
         return True
 
 
-def _unsupported(request: rpc.RangeRequest) -> RpcError | None:
+def _check_supported(request: rpc.RangeRequest) -> RpcError | None:
+    """Return the error for a request with options that a stream does not support, otherwise None."""
     by_key = request.sort_order == rpc.RangeRequest.ASCEND and request.sort_target == rpc.RangeRequest.KEY
     if request.sort_order != rpc.RangeRequest.NONE and not by_key:
         return _NO_ORDER
     return _NO_BOUNDS if has_bounds(request) else None
 
 
-def _message(range_response: bytes) -> bytes:
+def _stream_response(range_response: bytes) -> bytes:
+    """Wrap a serialized ``RangeResponse`` in a ``RangeStreamResponse``, as its field 1."""
     return b"".join((b"\n", encode_varint(len(range_response)), range_response))

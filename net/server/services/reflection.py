@@ -77,6 +77,7 @@ class ReflectionService:
             await call.send(response.SerializeToString())
 
     def _respond(self, request: Request) -> Response:
+        """Return the response to one request. An unknown name gives an error response, not an exception."""
         response = Response()
         known = _descriptors()
         match request.WhichOneof("message_request"):
@@ -114,8 +115,8 @@ def _add_file(response: Response, file: FileDescriptorProto | None, requested: s
     wanted = {file.name: file}
     for name in _dependencies(file, files):
         wanted[name] = files[name]
-    for one in wanted.values():
-        response.file_descriptor_response.file_descriptor_proto.append(one.SerializeToString())
+    for wanted_file in wanted.values():
+        response.file_descriptor_response.file_descriptor_proto.append(wanted_file.SerializeToString())
 
 
 def _set_not_found(response: Response, text: str) -> None:
@@ -124,20 +125,22 @@ def _set_not_found(response: Response, text: str) -> None:
 
 
 def _dependencies(file: FileDescriptorProto, files: dict[str, FileDescriptorProto]) -> Iterator[str]:
+    """Yield the names of the file's transitive dependencies, possibly with repetitions."""
     for name in file.dependency:
         yield name
         yield from _dependencies(files[name], files)
 
 
 def _with_dependencies(files: Iterable[FileDescriptor]) -> list[FileDescriptorProto]:
-    found: dict[str, FileDescriptorProto] = {}
+    """Return the files and their transitive dependencies, each once, breadth first."""
+    by_name: dict[str, FileDescriptorProto] = {}
     waiting = list(files)
     while waiting:
         file = waiting.pop(0)
-        if file.name not in found:
-            found[file.name] = FileDescriptorProto.FromString(file.serialized_pb)
+        if file.name not in by_name:
+            by_name[file.name] = FileDescriptorProto.FromString(file.serialized_pb)
             waiting += file.dependencies
-    return list(found.values())
+    return list(by_name.values())
 
 
 def _as_package(file: FileDescriptor, package: str) -> FileDescriptorProto:
@@ -148,7 +151,8 @@ def _as_package(file: FileDescriptor, package: str) -> FileDescriptorProto:
     copy.name = package.replace(".", "/") + f"/{file.name.rpartition('/')[2]}"
     for service in copy.service:
         for method in service.method:
-            method.input_type, method.output_type = rename(method.input_type), rename(method.output_type)
+            method.input_type = rename(method.input_type)
+            method.output_type = rename(method.output_type)
     waiting: list[DescriptorProto] = list(copy.message_type)
     while waiting:
         message = waiting.pop()
@@ -159,8 +163,8 @@ def _as_package(file: FileDescriptor, package: str) -> FileDescriptorProto:
     return copy
 
 
-def _renamed(old: str, new: str, name: str) -> str:
-    return new + name.removeprefix(old) if name.startswith(old) else name
+def _renamed(old_prefix: str, new_prefix: str, name: str) -> str:
+    return new_prefix + name.removeprefix(old_prefix) if name.startswith(old_prefix) else name
 
 
 def _symbols(file: FileDescriptorProto) -> Iterator[str]:

@@ -64,9 +64,11 @@ class _Progress(msgspec.Struct):
 
     @property
     def party(self) -> object:
+        """The key under which the shared limits count these requests."""
         return self.batch.client.party
 
     def record_error(self, position: int, error: RpcError) -> None:
+        """Keep the error of the earliest request, because the stream ends there."""
         if position < self.failed_at:
             self.failed_at = position
             self.error = error
@@ -83,6 +85,12 @@ class Renewals:
         self, world: World, node: Node, responses: ResponseWriter, authenticator: Authenticator,
         leader: LeaderCalls, read_scheduler: ReadScheduler, limits: SharedLimits,
     ) -> None:  # fmt: skip
+        """Create empty queues. A change of leader wakes ``run``, because it opens new windows.
+
+        Args:
+            limits: ``peer_calls`` is the size of each window, in calls. ``pending_renewals`` bounds the
+                renewals in the queues and in calls together.
+        """
         self._world = world
         self._node = node
         self._responses = responses
@@ -105,43 +113,53 @@ class Renewals:
     def start(self, batch: RequestBatch) -> None:
         """Serve a batch of ``LeaseKeepAliveRequest``. Raises ``RpcError`` if its token is invalid."""
         ids: list[int] = []
-        malformed = None
+        decode_error = None
         try:
             for message in batch.messages:
                 ids.append(_parse_request(message).ID)
         except DecodeError as error:
             if not ids:
                 raise
-            malformed = status_of(self._world.probe, error)
+            # The requests before the malformed one are served, and then the stream fails.
+            decode_error = status_of(self._world.probe, error)
         count = len(ids)
-        progress = _Progress(batch, ids, [0] * count, count, count, malformed)
+        progress = _Progress(
+            batch, ids, ttls=[0] * count, unsettled=count, failed_at=count, error=decode_error
+        )
         if self._node.machine.auth.enabled:
             self._start_authorizing(progress, self._authenticator.identify(batch))
         else:
             self._enqueue(progress, range(count))
 
     def _start_authorizing(self, progress: _Progress, user: Identity) -> None:
+        """Start the permission checks as jobs of the read scheduler. Leases with many keys get their own."""
         batch = progress.batch
         lessor = self._node.machine.lessor
-        small: list[int] = []
-        large: list[int] = []
+        with_few_keys: list[int] = []
+        with_many_keys: list[int] = []
         for position, lease in enumerate(map(lessor.get, progress.ids)):
-            (large if lease is not None and len(lease.keys) > _FEW_KEYS else small).append(position)
+            if lease is not None and len(lease.keys) > _FEW_KEYS:
+                with_many_keys.append(position)
+            else:
+                with_few_keys.append(position)
 
         def fail(call: CallbackCall) -> None:
             batch.complete((), call.error)
 
-        if small:  # a client of its own, because the scheduler runs the jobs of one client in order
+        if with_few_keys:
+            # This job needs a client of its own, because the scheduler runs the jobs of one client in order.
             call = CallbackCall(b"", batch.metadata, fail)
-            self._read_scheduler.start(call, self._authorize(progress, small, user), lambda _: None)
-        if large:
-            self._read_scheduler.enqueue(batch, self._authorize(progress, large, user), lambda _: None)
+            self._read_scheduler.start(call, self._authorize(progress, with_few_keys, user), lambda _: None)
+        if with_many_keys:
+            self._read_scheduler.enqueue(
+                batch, self._authorize(progress, with_many_keys, user), lambda _: None
+            )
 
     def _authorize(self, progress: _Progress, positions: list[int], user: Identity) -> Steps[None]:
         """Check each lease, and queue the permitted ones at the end of each step."""
         permitted: list[int] = []
-        work = 0
-        for number, position in enumerate(positions):
+        checked_in_step = 0  # leases and keys
+        for index, position in enumerate(positions):
             if progress.batch.responded:
                 return
             machine = self._node.machine
@@ -150,21 +168,22 @@ class Renewals:
                 identity = self._authenticator.renew(user, progress.batch)
                 yield from require_leases(machine.auth, identity, (lease_id,), machine.lessor)
             except RpcError as error:
-                self._fail(progress, positions[number:], error)
+                self._fail(progress, positions[index:], error)
                 break
             permitted.append(position)
             # A snapshot may have replaced and closed ``machine`` between the steps of that check.
             lease = self._node.machine.lessor.get(lease_id)
-            work += 1 + (0 if lease is None else len(lease.keys))
-            if work >= PAGE_KEYS:
+            checked_in_step += 1 + (0 if lease is None else len(lease.keys))
+            if checked_in_step >= PAGE_KEYS:
                 self._enqueue(progress, permitted)
                 permitted = []
-                work = 0
+                checked_in_step = 0
                 yield
         if permitted:
             self._enqueue(progress, permitted)
 
     def _enqueue(self, progress: _Progress, positions: Sequence[int]) -> None:
+        """Queue authorized renewals for the leader, or fail them if their connection has too many pending."""
         if not self._pending.admits(progress.party, self._pending_max):
             self._fail(progress, positions, rpc_errors.TOO_MANY_REQUESTS)
             return
@@ -196,11 +215,13 @@ class Renewals:
                     await self._world.clock.sleep(_COLLECT_SECONDS)
 
     def _forward_batch(self) -> None:
+        """Send up to ``RENEWALS_PER_BATCH`` queued renewals to the leader in one call."""
         parts: list[_Part] = []
         ids: list[int] = []
-        while self._queue and (room := lease_expiry.RENEWALS_PER_BATCH - len(ids)):
+        while self._queue and len(ids) < lease_expiry.RENEWALS_PER_BATCH:
+            room = lease_expiry.RENEWALS_PER_BATCH - len(ids)
             progress, positions = self._queue.popleft()
-            if len(positions) > room:
+            if len(positions) > room:  # the rest goes into a later call
                 self._queue.appendleft(progress.party, (progress, positions[room:]))
                 positions = positions[:room]
             parts.append((progress, positions))
@@ -212,7 +233,10 @@ class Renewals:
         self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done)
 
     def _on_batch(self, leader_id: int, parts: list[_Part], count: int, response: bytes | RpcError) -> None:
-        """Record the leader's results. Repeat a renewal if it needs the log, or if the leader is too old."""
+        """Handle the leader's response to ``_forward_batch``, which sent ``count`` renewals.
+
+        If the leader is too old to know batches, each renewal is repeated alone.
+        """
         self._calls[leader_id] -= 1
         if isinstance(response, bytes):
             self._record_ttls(parts, msgspec.msgpack.decode(response, type=list[int | None]))
@@ -225,11 +249,13 @@ class Renewals:
         self._wake_if_ready()
 
     def _record_ttls(self, parts: list[_Part], results: list[int | None]) -> None:
+        """Store the TTLs, one per renewal of ``parts``. None means that it must be repeated alone."""
         ttls = iter(results)
         for progress, positions in parts:
             renewed = len(positions)
             for position in positions:
-                if (ttl := next(ttls)) is None:
+                ttl = next(ttls)
+                if ttl is None:
                     self._singles.append(progress.party, (progress, position))
                     renewed -= 1
                 else:
@@ -238,8 +264,10 @@ class Renewals:
             self._settle(progress, renewed)
 
     def _forward_singles(self) -> None:
+        """Send the renewals that need a call of their own, as many as their window allows."""
         leader_id = self._node.leader_id
-        for _ in range(min(len(self._singles), self._window - self._single_calls[leader_id])):
+        room = self._window - self._single_calls[leader_id]
+        for _ in range(min(len(self._singles), room)):
             progress, position = self._singles.popleft()
             if progress.batch.responded or position > progress.failed_at:  # the client gets no response
                 self._pending.add(progress.party, -1)
@@ -252,6 +280,7 @@ class Renewals:
     def _on_single(
         self, leader_id: int, progress: _Progress, position: int, response: bytes | RpcError
     ) -> None:
+        """Handle the leader's response to a renewal that was sent alone."""
         self._single_calls[leader_id] -= 1
         self._pending.add(progress.party, -1)
         if isinstance(response, RpcError):
@@ -266,7 +295,7 @@ class Renewals:
         self._settle(progress, len(positions))
 
     def _settle(self, progress: _Progress, count: int) -> None:
-        """Count requests that have a result. After the last one, respond with the local header."""
+        """Record that ``count`` more requests have a result. After the last one, complete the batch."""
         progress.unsettled -= count
         if progress.unsettled or progress.batch.responded:
             return

@@ -57,9 +57,11 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
     cluster_version: str
 
     def __init__(self, parts: MemberParts) -> None:
+        """Open a view of the last commit."""
         node = parts.node
         committer = parts.committer
-        self._view = view = committer.view()[1]
+        _, view = committer.view()
+        self._view = view
         row = view.get(META_BUCKET, META_KEY)
         assert row is not None, "the backend has no commit"
         meta = decode_meta(row)
@@ -67,9 +69,13 @@ class SnapshotView(AbstractContextManager["SnapshotView"]):
         def holds(key: bytes, revision: int, sub: int) -> bool:
             return node.machine.store.holds(key, revision, sub)  # a received snapshot may replace the store
 
+        # If the commit may still contain compacted records, the store must tell which ones to skip.
         is_settled = committer.has_stored_compaction(meta.compacted)
         keys = StoredKeys(
-            view, meta.compacted, None if is_settled else holds, lambda: node.machine.store.compacted
+            view,
+            meta.compacted,
+            holds=None if is_settled else holds,
+            compacted_now=lambda: node.machine.store.compacted,
         )
         state = StoredState(view, meta, keys)
         self.buckets = state.buckets
@@ -101,13 +107,15 @@ def _messages_in_steps(view: SnapshotView) -> Iterator[list[rpc.SnapshotResponse
     export = Export(view.buckets)
     for _ in export.measure():
         yield []
-    left = export.size
+    remaining_bytes = export.size
     version = storage_version(view.cluster_version)
     for chunks in export.chunks_in_steps(SNAPSHOT_CHUNK_BYTES):
         messages = []
         for chunk in chunks:
-            left = max(0, left - len(chunk))
-            messages.append(rpc.SnapshotResponse(remaining_bytes=left, blob=chunk, version=version))
+            remaining_bytes = max(0, remaining_bytes - len(chunk))
+            messages.append(
+                rpc.SnapshotResponse(remaining_bytes=remaining_bytes, blob=chunk, version=version)
+            )
         yield messages
 
 
@@ -161,8 +169,9 @@ class SnapshotService:
             await caller.send(rpc.SnapshotResponse(header=header).SerializeToString())
         sent_at = started
         with self._counted(account_of(caller.call)), await self._open_view() as view:
-            step = partial(next, _messages_in_steps(view), None)
-            while (messages := await self._world.budget.call(step)) is not None:
+            next_messages = partial(next, _messages_in_steps(view), None)  # returns None after the last step
+            while (messages := await self._world.budget.call(next_messages)) is not None:
+                # Show progress with an empty message, but only to a client that has set ``SNAPSHOT_MODE``.
                 # etcd's clients may take a message without remaining bytes for the last one.
                 if not messages and mode and clock.monotonic() - sent_at >= PROGRESS_SECONDS:
                     messages = [rpc.SnapshotResponse()]
@@ -177,10 +186,10 @@ class SnapshotService:
         started = self._world.clock.monotonic()
         with self._counted(account_of(caller.call.client)), await self._open_view() as view:
             caller.recheck()
-            summed = DatabaseHash(view.buckets)
-            await self._world.budget.run(summed.compute())
+            database_hash = DatabaseHash(view.buckets)
+            await self._world.budget.run(database_hash.compute())
         self._observe_duration("etcd_mvcc_hash_duration_seconds", started)
-        return Reply(view.revision, [rpc.HashResponse(hash=summed.value).SerializeToString()])
+        return Reply(view.revision, [rpc.HashResponse(hash=database_hash.value).SerializeToString()])
 
     def _observe_duration(self, metric: str, started: float) -> None:
         self._world.probe.observe(metric, self._world.clock.monotonic() - started)

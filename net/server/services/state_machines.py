@@ -56,7 +56,7 @@ from .write_queue import WriteQueue
 
 __all__ = ["MachineService"]
 
-_RESULT: Final = b"\x12"  # the field ``result`` of a ``CallResponse``
+_RESULT_TAG: Final = b"\x12"  # the field ``result`` of a ``CallResponse``
 _OVERHEAD_BYTES: Final = 512  # of a queued request
 
 
@@ -67,11 +67,14 @@ class MachineService:
         self, world: World, parts: MemberParts, config: MemberConfig, responses: ResponseWriter,
         authenticator: Authenticator, quota: Quota, write_queue: WriteQueue,
     ) -> None:  # fmt: skip
+        """Create the components that run commands, forward them to the leader, and run queries."""
         self._rng = world.rng
         self._node = parts.node
         self._responses = responses
         self._authenticator = authenticator
-        self._definitions: Mapping[str, Definition] = {one.name: one for one in config.machines}
+        self._definitions: Mapping[str, Definition] = {
+            definition.name: definition for definition in config.machines
+        }
         self._leader = Leader(
             world, parts, self._definitions, quota, write_queue, config.machine_call_timeout
         )
@@ -83,8 +86,8 @@ class MachineService:
     async def run(self) -> None:
         """Serve the calls until cancelled."""
         async with trio.open_nursery() as nursery:
-            for part in (self._leader, self._leader.rollout, self._router, self._queries):
-                nursery.start_soon(part.run)
+            for component in (self._leader, self._leader.rollout, self._router, self._queries):
+                nursery.start_soon(component.run)
 
     @callback("/tercetpb.Machines/Call", access=Access.USER, on_learner=True)
     def call(self, call: UnaryCall) -> None:
@@ -92,11 +95,11 @@ class MachineService:
         message = rpc.CallRequest.FromString(call.message)
         if self._node.is_learner and not message.serializable:  # the leader rejects a serializable command
             raise self._node.limits.learner_error.with_traceback(None)
-        request = self._request(
-            call, self._authenticator.identify(call), [_calls(message, [message.arguments])], message.is_retry
-        )
+        user = self._authenticator.identify(call)
+        request = self._request(call, user, [_calls(message, [message.arguments])], is_retry=message.is_retry)
         respond = partial(self._respond, call, request, partial(_call_response, message.inline_failure))
         # Only the leader can count the attempts of a query that may have stopped another member.
+        # A serializable query must work without a leader, so it runs here if there is none.
         is_suspect = message.is_retry and bool(self._node.leader_id or not message.serializable)
         is_for_leader = is_suspect or not self._is_query(message)
         if message.idempotency_key or message.HasField("held"):
@@ -124,11 +127,10 @@ class MachineService:
     @callback("/tercetpb.Machines/CallMany", access=Access.USER)
     def call_many(self, call: UnaryCall) -> None:
         """Run several commands in order. Each succeeds or fails independently."""
-        groups = [
-            _calls(one, one.arguments[:])
-            for one in rpc.CallManyRequest.FromString(call.message).calls[: CALLS_MAX + 1]
-        ]
-        count = sum([len(one.arguments) or 1 for one in groups])
+        # One group beyond the limit suffices to reject the batch.
+        messages = rpc.CallManyRequest.FromString(call.message).calls[: CALLS_MAX + 1]
+        groups = [_calls(message, message.arguments[:]) for message in messages]
+        count = sum([len(calls.arguments) or 1 for calls in groups])
         if not 0 < count <= CALLS_MAX:
             raise RpcRejected(
                 Status.INVALID_ARGUMENT, f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
@@ -141,11 +143,13 @@ class MachineService:
         self, call: UnaryCall, request: Request, encode: Callable[[Response], bytes | Failure],
         outcome: Response | RpcError,
     ) -> None:  # fmt: skip
-        """Complete a call. ``encode`` returns the response body, or its status."""
+        """Complete a call. ``encode`` returns the response body, or a failure that becomes the status."""
         try:
             if isinstance(outcome, RpcError):
                 call.fail(outcome.code, outcome.message)
-            elif isinstance(body := encode(self._redact(request, outcome)), bytes):
+                return
+            body = encode(self._redact(request, outcome))
+            if isinstance(body, bytes):
                 self._responses.reply(call, outcome.revision, body)
             else:
                 call.fail(body.code, body.message)
@@ -160,7 +164,7 @@ class MachineService:
         groups = []
         for calls, outcomes in zip(request.groups, response.groups, strict=True):
             has_failure = Failure in map(type, outcomes)
-            if has_failure and check_machine_state(auth, request.user, calls.machine) is not None:
+            if has_failure and check_machine_state(auth, request.user, calls.machine) is not None:  # denied
                 outcomes = [
                     outcome.redacted(calls.machine) if isinstance(outcome, Failure) else outcome
                     for outcome in outcomes
@@ -172,6 +176,7 @@ class MachineService:
         self, call: UnaryCall, user: Identity, groups: list[Calls], is_retry: bool = False,
         action: Action = Action.CALL,
     ) -> Request:  # fmt: skip
+        """Return the request to queue for a call. Raises ``RpcError`` if the call is too large."""
         if len(call.message) > self._node.limits.max_request_bytes:
             raise rpc_errors.REQUEST_TOO_LARGE.with_traceback(None)
         return Request(user, groups, len(call.message) + _OVERHEAD_BYTES, is_retry, action)
@@ -182,16 +187,17 @@ class MachineService:
         # The retry of a call with an idempotency key may name a command that this release no longer has.
         options = _options(request) if request.idempotency_key else None
         if options is None and self._is_query(request):
-            return rpc.OpenSessionResponse()
-        number = self._rng.stream("secret/sessions").getrandbits(64) | 1
-        groups = [Calls(request.machine, request.method, [], number)]
+            return rpc.OpenSessionResponse()  # a query needs no session
+        session_id = self._rng.stream("secret/sessions").getrandbits(64) | 1  # never 0
+        groups = [Calls(request.machine, request.method, [], session_id)]
         await self._submit(caller, Action.OPEN_SESSION, groups, options)
-        return rpc.OpenSessionResponse(id=number)
+        return rpc.OpenSessionResponse(id=session_id)
 
     @unary("/tercetpb.Machines/ResetTime", access=Access.ADMIN)
     async def reset_time(self, request: Message, caller: Caller) -> Reply:
         """Set the replicated time back to the clocks of the members."""
-        return Reply((await self._submit(caller, Action.RESET_TIME, [])).revision)
+        response = await self._submit(caller, Action.RESET_TIME, [])
+        return Reply(response.revision)
 
     @unary("/tercetpb.Machines/Manage", access=Access.ADMIN)
     async def manage(self, request: rpc.ManageRequest, caller: Caller) -> Reply:
@@ -202,7 +208,8 @@ class MachineService:
             caller.user, [], len(message) + _OVERHEAD_BYTES, action=Action.MANAGE, message=message
         )
         response = await self._route(caller.call, queued)
-        if isinstance(outcome := response.groups[0][0], Failure):
+        outcome = response.groups[0][0]
+        if isinstance(outcome, Failure):
             raise RpcRejected(Status(outcome.code), outcome.message)
         return Reply(response.revision, [outcome])
 
@@ -218,7 +225,9 @@ class MachineService:
         response = await self._submit(caller, action, [Calls(request.machine, "", request.names[:])])
         outcomes = enumerate(response.groups[0])
         return rpc.ChangeTimersResponse(
-            failures=[one.to_message(number) for number, one in outcomes if isinstance(one, Failure)]
+            failures=[
+                outcome.to_message(position) for position, outcome in outcomes if isinstance(outcome, Failure)
+            ]
         )
 
     @unary("/tercetpb.Machines/Subscription", access=Access.USER)
@@ -229,15 +238,13 @@ class MachineService:
         check_name(request.name)
         if request.action not in request.Action.values():
             raise RpcRejected(Status.INVALID_ARGUMENT, "the action must be OPEN, ACKNOWLEDGE or REMOVE")
-        is_oldest = request.from_oldest and request.action == request.OPEN
-        options = Options(
-            None if request.action == request.REMOVE else _fence(request.held),
-            subscription=SubscriptionChange(
-                request.name, request.action, None if is_oldest else request.position
-            ),
-        )
+        fence = None if request.action == request.REMOVE else _fence(request.held)
+        starts_at_oldest = request.from_oldest and request.action == request.OPEN
+        position = None if starts_at_oldest else request.position
+        options = Options(fence, subscription=SubscriptionChange(request.name, request.action, position))
         groups = [Calls(request.machine, pseudo_method_name(request.name), [])]
-        outcome = (await self._submit(caller, Action.CALL, groups, options)).groups[0][0]
+        response = await self._submit(caller, Action.CALL, groups, options)
+        outcome = response.groups[0][0]
         if isinstance(outcome, Failure):
             raise RpcRejected(Status(outcome.code), outcome.message)
         return rpc.SubscriptionResponse(position=int(outcome))
@@ -250,6 +257,7 @@ class MachineService:
         return await self._route(call, request)
 
     async def _route(self, call: UnaryCall, request: Request) -> Response:
+        """Pass a request to the leader, which may be this member, and return its response."""
         return await wait_for(lambda done: self._router.submit(request, call.deadline, done, call.client))
 
     @unary("/tercetpb.Machines/List", access=Access.USER)
@@ -258,14 +266,15 @@ class MachineService:
         active = stored_schemas(self._node.machine.custom.groups)
         operations = stored_operations(self._node.machine.custom.groups)
         names = dict.fromkeys((*self._definitions, *active))
-        names |= {name: None for name, one in operations.items() if one.kind != "renamed"}
+        names |= {name: None for name, operation in operations.items() if operation.kind != "renamed"}
         machines = [self._describe(name, active.get(name), caller.user) for name in names]
-        for one in machines:
-            if one.name in operations:
-                one.problem = operations[one.name].rejection(one.name).message
+        for info in machines:
+            if info.name in operations:
+                info.problem = operations[info.name].rejection(info.name).message
         return rpc.ListMachinesResponse(machines=machines)
 
     def _describe(self, name: str, active: Schema | None, user: Identity) -> rpc.MachineInfo:
+        """Describe a state machine. ``active`` is its stored schema, or None if it has none yet."""
         info = rpc.MachineInfo(name=name, active_version=active.version if active else 0)
         definition = self._definitions.get(name)
         if definition is not None:
@@ -273,12 +282,14 @@ class MachineService:
             info.description = definition.description
             info.is_active = definition.schema == active
             if not info.is_active:
-                info.problem = self._leader.rollout.problem(
-                    name, user
-                ) or self._leader.rollout.why_unreadable(name)
-            for one in definition.methods.values():
+                rollout = self._leader.rollout
+                info.problem = rollout.problem(name, user) or rollout.why_unreadable(name)
+            for method in definition.methods.values():
                 info.methods.add(
-                    name=one.name, signature=one.signature, query=one.is_query, description=one.description
+                    name=method.name,
+                    signature=method.signature,
+                    query=method.is_query,
+                    description=method.description,
                 )
         return info
 
@@ -291,6 +302,7 @@ def _calls(message: rpc.CallRequest | rpc.Calls, arguments: list[str]) -> Calls:
 
 
 def _options(message: rpc.CallRequest) -> Options:
+    """Return the options of a call. Raises ``RpcRejected`` for an invalid key or lock."""
     if len(message.idempotency_key.encode()) > IDEMPOTENCY_KEY_BYTES_MAX:
         text = f"an idempotency key can have at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes"
         raise RpcRejected(Status.INVALID_ARGUMENT, text)
@@ -306,16 +318,26 @@ def _fence(held: rpc.Held) -> Fence:
 
 
 def _call_response(inline_failure: bool, response: Response) -> bytes | Failure:
+    """Return the body of a ``CallResponse``, or the failure unless the client wants it in the body."""
     outcome = response.groups[0][0]
     if isinstance(outcome, bytes):
-        return _RESULT + encode_varint(len(outcome)) + outcome
+        return _RESULT_TAG + encode_varint(len(outcome)) + outcome
     return rpc.CallResponse(failure=outcome.to_message()).SerializeToString() if inline_failure else outcome
 
 
 def _call_many_response(response: Response) -> bytes:
+    """Return the body of a ``CallManyResponse``. A failed call has an empty result and a failure."""
     message = rpc.CallManyResponse()
     for outcomes in response.groups:
-        failures = [one.to_message(number) for number, one in enumerate(outcomes) if type(one) is Failure]
-        results = [b"" if isinstance(one, Failure) else one for one in outcomes] if failures else outcomes
+        failures = [
+            outcome.to_message(position)
+            for position, outcome in enumerate(outcomes)
+            if type(outcome) is Failure
+        ]
+        results = (
+            [b"" if isinstance(outcome, Failure) else outcome for outcome in outcomes]
+            if failures
+            else outcomes
+        )
         message.groups.add(results=results, failures=failures)  # protobuf decodes the UTF-8
     return message.SerializeToString()

@@ -58,6 +58,7 @@ class TrafficService:
         return response
 
     async def _query(self, member_id: int, name: str) -> MemberReport:
+        """Return a member's report, or the reason why there is none."""
         if member_id == self._node.member_id:
             return MemberReport(member_id, name, self._monitor.report())
         timeout = report_timeout(self._node, peer_timeouts=2)

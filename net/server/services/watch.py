@@ -63,8 +63,9 @@ _MAX_CONTROL = 10_000  # queued control responses per stream before reading paus
 
 _RESPONSES_PER_YIELD = 64  # responses per stream that are sent together, between checkpoints
 _SHORT_STEPS = 8  # a read of history with more steps takes so much memory that only one runs at a time
-_WATCH_ID = b"\x10"  # the tag of that field
-_FRAGMENT = b"\x38\x01"  # the field of a ``WatchResponse``
+_WATCH_ID_TAG = b"\x10"  # of a ``WatchResponse``
+_FRAGMENT_FIELD = b"\x38\x01"  # ``fragment: true`` in a ``WatchResponse``
+_NO_WATCH = -1  # the watch ID of a response that belongs to no single watch
 
 _EMPTY_RANGE = "mvcc: watcher range is empty"
 _DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -76,13 +77,7 @@ _TOO_LARGE = (
 
 
 class WatchService:
-    """``etcdserverpb.Watch`` of one member.
-
-    Args:
-        election_timeout: In seconds.
-        fragment_bytes: Larger responses are fragmented for watches that allow it.
-        progress_needs_watch: Ignore a progress request on a stream without watches.
-    """
+    """``etcdserverpb.Watch`` of one member."""
 
     def __init__(
         self,
@@ -97,6 +92,13 @@ class WatchService:
         progress_needs_watch: bool,
         limits: SharedLimits,
     ) -> None:
+        """Create the service, and subscribe it to the events that ``member`` applies.
+
+        Args:
+            election_timeout: In seconds.
+            fragment_bytes: Larger responses are fragmented for watches that allow it.
+            progress_needs_watch: Ignore a progress request on a stream without watches.
+        """
         self.limits = limits
         self.world = world
         self.member = member
@@ -107,7 +109,7 @@ class WatchService:
         self.fragment_bytes = fragment_bytes
         self.progress_needs_watch = progress_needs_watch
         self.encoder = EventEncoder()
-        self.long_read = trio.Lock()
+        self.long_read = trio.Lock()  # admits one long read of the history at a time
         self._leaderless_checks = 0
         self._nursery: trio.Nursery | None = None  # while ``run`` runs
         self._streams: dict[_Stream, None] = {}
@@ -137,7 +139,7 @@ class WatchService:
         remaining = run_first_step(self._remove_in_pages(watchers))
         if remaining is None:
             return
-        if self._nursery is None:
+        if self._nursery is None:  # the member is stopping
             finish(remaining)
         else:
             self._nursery.start_soon(self.world.budget.run, remaining)
@@ -145,14 +147,17 @@ class WatchService:
     def _remove_in_pages(self, watchers: list[Watcher]) -> Steps[None]:
         for number, watcher in enumerate(watchers, 1):
             self.hub.remove_watcher(watcher)
-            if not number % PAGE_KEYS:
+            if number % PAGE_KEYS == 0:
                 yield
 
     async def _monitor_leader(self) -> None:
         """End the streams that require a leader if there is none for several election timeouts."""
         while True:
             await self.world.clock.sleep(self.election_timeout)
-            self._leaderless_checks = 0 if self.member.leader_id else self._leaderless_checks + 1
+            if self.member.leader_id:
+                self._leaderless_checks = 0
+            else:
+                self._leaderless_checks += 1
             if self._leaderless_checks >= _LEADERLESS_CHECKS:
                 for stream in list(self._need_leader):
                     stream.end(rpc_errors.NO_LEADER)
@@ -190,6 +195,7 @@ class _Stream:
     """One watch stream and its watchers."""
 
     def __init__(self, service: WatchService, call: StreamCall) -> None:
+        """Create a stream without watches. ``serve`` registers it with the hub."""
         self._service = service
         self._hub = service.hub
         self._writer = service.responses
@@ -199,19 +205,20 @@ class _Stream:
         self._watchers: dict[int, Watcher] = {}
         self._compacted: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
         self._identity = ANONYMOUS  # last resolved identity
-        self._allowed: dict[int, int] = {}  # by watch ID: auth stamp of the last permission check
+        self._allowed: dict[int, int] = {}  # by watch ID: ``permissions_version`` at the last check
         self._next_id = 0
-        self._control: deque[bytes] = deque()
+        self._control: deque[bytes] = deque()  # encoded responses that carry no events
         self._ready: OrderedDict[int, Watcher] = OrderedDict()  # watchers with output, in round-robin order
         self._replaying: Watcher | None = None  # its history is being read in several steps
         self._is_sending = False  # the sender waits until the transport accepts its responses
         self._progress_requested = False
         self._scope = trio.CancelScope()
         self._waker = Waker()  # of the sender
-        self._room = trio.Event()
+        self._control_room = trio.Event()  # set when the sender takes control responses
         self._is_closed = False
 
     async def serve(self) -> None:
+        """Run the reader and the sender until the stream is cancelled or ended, then release its watchers."""
         self._hub.streams[self] = None
         try:
             with self._scope:
@@ -227,6 +234,7 @@ class _Stream:
     # ---- callbacks from the hub
 
     def wake(self, watcher: Watcher) -> None:
+        """Queue a watcher that has output for the sender."""
         if not self._ready:  # otherwise the sender is already awake, or about to be
             self._service.fanout.notify(self)
         self._ready[watcher.id] = watcher
@@ -244,6 +252,7 @@ class _Stream:
         return self._is_sending or self._account.unread > 0
 
     def busy_watchers(self) -> list[Watcher]:
+        """Return the watchers that have output pending, or whose history is being read."""
         if self._is_closed:
             return []
         watchers = list(self._ready.values())
@@ -252,11 +261,12 @@ class _Stream:
         return watchers
 
     def notify_idle(self) -> None:
+        """Schedule a progress notification for each watch that wants one and had no event since the last."""
         for watcher in self._watchers.values():
-            if watcher.progress_notify and watcher.quiet:
-                watcher.progress_due = True
+            if watcher.progress_notify and watcher.is_quiet:
+                watcher.is_progress_due = True
                 self.wake(watcher)
-            watcher.quiet = True
+            watcher.is_quiet = True
 
     def shutdown(self) -> None:
         self.end(rpc_errors.STOPPED)
@@ -269,6 +279,7 @@ class _Stream:
     # ---- requests
 
     async def _receive_all(self) -> None:
+        """Handle requests until the client half-closes. Reading pauses while too many responses wait."""
         while (message := await self._call.receive()) is not None:
             try:
                 request = rpc.WatchRequest.FromString(message)
@@ -278,15 +289,16 @@ class _Stream:
             self._service.traffic.record_requests(_PATH, self._call, self._remote, (message,))
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    self._create(request.create_request, await self._check_permission(request.create_request))
+                    denial = await self._check_permission(request.create_request)
+                    self._create(request.create_request, denial)
                 case "cancel_request":
                     self._cancel(request.cancel_request.watch_id)
                 case "progress_request":
                     self._progress_requested = bool(self._watchers) or not self._service.progress_needs_watch
             self._waker.wake()
             while len(self._control) >= _MAX_CONTROL:
-                self._room = trio.Event()
-                await self._room.wait()
+                self._control_room = trio.Event()
+                await self._control_room.wait()
 
     async def _check_permission(self, request: rpc.WatchCreateRequest) -> str:
         """Return the cancel reason if the client may not watch the range, otherwise ""."""
@@ -300,18 +312,21 @@ class _Stream:
         return _as_reason(rejection) if rejection is not None else ""
 
     def recheck_permissions(self) -> Steps[None]:
-        """Call ``_still_allowed`` for every watch."""
+        """Cancel the watches whose permission was revoked, one page of watches per step."""
         for number, watcher in enumerate(list(self._watchers.values()), 1):
             if self._is_active(watcher):
-                self._still_allowed(watcher)
-            if not number % PAGE_KEYS:
+                self._reauthorize(watcher)
+            if number % PAGE_KEYS == 0:
                 yield
 
-    def _still_allowed(self, watcher: Watcher) -> bool:
-        """Recheck a watch's permission after an auth change, and cancel the watch if it was revoked."""
+    def _reauthorize(self, watcher: Watcher) -> bool:
+        """Return whether a watch is still permitted. If it is not, cancel it.
+
+        The check is repeated only if the permissions have changed since the last one.
+        """
         authenticator = self._service.authenticator
-        stamp = authenticator.permissions_version
-        if not stamp or self._allowed.get(watcher.id) == stamp:
+        version = authenticator.permissions_version  # 0 while auth is disabled
+        if not version or self._allowed.get(watcher.id) == version:
             return True
         error: RpcError | None
         try:
@@ -321,37 +336,33 @@ class _Stream:
         except RpcError as failure:
             error = failure
         if error is None:
-            self._allowed[watcher.id] = stamp
+            self._allowed[watcher.id] = version
             return True
-        self._drop(watcher.id)
-        reason = _as_reason(error)
-        response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason)
-        self._queue_control(self._hub.store().revision, response)
+        self._cancel_with_reason(watcher, _as_reason(error))
         return False
 
-    def _create(self, request: rpc.WatchCreateRequest, reason: str) -> None:
+    def _cancel_with_reason(self, watcher: Watcher, reason: str) -> None:
+        self._drop(watcher.id)
+        response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason)
+        self._queue_control(self._hub.store().revision, response)
+
+    def _create(self, request: rpc.WatchCreateRequest, denial: str) -> None:
+        """Create or reject a watch, and queue the response. ``denial`` is "" if the client may watch."""
         store = self._hub.store()
         key = request.key or b"\0"
         end = range_end_of(key, request.range_end)
-        if request.start_revision < 0:
-            reason = rpc_errors.COMPACTED.message
-        elif reason:
-            pass
-        elif end is not None and end <= key:
-            reason = _EMPTY_RANGE
-        elif request.watch_id and self._is_taken(request.watch_id):
-            reason = _DUPLICATE_ID
-        elif len(self._watchers) + len(self._compacted) >= _MAX_WATCHES:
-            reason = _TOO_MANY
+        reason = self._rejection_reason(request, key, end, denial)
         if reason:
-            rejection = rpc.WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+            rejection = rpc.WatchResponse(
+                watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason
+            )
             self._queue_control(store.revision, rejection)
             return
         watcher = Watcher(
-            request.watch_id or self._free_id(),
+            request.watch_id or self._allocate_id(),
             key,
             end,
-            request.start_revision or store.revision + 1,
+            next_revision=request.start_revision or store.revision + 1,
             start_revision=request.start_revision,
             compacted=store.compacted,
             pending_max=self._service.limits.watcher_events,
@@ -363,31 +374,50 @@ class _Stream:
         )
         self._watchers[watcher.id] = watcher
         self._queue_control(store.revision, rpc.WatchResponse(watch_id=watcher.id, created=True))
-        if watcher.next_revision > store.revision:
+        if watcher.next_revision > store.revision:  # it has no history to read
             watcher.lagging = False
             self._hub.add_watcher(self, watcher)
         else:
             self.wake(watcher)
 
+    def _rejection_reason(
+        self, request: rpc.WatchCreateRequest, key: bytes, end: bytes | None, denial: str
+    ) -> str:
+        """Return why a watch on [key, end) cannot be created, or "" if it can."""
+        if request.start_revision < 0:
+            return rpc_errors.COMPACTED.message
+        if denial:
+            return denial
+        if end is not None and end <= key:
+            return _EMPTY_RANGE
+        if request.watch_id and self._is_taken(request.watch_id):
+            return _DUPLICATE_ID
+        if len(self._watchers) + len(self._compacted) >= _MAX_WATCHES:
+            return _TOO_MANY
+        return ""
+
     def _is_taken(self, watch_id: int) -> bool:
         """Return whether the ID is in use. As in etcd, a compacted watch keeps it until cancelled."""
         return watch_id in self._watchers or watch_id in self._compacted
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         while self._is_taken(self._next_id):
             self._next_id += 1
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
     def _cancel(self, watch_id: int) -> None:
-        compacted = watch_id in self._compacted
+        """Cancel a watch at the client's request. An unknown ID gets no response."""
+        was_compacted = watch_id in self._compacted
         self._compacted.pop(watch_id, None)
-        if self._drop(watch_id) or compacted:
-            self._queue_control(
-                self._hub.store().revision, rpc.WatchResponse(watch_id=watch_id, canceled=True)
-            )
+        was_active = self._drop(watch_id)
+        if was_active or was_compacted:
+            response = rpc.WatchResponse(watch_id=watch_id, canceled=True)
+            self._queue_control(self._hub.store().revision, response)
 
     def _drop(self, watch_id: int) -> bool:
+        """Remove a watcher without a response, and return whether it existed."""
         watcher = self._watchers.pop(watch_id, None)
         if watcher is None:
             return False
@@ -404,6 +434,7 @@ class _Stream:
     # ---- responses
 
     async def _send_all(self) -> None:
+        """Send control responses, then events, then a requested progress notification, until cancelled."""
         while True:
             if self._control:
                 await self._send(self._take_control())
@@ -422,35 +453,38 @@ class _Stream:
         self._is_sending = False
 
     def _take_control(self) -> list[bytes]:
-        self._room.set()
+        """Remove and return the next control responses, and let a paused reader continue."""
+        self._control_room.set()
         return [self._control.popleft() for _ in range(min(len(self._control), _RESPONSES_PER_YIELD))]
 
     def _queue_progress(self) -> None:
+        """Respond to a progress request, unless a watch starts after the current revision."""
         self._progress_requested = False
         revision = self._hub.store().revision
         if all(watcher.accepts_progress(revision) for watcher in self._watchers.values()):
-            self._queue_control(revision, rpc.WatchResponse(watch_id=-1))
+            self._queue_control(revision, rpc.WatchResponse(watch_id=_NO_WATCH))
 
     async def _send_events(self) -> None:
         """Reserve memory, fill it with responses and send them. If memory is scarce, they are small."""
         await self._service.world.budget.wait()
         limit = CHUNK_BYTES if self._account.has_room(CHUNK_BYTES) else min(CHUNK_BYTES, SMALL_BYTES)
-        for first in self._ready.values():
-            limit = max(limit, first.needed)
-            break
+        if self._ready:
+            next_watcher = next(iter(self._ready.values()))
+            limit = max(limit, next_watcher.needed_bytes)  # a revision is never split
         with await self._account.reserve(limit) as reservation:
             if messages := await self._take_events(limit):
                 size = sum(map(len, messages))
                 reservation.resize(size)
                 weight = self._service.traffic.sample(1, size)
-                if weight:
+                if weight:  # the traffic monitor has sampled these responses
                     self._record_sample(weight, messages, size)
                 await self._send(messages)
 
     def _record_sample(self, weight: float, messages: list[bytes], size: int) -> None:
         """Attribute responses to one of their watches, which is chosen in proportion to its bytes."""
         traffic = self._service.traffic
-        watcher = self._watchers.get(_watch_id_of(traffic.choose(messages)))
+        chosen = traffic.choose(messages)
+        watcher = self._watchers.get(_watch_id_of(chosen))
         key = watcher.start if watcher is not None else b""
         user = self._identity.name or traffic.user_of(self._call)  # a stream outlives its token
         traffic.add(weight, _PATH, self._remote, user, key, sent=size)
@@ -467,16 +501,16 @@ class _Stream:
         started = budget.now()
         store = self._hub.store()
         encoder = self._service.encoder
-        has_auth = self._service.authenticator.permissions_version  # 0 while auth is disabled
+        has_auth = self._service.authenticator.permissions_version != 0
         # The watchers of a stream often get the same events, so the latest encoding is kept for the next one.
         encoded_input = None
         header = b""
-        fields: list[bytes] = []
+        encoded_events: list[bytes] = []
         for _ in range(_RESPONSES_PER_YIELD):
             if not self._ready or self._control or size >= limit:
                 break
             _watch_id, watcher = self._ready.popitem(last=False)
-            if has_auth and not self._still_allowed(watcher):
+            if has_auth and not self._reauthorize(watcher):
                 continue
 
             if watcher.lagging:
@@ -496,16 +530,16 @@ class _Stream:
                 self._cancel_compacted(watcher, store)
                 continue
             events, revision = watcher.take(store, limit - size)
-            if watcher.needed:  # the bytes of a revision that does not fit into the rest of ``limit``
+            if watcher.needed_bytes:  # its next revision does not fit into the rest of ``limit``
                 self._postpone(watcher)
                 break
             prev_kv_from = watcher.prev_kv_from(store)
             if (events, prev_kv_from) != encoded_input:
                 # Encode the events now, because compacted values may be evicted later.
                 header = self._writer.header(revision)
-                fields = encoder.encode(events, store, prev_kv_from)
+                encoded_events = encoder.encode(events, store, prev_kv_from)
                 encoded_input = (events, prev_kv_from)
-            for response in self._responses(watcher, fields, revision, header):
+            for response in self._responses(watcher, encoded_events, revision, header):
                 messages.append(response)
                 size += len(response)
         budget.charge(started)
@@ -527,17 +561,18 @@ class _Stream:
         return responses
 
     def _postpone(self, watcher: Watcher) -> None:
-        """Make a watcher the next one, with a reservation for the revision that did not fit."""
+        """Put a watcher first in line, so that the next reservation fits its next revision.
+
+        If that revision exceeds ``RESPONSE_BYTES_MAX``, cancel the watch instead.
+        """
         if watcher.lagging:
             self._hub.remove_watcher(watcher)
-        if watcher.needed <= RESPONSE_BYTES_MAX:
+        if watcher.needed_bytes <= RESPONSE_BYTES_MAX:
             self._ready[watcher.id] = watcher
             self._ready.move_to_end(watcher.id, last=False)
             return
-        self._drop(watcher.id)
         reason = _TOO_LARGE.format(revision=watcher.next_revision, limit=RESPONSE_BYTES_MAX)
-        response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason)
-        self._queue_control(self._hub.store().revision, response)
+        self._cancel_with_reason(watcher, reason)
 
     def _cancel_compacted(self, watcher: Watcher, store: Store) -> None:
         """Cancel a watcher because events that it needs were compacted."""
@@ -546,44 +581,47 @@ class _Stream:
         response = rpc.WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=store.compacted)
         self._queue_control(0, response)
 
-    def _read_history(self, watcher: Watcher, begin: int, limit: int, machine: Machine) -> Steps[list[bytes]]:
-        """Serialize a batch of history from revision ``begin``, in several steps if it is large.
+    def _read_history(
+        self, watcher: Watcher, first_revision: int, limit: int, machine: Machine
+    ) -> Steps[list[bytes]]:
+        """Serialize a batch of history from ``first_revision`` on, in several steps if it is large.
 
         Nothing is sent before the last step, so this can restart if a snapshot replaces the state machine.
         """
         if not self._is_active(watcher):
             return []
         store = machine.store
-        watcher.read_from(begin)
+        watcher.read_from(first_revision)
         if watcher.is_compacted(store):
             self._cancel_compacted(watcher, store)
             return []
-        pinned = max(begin - 1, store.intact_from)  # the previous values are those of the preceding revision
-        store.pin(pinned)
+        # The previous values are those of the preceding revision.
+        pinned_revision = max(first_revision - 1, store.intact_from)
+        store.pin(pinned_revision)
         try:
             events, revision = yield from watcher.read(store, limit, RESPONSE_BYTES_MAX)
             if not self._is_active(watcher):  # cancelled in the meantime
                 return []
-            if watcher.needed:
+            if watcher.needed_bytes:
                 self._postpone(watcher)
                 return []
-            if not watcher.lagging:
+            if not watcher.lagging:  # it has caught up
                 self._hub.add_watcher(self, watcher)
             if not events:
                 return self._responses(watcher, [], revision, self._writer.header(revision))
             responses = yield from self._encode_history(watcher, events, store, revision)
             # Entries were applied between the steps, so the batch may extend past a revocation.
-            if not (self._is_active(watcher) and self._still_allowed(watcher)):
+            if not (self._is_active(watcher) and self._reauthorize(watcher)):
                 return []
             self._count_sent(watcher, len(events))
             return responses
         finally:
-            store.unpin(pinned)
+            store.unpin(pinned_revision)
 
     def _encode_history(
         self, watcher: Watcher, events: list[Event], store: Store, revision: int
     ) -> Steps[list[bytes]]:
-        """Like ``_responses``, but in steps and with only one copy of the events in memory."""
+        """Return the responses for events of the history, in steps and with one copy of them in memory."""
         head = self._writer.header(revision) + watcher.id_field
         pace = Pace()
         fragments: list[bytes] = []
@@ -591,49 +629,53 @@ class _Stream:
         response.write(head)
         for event in events:
             (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
-            size = response.tell() - len(head)
-            if watcher.fragment and size and size + len(field) > self._service.fragment_bytes:
-                fragments.append(head + _FRAGMENT + response.getvalue()[len(head) :])
-                response.truncate(response.seek(len(head)))
+            body_bytes = response.tell() - len(head)
+            if watcher.fragment and body_bytes and body_bytes + len(field) > self._service.fragment_bytes:
+                fragments.append(head + _FRAGMENT_FIELD + response.getvalue()[len(head) :])
+                response.seek(len(head))
+                response.truncate()  # the next fragment has the same head
             response.write(field)
             if pace.add(size=len(field)):
                 yield
         return [*fragments, response.getvalue()]
 
-    def _count_sent(self, watcher: Watcher, events: int) -> None:
+    def _count_sent(self, watcher: Watcher, event_count: int) -> None:
         """Record a response with this many events, and requeue the watcher if it has more."""
         if watcher.has_output:
             self._ready[watcher.id] = watcher
-        if events:
-            watcher.quiet = False
-            self._hub.events_sent += events
+        if event_count:
+            watcher.is_quiet = False
+            self._hub.events_sent += event_count
 
     def _is_active(self, watcher: Watcher) -> bool:
         """Return whether this watcher is still active. Its ID may have been reused."""
         return self._watchers.get(watcher.id) is watcher
 
-    def _responses(self, watcher: Watcher, fields: list[bytes], revision: int, header: bytes) -> list[bytes]:
+    def _responses(
+        self, watcher: Watcher, encoded_events: list[bytes], revision: int, header: bytes
+    ) -> list[bytes]:
         """Return the responses for encoded events, or for progress; requeue the watcher if it has more."""
-        progress = not fields and watcher.progress_due and not watcher.lagging
-        if progress:
-            watcher.progress_due = False
-        self._count_sent(watcher, len(fields))
+        sends_progress = not encoded_events and watcher.is_progress_due and not watcher.lagging
+        if sends_progress:
+            watcher.is_progress_due = False
+        self._count_sent(watcher, len(encoded_events))
         head = header + watcher.id_field
-        if not fields:
-            return [head] if progress and watcher.accepts_progress(revision) else []
+        if not encoded_events:
+            # A response without events is a progress notification.
+            return [head] if sends_progress and watcher.accepts_progress(revision) else []
         if watcher.fragment:
-            return _fragments(head, fields, self._service.fragment_bytes)
-        return [b"".join((head, *fields))]
+            return _fragments(head, encoded_events, self._service.fragment_bytes)
+        return [b"".join((head, *encoded_events))]
 
 
 def _watch_id_of(response: bytes) -> int:
     """Return the ID in a response that starts with the header and ``Watcher.id_field``."""
-    header_size, position = decode_varint(response, 1)
+    header_size, position = decode_varint(response, 1)  # after the header's tag
     position += header_size
-    if not response.startswith(_WATCH_ID, position):
-        return 0
+    if not response.startswith(_WATCH_ID_TAG, position):
+        return 0  # protobuf omits a field that is 0
     watch_id, _ = decode_varint(response, position + 1)
-    return watch_id - (1 << 64) if watch_id >> 63 else watch_id
+    return watch_id - (1 << 64) if watch_id >> 63 else watch_id  # a signed 64-bit integer
 
 
 def _first_steps(steps: Steps[list[bytes]]) -> Steps[list[bytes] | None]:
@@ -648,20 +690,23 @@ def _first_steps(steps: Steps[list[bytes]]) -> Steps[list[bytes] | None]:
     return None
 
 
-def _fragments(head: bytes, fields: list[bytes], limit: int) -> list[bytes]:
+def _fragments(head: bytes, encoded_events: list[bytes], limit: int) -> list[bytes]:
     """Split events into responses of about ``limit`` bytes. All but the last are marked as fragments."""
-    pieces: list[list[bytes]] = [[]]
-    size = 0
-    for field in fields:
-        if size and size + len(field) > limit:
-            pieces.append([])
-            size = 0
-        pieces[-1].append(field)
-        size += len(field)
-    return [head + _FRAGMENT + b"".join(piece) for piece in pieces[:-1]] + [head + b"".join(pieces[-1])]
+    responses: list[bytes] = []
+    piece: list[bytes] = []
+    piece_bytes = 0
+    for event in encoded_events:
+        if piece and piece_bytes + len(event) > limit:
+            responses.append(head + _FRAGMENT_FIELD + b"".join(piece))
+            piece = []
+            piece_bytes = 0
+        piece.append(event)
+        piece_bytes += len(event)
+    responses.append(head + b"".join(piece))
+    return responses
 
 
 def _as_reason(error: RpcError) -> str:
     """Format an error as etcd does for a cancel reason, in grpc-go's error syntax."""
-    words = error.code.name.split("_")
-    return f"rpc error: code = {''.join(word.capitalize() for word in words)} desc = {error.message}"
+    code_name = "".join(word.capitalize() for word in error.code.name.split("_"))
+    return f"rpc error: code = {code_name} desc = {error.message}"

@@ -96,17 +96,20 @@ class WatchHub:
 
     def catch_up(self, last_revision: int) -> None:
         """After a snapshot, make all watchers read the new store from revision ``last_revision`` + 1."""
-        watchers, self._watchers, self._index = self._watchers, {}, WatchIndex()
+        watchers = self._watchers
+        self._watchers = {}
+        self._index = WatchIndex()
         for watcher, stream in watchers.items():
             watcher.fall_behind(last_revision + 1)
             stream.wake(watcher)
 
     def _publish(self, events: Sequence[Event], revision: int) -> None:
+        """Queue newly applied events, up to ``revision``, for their synced watchers, and wake the streams."""
         if not self._watchers:
             return
         if len(events) > _MANY_EVENTS:
-            first = events[0].record.mod_revision
-            self._defer_to_store(self.store().sorted_keys_changed(first, revision), first)
+            first_revision = events[0].record.mod_revision
+            self._defer_to_store(self.store().sorted_keys_changed(first_revision, revision), first_revision)
             return
         if self._queued_bytes > _QUEUED_BYTES:
             self._drop_old_queues(events[0].record.mod_revision)
@@ -121,19 +124,24 @@ class WatchHub:
                 continue
             deliveries += len(watchers)
             size = queued_size(event)
-            previous = event.previous.data if event.previous is not None else None
-            self._queued_bytes += size + len(previous or b"") + _DELIVERY_BYTES * len(watchers)
+            previous_value = event.previous.data if event.previous is not None else None
+            self._queued_bytes += size + len(previous_value or b"") + _DELIVERY_BYTES * len(watchers)
             for watcher in watchers:
                 if watcher.wants(event):
                     self._watchers[watcher].wake(watcher)
-                    if not watcher.offer(event, size):
+                    is_queued = watcher.offer(event, size)
+                    if not is_queued:  # its queue has overflowed, so it lags now
                         self.remove_watcher(watcher)
 
     def _drop_old_queues(self, revision: int) -> None:
+        """Make the watchers that still have events from before the previous call read the store instead.
+
+        That frees the values that their queues keep in memory. ``revision`` is that of the next event.
+        """
         for watcher in list(self._watchers):
             if watcher.is_waiting_since(self._checked_revision):
                 self.remove_watcher(watcher)
-                watcher.fall_behind(0)
+                watcher.fall_behind(0)  # from its first queued event
         self._queued_bytes = 0
         self._checked_revision = revision
 
@@ -141,7 +149,8 @@ class WatchHub:
         """Make the watchers of any of the sorted ``keys`` read the store from ``revision`` on."""
         for watcher, stream in list(self._watchers.items()):
             position = bisect_left(keys, watcher.start)
-            if position < len(keys) and (watcher.end is None or keys[position] < watcher.end):
+            has_key_in_range = position < len(keys) and (watcher.end is None or keys[position] < watcher.end)
+            if has_key_in_range:
                 self.remove_watcher(watcher)
                 watcher.fall_behind(revision)
                 stream.wake(watcher)

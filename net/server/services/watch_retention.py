@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from tercet.core.mvcc.incremental import PAGE_KEYS, Steps
 from tercet.core.mvcc.store import Store
@@ -29,45 +29,56 @@ __all__ = ["WatchRetention"]
 _CHECK_MS: Final = 50  # Fixed: only the interval of a poll.
 
 
-class WatchRetention:
-    """Delays the physical compactions of one member. ``run`` must be running while streams are served.
+class _Pin(NamedTuple):
+    """A revision from which a store keeps its history."""
 
-    Args:
-        on_applied: The node's listeners, which it calls before a physical compaction can begin.
-    """
+    store: Store
+    revision: int
+
+
+class WatchRetention:
+    """Delays the physical compactions of one member. ``run`` must be running while streams are served."""
 
     def __init__(
         self, world: World, hub: WatchHub, limits: SharedLimits, on_applied: list[Callable[[], None]]
     ) -> None:
+        """Start observing the compactions that the node applies.
+
+        Args:
+            on_applied: The node's listeners, which it calls before a physical compaction can begin.
+        """
         self._world = world
         self._hub = hub
         self._limits = limits
         # The compacted revision, as of the last applied entry.
         self._compacted = hub.store().compacted
-        # The pinned store and revision; None while no compaction is delayed.
-        self._pin: tuple[Store, int] | None = None
+        # None while no compaction is delayed.
+        self._pin: _Pin | None = None
         # Wakes ``run`` when there is a pin.
         self._waker = Waker()
         on_applied.append(self._on_applied)
 
     def _on_applied(self) -> None:
+        """Pin the history after a new compaction, unless it is pinned already or there are no streams."""
         store = self._hub.store()
         if store.compacted == self._compacted:
             return
         self._compacted = store.compacted
-        is_pinned = self._pin is not None and self._pin[0] is store
-        if self._hub.streams and not is_pinned:
+        if self._hub.streams and not self._is_pinned(store):
             self._move_pin(store, store.intact_from)
             self._waker.wake()
 
+    def _is_pinned(self, store: Store) -> bool:
+        return self._pin is not None and self._pin.store is store
+
     def _move_pin(self, store: Store, revision: int) -> None:
-        """Replace the pin. None is needed from the compacted revision on."""
+        """Release the current pin, and pin ``revision`` if it is below the compacted revision."""
         if self._pin is not None:
-            self._pin[0].unpin(self._pin[1])
+            self._pin.store.unpin(self._pin.revision)
             self._pin = None
         if revision < store.compacted:
             store.pin(revision)
-            self._pin = (store, revision)
+            self._pin = _Pin(store, revision)
 
     async def run(self) -> None:
         """Release the history of each compaction when the watchers have sent it, until cancelled."""
@@ -75,10 +86,10 @@ class WatchRetention:
             if self._pin is None:
                 await self._waker.sleep()
                 continue
-            store, pinned = self._pin
+            store, pinned_revision = self._pin
             compacted = store.compacted
-            await self._wait_for_streams(store, range(pinned, compacted + 1))
-            if self._pin is not None and self._pin[0] is store:  # a snapshot may have replaced the store
+            await self._wait_for_streams(store, range(pinned_revision, compacted + 1))
+            if self._is_pinned(store):  # a snapshot may have replaced the store
                 self._move_pin(store, compacted)
 
     async def _wait_for_streams(self, store: Store, revisions: range) -> None:
@@ -99,7 +110,7 @@ class WatchRetention:
 def _streams_behind(streams: list[HubStream], revisions: range) -> Steps[list[HubStream]]:
     """Return the streams with a watcher whose oldest unsent revision is one of ``revisions``."""
     behind = []
-    visited = 0
+    visited = 0  # streams and watchers
     for stream in streams:
         for watcher in stream.busy_watchers():
             oldest = watcher.oldest_unsent
@@ -107,9 +118,9 @@ def _streams_behind(streams: list[HubStream], revisions: range) -> Steps[list[Hu
                 behind.append(stream)
                 break
             visited += 1
-            if not visited % PAGE_KEYS:
+            if visited % PAGE_KEYS == 0:
                 yield
         visited += 1
-        if not visited % PAGE_KEYS:
+        if visited % PAGE_KEYS == 0:
             yield
     return behind

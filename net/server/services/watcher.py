@@ -26,39 +26,31 @@ CHUNK_BYTES = 512 << 10  # size of a response, unless it has only one revision
 _MEASURED_BYTES = 4 << 20  # a larger revision is read from the store, in steps
 _CACHED_BYTES = 1 << 20
 _ENTRY_BYTES = 200  # memory overhead of a cached event
+_EVENTS_TAG = b"\x5a"  # field 11 of a ``WatchResponse``
 
 
 class Watcher:
-    """The state of one watch.
-
-    Args:
-        end: Exclusive; None means unbounded.
-        next_revision: The first revision that has not been sent yet.
-        start_revision: As requested; 0 starts after the revision at which the watch was created.
-        compacted: The compacted revision when the watch was created.
-        pending_max: The capacity of the queue, in events.
-        no_put: Filter out puts. ``no_delete`` filters out deletions.
-    """
+    """The state of one watch."""
 
     __slots__ = (
         "_compacted",
+        "_is_size_unknown",
         "_pending",
         "_pending_bytes",
         "_pending_max",
-        "_unsized",
         "end",
         "fragment",
         "id",
         "id_field",
+        "is_progress_due",
+        "is_quiet",
         "lagging",
-        "needed",
+        "needed_bytes",
         "next_revision",
         "no_delete",
         "no_put",
         "prev_kv",
-        "progress_due",
         "progress_notify",
-        "quiet",
         "start",
         "start_revision",
     )
@@ -79,6 +71,16 @@ class Watcher:
         fragment: bool,
         progress_notify: bool,
     ) -> None:
+        """Create a lagging watcher.
+
+        Args:
+            end: Exclusive; None means unbounded.
+            next_revision: The first revision that has not been sent yet.
+            start_revision: As requested; 0 starts after the revision at which the watch was created.
+            compacted: The compacted revision when the watch was created.
+            pending_max: The capacity of the queue, in events.
+            no_put: Filter out puts. ``no_delete`` filters out deletions.
+        """
         self.id = watch_id
         self.id_field = b"\x10" + encode_varint(watch_id) if watch_id else b""  # of a ``WatchResponse``
         self.start = start
@@ -91,20 +93,20 @@ class Watcher:
         self.fragment = fragment
         self.progress_notify = progress_notify
         self.lagging = True
-        self.quiet = True  # no event was sent since the last progress check
-        self.progress_due = False
+        self.is_quiet = True  # no event was sent since the last progress check
+        self.is_progress_due = False
         #: The size of the next revision in bytes, if it exceeded the last limit; otherwise 0.
-        self.needed = 0
+        self.needed_bytes = 0
         self._compacted = compacted
         self._pending_max = pending_max
         self._pending: list[Event] = []
         self._pending_bytes = 0
-        self._unsized = False  # ``_pending_bytes`` lacks a value that is only on disk
+        self._is_size_unknown = False  # ``_pending_bytes`` lacks a value that is only on disk
 
     @property
     def has_output(self) -> bool:
         """Whether there is something to send."""
-        return self.lagging or self.progress_due or bool(self._pending)
+        return self.lagging or self.is_progress_due or bool(self._pending)
 
     @property
     def pending(self) -> int:
@@ -150,7 +152,9 @@ class Watcher:
         """Return whether the event is at or after ``next_revision`` and passes the filters."""
         if event.record.mod_revision < self.next_revision:
             return False
-        return not (self.no_put if event.record.version else self.no_delete)
+        if event.record.version:  # a put
+            return not self.no_put
+        return not self.no_delete
 
     def offer(self, event: Event, size: int) -> bool:
         """Queue a new event for a synced watcher. ``size`` is its ``queued_size``.
@@ -167,12 +171,14 @@ class Watcher:
         return True
 
     def _count(self, event: Event, size: int) -> None:
+        """Add a queued event to ``_pending_bytes``. ``size`` is its ``queued_size``."""
         self._pending_bytes += size
-        if event.record.data is None:
-            self._unsized = True
+        if event.record.data is None:  # the value is only on disk
+            self._is_size_unknown = True
         if self.prev_kv and event.previous is not None:
             self._pending_bytes += _encoded_size(event.previous.data or b"")
-            self._unsized |= event.previous.data is None or _is_repeated(event)
+            if event.previous.data is None or _is_repeated(event):  # ``prev_kv`` must be read from the store
+                self._is_size_unknown = True
 
     def _size_of(self, event: Event, store: Store) -> int:
         """Return at least the size of the encoded event. Its values may have to be read from disk."""
@@ -183,90 +189,101 @@ class Watcher:
                 size += _encoded_size(store.data_of(previous))
         return size
 
-    def _cut(self, events: list[Event], store: Store, limit: int, most: int) -> Steps[int]:
-        """Return how many events, in complete revisions, fit in ``limit`` bytes.
+    def _count_fitting(self, events: list[Event], store: Store, limit: int, measure_max: int) -> Steps[int]:
+        """Return how many of the first events fit in ``limit`` bytes. A revision is never split.
 
-        If the first revision does not fit, set ``needed`` to its size, or to more than ``most``.
+        If not even the first revision fits, return 0 and set ``needed_bytes`` to its size. Measuring it
+        stops beyond ``measure_max`` bytes, so a larger ``needed_bytes`` is only a lower bound.
         """
-        size = complete = self.needed = 0
+        self.needed_bytes = 0
+        size = 0
+        fitting = 0  # the events of the complete revisions that fit
         pace = Pace()
         for position, event in enumerate(events):
-            if position and event.record.mod_revision != events[position - 1].record.mod_revision:
+            starts_revision = (
+                position > 0 and event.record.mod_revision != events[position - 1].record.mod_revision
+            )
+            if starts_revision:
                 if size > limit:
                     break
-                complete = position
-            added = self._size_of(event, store)
-            size += added
-            if size > (limit if complete else max(limit, most)):
+                fitting = position
+            event_bytes = self._size_of(event, store)
+            size += event_bytes
+            # Only the first revision is measured beyond the limit.
+            if size > limit and (fitting > 0 or size > measure_max):
                 break
-            if pace.add(size=added):
+            if pace.add(size=event_bytes):
                 yield
         if size <= limit:
             return len(events)
-        self.needed = 0 if complete else size
-        return complete
+        if fitting == 0:
+            self.needed_bytes = size
+        return fitting
 
     def fall_behind(self, revision: int) -> None:
         """Switch to reading the store, from the first queued event or else no earlier than ``revision``."""
-        queued = self._pending
-        self.read_from(queued[0].record.mod_revision if queued else max(self.next_revision, revision))
+        if self._pending:
+            self.read_from(self._pending[0].record.mod_revision)
+        else:
+            self.read_from(max(self.next_revision, revision))
 
     def read_from(self, revision: int) -> None:
         """Drop the queue and read the store from ``revision``."""
         self.next_revision = revision
         self._pending = []
         self._pending_bytes = 0
-        self._unsized = False
+        self._is_size_unknown = False
         self.lagging = True
 
-    def read(self, store: Store, limit: int, most: int) -> Steps[tuple[list[Event], int]]:
-        """Like ``take`` for a lagging watcher: read a bounded batch of history, incrementally.
+    def read(self, store: Store, limit: int, measure_max: int) -> Steps[tuple[list[Event], int]]:
+        """Return a lagging watcher's next events from the history, and the revision for the response header.
 
-        A revision is measured only up to ``most`` bytes.
-        The watcher becomes synced when nothing remains. It must not be compacted, and the caller must pin the
-        history if it yields between steps.
+        The events are complete revisions of at most ``limit`` bytes. If none fits, ``needed_bytes`` is set;
+        a revision is measured only up to ``measure_max`` bytes. The watcher becomes synced when nothing
+        remains. It must not be compacted, and the caller must pin the history if it yields between steps.
         """
-        found, after = yield from store.events_in_pages(
+        events, resume_revision = yield from store.events_in_pages(
             self.next_revision, self.start, self.end, _READ_EVENTS
         )
         wanted: list[Event] = []
-        for begin in range(0, len(found), PAGE_KEYS):  # one revision can have any number of events
-            if begin:
+        for page_start in range(0, len(events), PAGE_KEYS):  # one revision can have any number of events
+            if page_start > 0:
                 yield
-            wanted += filter(self.wants, found[begin : begin + PAGE_KEYS])
+            wanted += filter(self.wants, events[page_start : page_start + PAGE_KEYS])
         store.prefetch([event.record for event in wanted[:_READ_EVENTS]], limit)
-        size = yield from self._cut(wanted, store, limit, most)
-        if size < len(wanted):
-            after = wanted[size].record.mod_revision
-            wanted = wanted[:size]
-        self.next_revision = max(after, self.next_revision)
-        self.lagging = after <= store.revision
-        return wanted, (after - 1 if self.lagging else store.revision)
+        fitting = yield from self._count_fitting(wanted, store, limit, measure_max)
+        if fitting < len(wanted):
+            resume_revision = wanted[fitting].record.mod_revision
+            wanted = wanted[:fitting]
+        self.next_revision = max(resume_revision, self.next_revision)
+        self.lagging = resume_revision <= store.revision
+        header_revision = resume_revision - 1 if self.lagging else store.revision
+        return wanted, header_revision
 
     def take(self, store: Store, limit: int) -> tuple[list[Event], int]:
         """Return a synced watcher's next events, and the revision for the response header.
 
-        The events are complete revisions of at most ``limit`` bytes. If none fits, ``needed`` is set.
+        The events are complete revisions of at most ``limit`` bytes. If none fits, ``needed_bytes`` is set.
         """
         pending = self._pending
         if not pending:
             return [], store.revision
-        if self._pending_bytes <= limit and not self._unsized:
+        if self._pending_bytes <= limit and not self._is_size_unknown:
             batch = pending
             self._pending = []
             self._pending_bytes = 0
-            self.needed = 0
+            self.needed_bytes = 0
         else:
-            size = finish(self._cut(pending, store, limit, _MEASURED_BYTES))
-            if not size:
-                if self.needed > _MEASURED_BYTES:
+            fitting = finish(self._count_fitting(pending, store, limit, _MEASURED_BYTES))
+            if fitting == 0:
+                if self.needed_bytes > _MEASURED_BYTES:  # too large to measure and encode in one step
                     self.fall_behind(0)
                 self.next_revision = pending[0].record.mod_revision
                 return [], store.revision
-            batch = pending[:size]
-            self._pending = pending[size:]
+            batch = pending[:fitting]
+            self._pending = pending[fitting:]
             self._pending_bytes = 0
-            self._unsized = False
+            self._is_size_unknown = False
             for event in self._pending:
                 self._count(event, queued_size(event))
         revision = batch[-1].record.mod_revision
@@ -316,13 +333,15 @@ class EventEncoder:
         return fields
 
     def _add(self, key: tuple[int, int, bool], event: Event, store: Store) -> bytes:
+        """Encode an event and cache it under ``key``. A full cache is emptied first."""
         if self._bytes > _CACHED_BYTES:
             self._fields = {}
             self._bytes = 0
-        prev_kv = key[2]
+        _revision, _sub, prev_kv = key
         if prev_kv:
             event = Event(event.record, _previous_of(event, store))
         data = encode_event(event, prev_kv=prev_kv, data_of=store.data_of)
-        field = self._fields[key] = b"\x5a" + encode_varint(len(data)) + data
+        field = _EVENTS_TAG + encode_varint(len(data)) + data
+        self._fields[key] = field
         self._bytes += len(field) + _ENTRY_BYTES
         return field

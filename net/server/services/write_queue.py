@@ -58,6 +58,7 @@ class WriteQueue:
     """The waiting writes of one member. ``run`` must be running while writes are served."""
 
     def __init__(self, clock: Clock, parts: MemberParts, responses: ResponseWriter) -> None:
+        """Create an empty queue, and subscribe it to backend commits and to the node's stop."""
         #: Bytes that need no check. A writer subtracts its size, and calls ``admits`` if that is negative.
         self.credit = 0
         self._clock = clock
@@ -91,13 +92,18 @@ class WriteQueue:
         return self._committer.unsaved_bytes() >= BACKLOG_BYTES or self._node.backlog.is_full
 
     def admits(self, size: int) -> bool:
-        """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it."""
+        """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it.
+
+        This measures the backlog, and sets ``credit`` for the next writes.
+        """
         backlog = self._backlog()
         if backlog < BACKLOG_BYTES and not self._writes:
             self.credit = min(BACKLOG_BYTES // _CREDIT_SHARE, BACKLOG_BYTES - backlog - size)
             return True
         self.credit = 0
-        return (size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES) or self._node.is_stopping
+        if size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES:
+            return True
+        return self._node.is_stopping  # the node rejects the write, so it need not wait
 
     def reserve(self, kept_values: int) -> Callable[[], None]:
         """Count a proposal with this many ``ignore_value`` puts, until the returned function is called."""
@@ -159,9 +165,11 @@ class WriteQueue:
             self._flush()
 
     def _backlog(self) -> int:
+        """Return the estimated bytes of the writes that are proposed or applied, but not yet saved."""
         return self._node.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
 
     def _on_commit(self) -> None:
+        """Give the waiting writes and entries their share of a backend commit, and hurry the next one."""
         self._committer.is_urgent = bool(self._writes) or self._is_entry_waiting
         self._is_entry_waiting = False
         self._entry_bytes = 0
@@ -170,12 +178,13 @@ class WriteQueue:
             self._waker.wake()
 
     def _has_room(self) -> bool:
+        """Return whether a waiting write may be proposed. The guaranteed bytes ignore unsaved entries."""
         if self._guaranteed_bytes > 0:
             return self._node.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
         return self._backlog() < BACKLOG_BYTES
 
     def _propose_some(self) -> bool:
-        """Propose one write of each connection in turn. Return whether the step ended before the room."""
+        """Propose up to ``_WRITES_PER_STEP`` writes, round-robin. Return whether more may be ready."""
         for _ in range(_WRITES_PER_STEP):
             if not (self._writes and self._has_room()):
                 return False
@@ -183,14 +192,14 @@ class WriteQueue:
             self._queued_bytes.add(call.client, -len(call.message))
             if not call.responded:
                 self._guaranteed_bytes -= len(call.message)
-                self._responses.resume(call, propose, (deadline,), None)
+                self._responses.resume(call, propose, (deadline,), error=None)
         return True
 
     def _expire(self, now: float, error: RpcError) -> None:
         """Remove the oldest writes of each connection for as long as they are overdue or abandoned."""
-        for call, _, _ in self._writes.remove_while(
-            lambda write: write.deadline <= now or write.call.responded
-        ):
+        expired = self._writes.remove_while(lambda write: write.deadline <= now or write.call.responded)
+        for write in expired:
+            call = write.call
             self._queued_bytes.add(call.client, -len(call.message))
             if not call.responded:
                 self._responses.fail(call, error)

@@ -66,9 +66,10 @@ class WriteResponses:
                 self._responses.fail(call, error)
 
     def _respond(self, call: UnaryCall, revision: int, references: References) -> None:
+        """Send the response now if it is small and takes one step. Otherwise start a job for it."""
         machine = self._node.machine
         result = run_first_step(machine.encode_response(references))
-        if not isinstance(result, list):
+        if not isinstance(result, list):  # more steps remain; the job starts again, with a reservation
             result.close()
         elif sum(map(len, result)) <= SMALL_BYTES:
             self._responses.reply(call, revision, b"".join(result))
@@ -96,7 +97,7 @@ class WriteResponses:
 
 
 class _Job:
-    """One large response, and the part of its call that the scheduler uses. It is in ``pinned`` at first."""
+    """One large response, and the part of its call that the scheduler uses."""
 
     #: The scheduler must not reject the job for the size of its request.
     message: Final = b""
@@ -105,6 +106,7 @@ class _Job:
         self, call: UnaryCall, machine: Machine, revision: int, references: References,
         pinned: dict[_Job, None],
     ) -> None:  # fmt: skip
+        """Pin the revisions to which ``references`` point, and add the job to ``pinned``."""
         self.client = call.client
         self._call = call
         # The store to which the references point. A snapshot may replace it.
@@ -127,14 +129,18 @@ class _Job:
         """Return the revision and the body. Raises ``RpcError`` if a snapshot has replaced the store."""
         if machine.store is not self._store:
             raise RESPONSE_DISCARDED.with_traceback(None)
-        return self._revision, (yield from machine.encode_response(self._references))
+        parts = yield from machine.encode_response(self._references)
+        return self._revision, parts
 
     def fail(self, code: int, message: str) -> None:
         """Discard the response. The given status is ignored, because it may mean that nothing has changed."""
         self._discard()
 
     def check(self) -> None:
-        """Count one interval of ``_CHECK_SECONDS``."""
+        """End the job if its client has given up, or if it has delayed a compaction for ``PIN_SECONDS``.
+
+        Call this every ``_CHECK_SECONDS``.
+        """
         if self._store.compacted > self._references.oldest_revision:
             self._blocked_seconds += _CHECK_SECONDS
         if self.responded:

@@ -82,7 +82,7 @@ async def test_inline_call_matches_a_call_in_the_task(name: str, monkeypatch: py
     conversation = CONVERSATIONS[name]
     cuts = [0] if len(b"".join(conversation)) > 10_000 else [0, random.Random(name).randint(20, 200)]
     fast = [await exchange(conversation, cut) for cut in cuts]
-    monkeypatch.setattr(Gateway, "plain", lambda self, path: None)
+    monkeypatch.setattr(Gateway, "callback_route", lambda self, path: None)
     assert fast == [await exchange(conversation, cut) for cut in cuts]
     assert fast[0][0] or name.startswith("cut in")
 

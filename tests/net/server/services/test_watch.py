@@ -543,9 +543,9 @@ def test_responses_are_split_only_between_revisions(rows: list[tuple[int, int]],
         watcher.offer(event, queued_size(event))
     store = Store()
     taken, _ = watcher.take(store, limit)
-    if watcher.needed:
+    if watcher.needed_bytes:
         assert not taken
-        limit = watcher.needed
+        limit = watcher.needed_bytes
         taken, _ = watcher.take(store, limit)
     size = len(taken)
     assert taken == events[:size] and (size or not events)
