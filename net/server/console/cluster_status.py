@@ -98,25 +98,34 @@ class ClusterView(msgspec.Struct):
 def own_state(parts: MemberParts, config: MemberConfig, load: Load) -> MemberState:
     """Return this member's state."""
     node = parts.node
-    (size, in_use) = parts.database_size()
+    size, in_use = parts.database_size()
     quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
     matches = {}
     if node.is_leader:
-        matches = {f"{one.id:x}": node.match_index(one.id) or 0 for one in node.members()}
+        matches = {f"{member.id:x}": node.match_index(member.id) or 0 for member in node.members()}
     return MemberState(
-        version=__version__, etcd_version=config.reported_version, term=node.durable_term,
+        version=__version__,
+        etcd_version=config.reported_version,
+        term=node.durable_term,
         leader=f"{node.durable_leader_id:x}" if node.durable_leader_id else "",
-        commit=node.commit_index, applied=node.applied_index, revision=node.machine.revision,
-        db_size=size, db_in_use=in_use, quota=max(0, quota), matches=matches, load=load,
-    )  # fmt: skip
+        commit=node.commit_index,
+        applied=node.applied_index,
+        revision=node.machine.revision,
+        db_size=size,
+        db_in_use=in_use,
+        quota=max(0, quota),
+        matches=matches,
+        load=load,
+    )
 
 
 class Overview:
-    """Collects the state of all members. Create one per node: it registers a peer call handler."""
+    """Collects the state of all members."""
 
     def __init__(
         self, world: World, parts: MemberParts, config: MemberConfig, health_monitor: HealthMonitor
     ) -> None:
+        """Register the peer call handler, so create only one per node."""
         #: Returns the durations of all requests so far. The member sets it once it has a client server.
         self.request_durations: Callable[[], Histogram] = partial(Histogram, ())
         self._world = world
@@ -125,15 +134,21 @@ class Overview:
         self._config = config
         self._health_monitor = health_monitor
         self._cached = b""
-        self._until = 0.0
+        self._cached_until = 0.0
         self._lock = trio.Lock()
         parts.peer_calls.register(OVERVIEW, self._serve_state)
 
     def _own_state(self) -> MemberState:
+        """Return this member's state, with its histograms of requests, fsyncs and event loop lag."""
         probe = self._world.probe
         fsync = histogram_of(probe, "etcd_disk_wal_fsync_duration_seconds")
         lag = histogram_of(probe, "tercet_event_loop_lag_seconds")
-        load = Load(self._world.clock.monotonic(), *map(Buckets.of, (self.request_durations(), fsync, lag)))
+        load = Load(
+            time=self._world.clock.monotonic(),
+            requests=Buckets.of(self.request_durations()),
+            fsync=Buckets.of(fsync),
+            lag=Buckets.of(lag),
+        )
         return own_state(self._parts, self._config, load)
 
     async def _serve_state(self, _: bytes) -> bytes:
@@ -143,15 +158,17 @@ class Overview:
     async def gather(self, world: World) -> bytes:
         """Return a ``ClusterView`` as JSON, cached for up to 1 second."""
         async with self._lock:  # concurrent callers share one result
-            if world.clock.monotonic() >= self._until:
+            if world.clock.monotonic() >= self._cached_until:
                 view = await self._query_all()
                 self._cached = msgspec.json.encode(view)
-                self._until = world.clock.monotonic() + CACHE_SECONDS
+                self._cached_until = world.clock.monotonic() + CACHE_SECONDS
             return self._cached
 
     async def _query_all(self) -> ClusterView:
+        """Query all members for their states and the cluster's health, concurrently."""
         node = self._node
-        members = sorted(node.members(), key=lambda one: (not one.name, one.name, one.id))
+        # Members that have not started have no name, and come last.
+        members = sorted(node.members(), key=lambda member: (not member.name, member.name, member.id))
         states: dict[int, MemberState | None] = {}
         async with trio.open_nursery() as nursery:
             for member in members:
@@ -160,21 +177,32 @@ class Overview:
         leader = f"{health.leader:x}" if health.leader else ""
         terms = [state.term for state in states.values() if state is not None and state.leader == leader]
         term = max(terms, default=node.durable_term)
+        member_views = [
+            MemberView(
+                id=f"{member.id:x}",
+                name=member.name,
+                peer_urls=member.peer_urls,
+                client_urls=member.client_urls,
+                learner=member.is_learner,
+                state=states[member.id],
+                problem=health.problems.get(member.id, ""),
+                alarms=[alarm.name for alarm in node.alarms if alarm.member == member.id],
+            )
+            for member in members
+        ]
         return ClusterView(
-            cluster=f"{node.cluster_id:x}", responder=f"{node.member_id:x}", leader=leader, term=term,
-            auth=node.machine.auth.enabled, tolerated_failures=health.tolerated_failures,
+            cluster=f"{node.cluster_id:x}",
+            responder=f"{node.member_id:x}",
+            leader=leader,
+            term=term,
+            auth=node.machine.auth.enabled,
+            tolerated_failures=health.tolerated_failures,
             summary=health.summary,
-            members=[
-                MemberView(
-                    id=f"{one.id:x}", name=one.name, peer_urls=one.peer_urls, client_urls=one.client_urls,
-                    learner=one.is_learner, state=states[one.id], problem=health.problems.get(one.id, ""),
-                    alarms=[alarm.name for alarm in node.alarms if alarm.member == one.id],
-                )
-                for one in members
-            ],
-        )  # fmt: skip
+            members=member_views,
+        )
 
     async def _query(self, member_id: int, states: dict[int, MemberState | None]) -> None:
+        """Store a member's state in ``states``; None if it gives no valid response in time."""
         states[member_id] = None
         if member_id == self._node.member_id:
             states[member_id] = self._own_state()

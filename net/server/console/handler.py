@@ -76,7 +76,7 @@ class _Credentials(msgspec.Struct):
 
 
 class Console:
-    """The console of one member. Create one per node: it registers peer call handlers."""
+    """The console of one member."""
 
     def __init__(
         self,
@@ -87,6 +87,7 @@ class Console:
         health_monitor: HealthMonitor,
         recorder: RequestRecorder,
     ) -> None:
+        """Register the peer call handlers, even if the console is disabled. Create only one per node."""
         self._recorder = recorder
         self._node = parts.node
         self._peer_calls = parts.peer_calls
@@ -105,7 +106,7 @@ class Console:
         if not self._enabled:
             return plain_error(404, "404 page not found")
         if request.path in ("/ui", "/ui/") or request.path.startswith(SCRIPTS_PATH):
-            return self._document(world, request)
+            return self._static_file(world, request)
         if CONSOLE_HEADER not in request.headers:
             return plain_error(403, "this endpoint is internal to the console; open /ui")
         if (request.method, request.path) not in ENDPOINTS:
@@ -117,7 +118,7 @@ class Console:
             record = self._recorder.begin_http("Console", request.path, request.remote)
             record.metadata = caller.metadata
         permission = Permission(self._authenticator, record or caller)
-        status: RpcError | None = rpc_errors.CANCELED
+        status: RpcError | None = rpc_errors.CANCELED  # remains if the task is cancelled
         try:
             await permission.require(check)
             response = await serve(self, world, request)
@@ -158,7 +159,8 @@ class Console:
         summary = await summarize_leases(self._node, may_read, int(limit))
         return Response(200, [JSON, *_PRIVATE], msgspec.json.encode(summary))
 
-    def _document(self, world: World, request: Request) -> Response:
+    def _static_file(self, world: World, request: Request) -> Response:
+        """Serve a script, or the page with a new nonce for its content security policy."""
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
         if request.path.startswith(SCRIPTS_PATH):
@@ -195,14 +197,15 @@ class Console:
         return Response(200, headers, await world.compute.run(partial(render, trace)))
 
     async def _transfer_as_leader(self, payload: bytes) -> bytes:
+        """Request a transfer to the voter whose hexadecimal ID is ``payload``, without waiting for it."""
         try:
             target = int(payload, 16)
         except ValueError:
-            target = 0
-        found = self._node.machine.members.get(target)
+            target = 0  # no member has this ID
+        transferee = self._node.machine.members.get(target)
         if not self._node.is_leader:
             raise rpc_errors.NOT_LEADER.with_traceback(None)
-        if found is None or found.is_learner:
+        if transferee is None or transferee.is_learner:
             raise rpc_errors.BAD_LEADER_TRANSFEREE.with_traceback(None)
         self._node.transfer_leadership(target)
         return b""

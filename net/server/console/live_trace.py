@@ -62,22 +62,29 @@ class _MemberRecording:
         #: The time of the last step before each interruption of ``steps``, in ns.
         self.interruptions: list[int] = []
 
-    def merge(self, found: Recording, sent_ns: int, now_ns: int) -> None:
-        """Merge a recording, correcting for clock skew if it exceeds the round-trip time."""
+    def merge(self, recording: Recording, sent_ns: int, now_ns: int) -> None:
+        """Merge a recording that was requested at ``sent_ns`` and has arrived at ``now_ns``.
+
+        Its times are corrected for clock skew if that exceeds the round-trip time.
+        """
         self.unreachable_since = None
-        if found.steps is None:
+        if recording.steps is None:
             return
-        skew = found.now_ns - (sent_ns + now_ns) // 2
+        skew = recording.now_ns - (sent_ns + now_ns) // 2
         if abs(skew) <= now_ns - sent_ns:
             skew = 0
-        fresh = [msgspec.structs.replace(step, time_ns=step.time_ns - skew) for step in found.steps]
-        old = [step for step in self.steps if not fresh or step.time_ns < fresh[0].time_ns]
+        new_steps = [msgspec.structs.replace(step, time_ns=step.time_ns - skew) for step in recording.steps]
+        older_steps = [step for step in self.steps if not new_steps or step.time_ns < new_steps[0].time_ns]
         # The recordings do not overlap if the member has restarted, or has discarded the steps in between.
-        if fresh and old and len(old) == len(self.steps):
-            self.interruptions.append(old[-1].time_ns)
-        self.steps = [*old, *fresh][-STEPS_MAX:]
+        if new_steps and older_steps and len(older_steps) == len(self.steps):
+            self.interruptions.append(older_steps[-1].time_ns)
+        self.steps = [*older_steps, *new_steps][-STEPS_MAX:]
         self.interruptions = [time_ns for time_ns in self.interruptions if time_ns >= self.steps[0].time_ns]
-        self.count = found.count
+        self.count = recording.count
+
+    def mark(self) -> str:
+        """Return a text that changes when steps are added, and when the member's reachability changes."""
+        return f"{self.count}x" if self.unreachable_since else str(self.count)
 
     def notes(self, member_id: int, name: str, first_ns: int | None) -> Iterator[Note]:
         """Yield notes about the missing steps. ``first_ns`` starts the trace; None if it has no steps."""
@@ -102,6 +109,7 @@ class Recordings:
         parts.peer_calls.register(RECORDING, self._serve_recording)
 
     async def _serve_recording(self, payload: bytes) -> bytes:
+        """Return this member's recording. It has no steps if the caller's count, ``payload``, is current."""
         await trio.lowlevel.checkpoint()
         recorder = self._parts.recorder
         steps = recorder.steps() if recorder.count != int(payload) else None
@@ -117,15 +125,15 @@ class Recordings:
             for member in members:
                 known = self._known.setdefault(member.id, _MemberRecording())
                 nursery.start_soon(partial(self._fetch, member.id, known))
-        here = {member.id for member in members}
-        self._known = {member: known for member, known in self._known.items() if member in here}
+        member_ids = {member.id for member in members}
+        self._known = {member: known for member, known in self._known.items() if member in member_ids}
         names = tuple((member.id, member.name or f"{member.id:x}") for member in members)
-        mark = "-".join(
-            f"{known.count}{'x' * bool(known.unreachable_since)}" for known in self._known.values()
-        )
-        return mark, Trace(Header(program="tercet", members=names), self._records(dict(names)), False)
+        mark = "-".join(known.mark() for known in self._known.values())
+        header = Header(program="tercet", members=names)
+        return mark, Trace(header, self._records(dict(names)), truncated=False)
 
     async def _fetch(self, member_id: int, known: _MemberRecording) -> None:
+        """Update ``known`` from a member, or record since when that member is unreachable."""
         sent_ns = self._now_ns()
         payload = b"%d" % known.count
         try:
@@ -140,14 +148,18 @@ class Recordings:
             known.unreachable_since = known.unreachable_since or sent_ns
 
     def _records(self, names: dict[int, str]) -> tuple[Record, ...]:
+        """Return the steps and notes of all members in the order of their times. ``names`` is by ID."""
         steps = [step for known in self._known.values() for step in known.steps]
-        began = [
+        # Show heartbeats only from the time from which all reachable members have recorded them.
+        first_heartbeats_ns = [
             min((step.time_ns for step in known.steps if is_heartbeat(step.event, step.effects)), default=0)
             for known in self._known.values()
             if known.unreachable_since is None
         ]
-        since = max(began, default=0)
-        steps = [one for one in steps if one.time_ns >= since or not is_heartbeat(one.event, one.effects)]
+        since_ns = max(first_heartbeats_ns, default=0)
+        steps = [
+            step for step in steps if step.time_ns >= since_ns or not is_heartbeat(step.event, step.effects)
+        ]
         records: list[Record] = list(_drop_unmatched(steps, self._unreachable()))
         first_ns = min((step.time_ns for step in steps), default=None)
         for member, known in self._known.items():
@@ -160,13 +172,13 @@ class Recordings:
         return {member: time_ns for member, time_ns in times.items() if time_ns is not None}
 
 
-def _drop_unmatched(steps: list[Step], unreachable: dict[int, int]) -> list[Step]:
+def _drop_unmatched(steps: list[Step], unreachable_since: dict[int, int]) -> list[Step]:
     """Drop sent messages whose arrival was not recorded, so that they are not shown as lost."""
     arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
 
-    def known(messages: tuple[Message, ...], time_ns: int) -> tuple[Message, ...]:
+    def shown(messages: tuple[Message, ...], time_ns: int) -> tuple[Message, ...]:
         # An earlier message may have arrived after the receiver's recording was last fetched.
-        absent = {member for member, since_ns in unreachable.items() if since_ns <= time_ns}
+        absent = {member for member, since_ns in unreachable_since.items() if since_ns <= time_ns}
         return tuple(message for message in messages if message.to in absent or _encode(message) in arrived)
 
     return [
@@ -174,8 +186,8 @@ def _drop_unmatched(steps: list[Step], unreachable: dict[int, int]) -> list[Step
             step,
             effects=msgspec.structs.replace(
                 step.effects,
-                send=known(step.effects.send, step.time_ns),
-                send_after_persist=known(step.effects.send_after_persist, step.time_ns),
+                send=shown(step.effects.send, step.time_ns),
+                send_after_persist=shown(step.effects.send_after_persist, step.time_ns),
             ),
         )
         for step in steps

@@ -81,7 +81,7 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
     By the convention of etcd's recipes, a key ``NAME/ID`` that is attached to the lease with that hexadecimal
     ID is a contender for the lock or election ``NAME``. Leases can change during the scan.
     """
-    leases: list[tuple[int, int, bytes]] = []
+    leases: list[tuple[int, int, bytes]] = []  # the ID, the number of keys and the first key
     names: set[bytes] = set()
     visits = 0
     for lease in list(node.machine.lessor):
@@ -89,7 +89,7 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
         suffixes = (b"/%x" % lease.id, b"/%x" % (lease.id % 2**64))
         keys = list(lease.keys)
         readable: list[bytes] = []
-        for start in range(0, max(1, len(keys)), _VISITS_PER_STEP):
+        for start in range(0, max(1, len(keys)), _VISITS_PER_STEP):  # a lease without keys is a visit too
             page = keys[start : start + _VISITS_PER_STEP]
             allowed = [key for key in page if may_read(key)]
             names.update(key.rpartition(b"/")[0] for key in allowed if key.endswith(suffixes))

@@ -57,15 +57,16 @@ _CALL_MANY: Final = MACHINES + "CallMany"
 
 
 class AuditLog:
-    """The audit log of one member, and the ``ProposalObserver`` of its node.
-
-    Args:
-        user_of: Returns the user of a record.
-    """
+    """The audit log of one member, and the ``ProposalObserver`` of its node."""
 
     def __init__(
         self, world: World, node: Node, config: MemberConfig, user_of: Callable[[RequestRecord], str]
     ) -> None:
+        """Start observing the node's proposals. Lines reach the file while ``queue.writing`` is entered.
+
+        Args:
+            user_of: Returns the user of a record.
+        """
         self.queue = AuditQueue(world, config.audit_log)
         self._node = node
         self._user_of = user_of
@@ -81,14 +82,14 @@ class AuditLog:
         node.observe_proposals(self)
 
     def on_proposed(self, sequence: int, origin: object) -> None:
-        """As in ``ProposalObserver``."""
+        """Remember which request has caused the proposal with this sequence number."""
         if isinstance(origin, RequestRecord):
             origin.sequence = sequence
             origin.is_audited = False
             self._waiting[sequence] = origin
 
     def on_applied(self, entry: Entry, result: ApplyResult) -> None:
-        """As in ``ProposalObserver``."""
+        """Log an applied entry that this member has proposed, with its client if that is still known."""
         queue = self.queue
         record = self._waiting.pop(result.sequence, None)
         if record is None:
@@ -99,7 +100,8 @@ class AuditLog:
                 written = result.events[0].record
                 key = written.key
                 user = record.user or record.client_common_name  # a put with a token has been identified
-                if len(key) + len(user) <= NAME_CHARACTERS_MAX and key.isascii() and not written.lease:
+                is_short_ascii = len(key) + len(user) <= NAME_CHARACTERS_MAX and key.isascii()
+                if is_short_ascii and not written.lease:
                     keys = [Key(key.decode(), "put")]
                     queue.add(
                         Line(queue.timestamp(), user, record.remote, "Put", keys, result.revision, "OK")
@@ -116,15 +118,21 @@ class AuditLog:
         if command.kind == Command.V2_EXPIRE and result.error is None:
             command = self._without_refreshed_keys(command)
         user = user or command.user[:NAME_CHARACTERS_MAX]
-        line = Line(queue.timestamp(), user, address, "", [], result.revision, result_of("", result.error))
+        line = self._new_line(user, address, result.revision, result_of("", result.error))
         line.replayed = result.sequence < self._node.first_sequence
-        queue.add_lazily(_entry_lines(line, command, result), 2 * len(entry.data))
+        queue.add_lazily(_entry_lines(line, command, result), held_bytes=2 * len(entry.data))
+
+    def _new_line(self, user: str, address: str, revision: int, result: str) -> Line:
+        """Return a line with the current time. ``_split`` adds the operation and the keys."""
+        return Line(
+            self.queue.timestamp(), user, address, operation="", keys=[], revision=revision, result=result
+        )
 
     def _without_refreshed_keys(self, command: LoggedCommand) -> LoggedCommand:
         """Remove from an applied v2 expiry the keys that it has kept, because their TTL had changed."""
         expiry = msgspec.msgpack.decode(command.payload, type=Expiry)
         tree = self._node.machine.v2.tree
-        removed = tuple(node for node in expiry.nodes if node[0] not in tree.nodes)
+        removed = tuple((path, expiration) for path, expiration in expiry.nodes if path not in tree.nodes)
         return command._replace(payload=msgspec.msgpack.encode(Expiry(expiry.now, removed)))
 
     def add_request(self, record: RequestRecord, error: RpcError | None, response: Sequence[bytes]) -> None:
@@ -139,13 +147,14 @@ class AuditLog:
             if len(self._late) > _LATE_MAX:
                 self._late.popitem(last=False)
         revision = self._node.machine.revision
-        line = Line(self.queue.timestamp(), user, record.remote, "", [], revision, result_of(path, error))
+        line = self._new_line(user, record.remote, revision, result_of(path, error))
         lines = self._request_lines(line, path, record.message, response)
         self.queue.add_lazily(lines, len(record.message) + sum(map(len, response)))
 
     def _request_lines(
         self, line: Line, path: str, message: bytes, response: Sequence[bytes]
     ) -> Iterator[Line]:
+        """Complete ``line`` from a request and yield its parts; nothing if the request only reads."""
         summary = summarize(path, message)
         details = summary.details
         is_query = path == _CALL and (details.get("machine"), details.get("method")) in self._queries
@@ -187,13 +196,13 @@ def _split(line: Line, summary: Summary, keys: Iterable[Key]) -> Iterator[Line]:
     """Complete a line, and yield as many parts of it as its keys need."""
     details: dict[str, Any] | None = summary.details or None
     line = msgspec.structs.replace(line, operation=summary.operation, details=details)
-    size = 0
+    keys_bytes = 0
     for key in keys:
         key_bytes = len(msgspec.json.encode(key)) + 1
-        if line.keys and size + key_bytes > _KEYS_BYTES:
+        if line.keys and keys_bytes + key_bytes > _KEYS_BYTES:
             yield line
             line = msgspec.structs.replace(line, keys=[], part=line.part + 1)
-            size = 0
+            keys_bytes = 0
         line.keys.append(key)
-        size += key_bytes
+        keys_bytes += key_bytes
     yield line

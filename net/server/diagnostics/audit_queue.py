@@ -61,16 +61,17 @@ class AuditQueue:
     """Appends lines to the file ``path`` while ``writing`` is entered. No method raises or waits."""
 
     def __init__(self, world: World, path: str) -> None:
+        """Create empty queues. The file is not opened before ``writing``."""
         self._world = world
         self._path = path
         self._wall = world.clock.wall
         self._encode_lines = msgspec.json.Encoder().encode_lines
-        # The last result of ``timestamp``, its part before the fraction, and its Unix time.
+        # The last result of ``timestamp``, its part before the fraction, and its Unix time in ms.
         self._timestamp = ""
         self._whole_seconds = ""
         self._timestamp_ms = -1
         self._unencoded: list[Line | Iterator[Line]] = []
-        self._unencoded_bytes = 0  # that its iterators hold
+        self._unencoded_bytes = 0  # the memory that its iterators hold
         self._is_encoding = False
         self._unwritten: deque[bytes] = deque()  # of whole lines
         self._unwritten_bytes = 0
@@ -128,6 +129,7 @@ class AuditQueue:
                         await self._flush()
 
     async def _flush(self) -> None:
+        """Wait up to ``FLUSH_SECONDS`` until all lines are written. Otherwise log how many are lost."""
         clock = self._world.clock
         with clock.timeout(FLUSH_SECONDS) as waiting:
             while self._unencoded or self._is_encoding or self._unwritten:
@@ -135,12 +137,12 @@ class AuditQueue:
         if not waiting.cancelled_caught:
             return
         unwritten = sum(data.count(b"\n") for data in self._unwritten)
-        self._world.probe.log(
-            "error", "stopping before the audit log is written; check its disk", path=self._path,
-            dropped=len(self._unencoded) + unwritten + self._dropped_unreported,
-        )  # fmt: skip
+        dropped = len(self._unencoded) + unwritten + self._dropped_unreported
+        message = "stopping before the audit log is written; check its disk"
+        self._world.probe.log("error", message, path=self._path, dropped=dropped)
 
     async def _encode_batches(self) -> None:
+        """Encode all queued lines, pause so that the next batch can grow, and repeat until cancelled."""
         while True:
             if not self._unencoded:
                 await self._encoder.sleep()
@@ -154,7 +156,7 @@ class AuditQueue:
             await self._world.clock.sleep(_PAUSE_SECONDS)
 
     def _encode(self, batch: list[Any]) -> Steps[None]:
-        """Encode a batch in steps."""
+        """Encode a batch in order: up to ``_LINES_PER_STEP`` finished lines, or one lazy line, per step."""
         for kind, items in groupby(batch, type):
             if kind is Line:
                 while lines := list(islice(items, _LINES_PER_STEP)):
@@ -165,6 +167,7 @@ class AuditQueue:
                     yield from self._encode_lazy(iterator)
 
     def _encode_lazy(self, lines: Iterator[Line]) -> Iterator[None]:
+        """Build and encode one line per step. An exception drops the remaining lines."""
         try:
             for line in lines:
                 self._enqueue([line])
@@ -174,6 +177,7 @@ class AuditQueue:
         yield
 
     def _enqueue(self, lines: list[Line]) -> None:
+        """Encode lines and queue them for the file. Drop them if that queue is full."""
         if self._unwritten_bytes >= UNWRITTEN_BYTES_MAX:
             self._drop(len(lines))
             return
@@ -194,6 +198,7 @@ class AuditQueue:
         self._drop(count)
 
     def _drop(self, count: int) -> None:
+        """Count dropped lines. Warn only about the first ones of each gap."""
         if not self._dropped_unreported:
             self._world.probe.log("warn", "dropping lines of the audit log; check its disk", path=self._path)
         self._dropped_total += count
@@ -201,12 +206,23 @@ class AuditQueue:
         self._writer.wake()
 
     def _report_dropped(self) -> None:
+        """Queue the line that marks a gap, with the number of lines that are missing."""
         result = "the audit log could not keep up, and lines are missing here"
-        line = Line(self.timestamp(), "", "", "Dropped", [], 0, result, dropped=self._dropped_unreported)
+        line = Line(
+            self.timestamp(),
+            user="",
+            address="",
+            operation="Dropped",
+            keys=[],
+            revision=0,
+            result=result,
+            dropped=self._dropped_unreported,
+        )
         self._dropped_unreported = 0
         self._append(self._encode_lines([line]))
 
     async def _write_batches(self, file: LogFile) -> None:
+        """Append the encoded lines to the file until cancelled. A failed write is retried."""
         probe = self._world.probe
         is_failing = False
         while True:

@@ -54,7 +54,7 @@ class _WarningLimit:
         self._period_ends = -inf
         self._admitted = 0
 
-    def admits(self, now: float) -> bool:
+    def try_admit(self, now: float) -> bool:
         """Return whether to log a warning now, and count it."""
         if now >= self._period_ends:
             self._period_ends = now + _WARNING_PERIOD
@@ -69,6 +69,7 @@ class RequestRecorder:
     """The diagnostics of one member's requests. The member must serve requests inside ``running``."""
 
     def __init__(self, world: World, node: Node, config: MemberConfig, authenticator: Authenticator) -> None:
+        """Set up the diagnostics that ``config`` enables, and subscribe to invalid tokens."""
         #: The unary methods whose calls must pass through ``wrap``. The set is changed in place.
         self.paths: set[str] = set()
         self._world = world
@@ -132,9 +133,17 @@ class RequestRecorder:
     def wrap(self, path: str, call: UnaryCall) -> RecordedCall:
         """Like ``begin``, for a unary call. Responding to the result ends the record."""
         return RecordedCall(
-            path, call.message, call.metadata, call.client_common_name, remote_of(call), self._now(),
-            call=call, client=call.client, deadline=call.deadline, on_end=self._on_end,
-        )  # fmt: skip
+            path,
+            call.message,
+            call.metadata,
+            call.client_common_name,
+            remote_of(call),
+            self._now(),
+            call=call,
+            client=call.client,
+            deadline=call.deadline,
+            on_end=self._on_end,
+        )
 
     def begin_download(self, record: RequestRecord) -> None:
         """Report that a stream sends its first response. Its client could put off the end indefinitely."""
@@ -159,34 +168,40 @@ class RequestRecorder:
             self._spans.export(record.metadata, self._span_of(record, error))
 
     def slow_call_seconds(self, now: float) -> float:
-        """As in ``traffic.monitor.SlowCalls``."""
+        """Return the duration above which a call is logged; infinity while warnings are suppressed."""
         return inf if now < self._slow_calls.silent_until else self._config.warning_unary_request_duration
 
     def on_slow_call(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float
     ) -> None:
-        """As in ``traffic.monitor.SlowCalls``."""
-        if self._slow_calls.admits(self._now()):
+        """Warn about a slow unary call that has just ended, within the limit on warnings."""
+        if self._slow_calls.try_admit(self._now()):
             record = RequestRecord(path, request, caller.metadata, caller.client_common_name, remote, started)
             expected = _duration(self._config.warning_unary_request_duration)
             self._log_request("warn", record, sent, **{"expected-duration": expected})
 
     def on_slow_entry(self, entry: Entry, seconds: float) -> None:
         """Warn that applying an entry took ``seconds``. As in etcd, every member does, without an address."""
-        command = read_command(entry) if self._slow_entries.admits(self._now()) else None
+        if not self._slow_entries.try_admit(self._now()):
+            return
+        command = read_command(entry)
         if command is None:
             return
         summary = summarize_command(command)
         self._probe.log(
-            "warn", "apply request took too long", took=_duration(seconds),
+            "warn",
+            "apply request took too long",
+            took=_duration(seconds),
             **{"expected-duration": _duration(self._config.warning_apply_duration)},
-            operation=summary.operation, user=command.user[:NAME_CHARACTERS_MAX], request=summary.text(),
+            operation=summary.operation,
+            user=command.user[:NAME_CHARACTERS_MAX],
+            request=summary.text(),
             index=entry.index,
-        )  # fmt: skip
+        )
 
     def _on_invalid_token(self, caller: Credentials) -> None:
         remote = remote_of(caller)
-        if self._invalid_tokens.admits(self._now()):
+        if self._invalid_tokens.try_admit(self._now()):
             self._probe.log("warn", "invalid auth token", remote=remote)
         self.reject_login("", remote, rpc_errors.INVALID_AUTH_TOKEN)
 
@@ -196,7 +211,9 @@ class RequestRecorder:
             return record.user[:NAME_CHARACTERS_MAX]
         return self._name_of(record.metadata, record.client_common_name)[:NAME_CHARACTERS_MAX]
 
-    def _log_request(self, level: str, record: RequestRecord, sent: int, **more: object) -> None:
+    def _log_request(
+        self, level: str, record: RequestRecord, response_bytes: int, **extra_fields: object
+    ) -> None:
         """Log a request with the message and the field names of etcd."""
         fields = {
             "time spent": _duration(self._now() - record.started),
@@ -204,13 +221,16 @@ class RequestRecorder:
             "user": self._user_of(record),
             "response type": record.path,
             "request size": len(record.message),
-            "response size": sent,
+            "response size": response_bytes,
             "request content": summarize(record.path, record.message).text(),
         }
-        self._probe.log(level, "request stats", **fields, **more)
+        self._probe.log(level, "request stats", **fields, **extra_fields)
 
     def _span_of(self, record: RequestRecord, error: RpcError | None) -> Span:
+        """Return the span of a request that has just ended."""
+
         def attributes() -> dict[str, str | int]:
+            """Return the attributes in OpenTelemetry's names. This parses the request, so it is deferred."""
             service, _, method = record.path[1:].partition("/")
             return {
                 "rpc.system": "grpc",

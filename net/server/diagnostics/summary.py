@@ -163,7 +163,7 @@ class LoggedCommand(NamedTuple):
 def key_of(action: str, key: bytes, range_end: bytes = b"", deleted: int | None = None) -> Key:
     """Return the description of a key, or of a range if ``range_end`` is not empty."""
     text, encoded, size = _describe_bytes(key)
-    described = Key(text, action, None, deleted, encoded, size)
+    described = Key(text, action, deleted=deleted, key_base64=encoded, key_size=size)
     if range_end:
         described.range_end, described.range_end_base64, described.range_end_size = _describe_bytes(range_end)
     return described
@@ -244,6 +244,7 @@ def _summarize_v2_write(write: Write) -> Summary:
 
 
 def _summarize_message(operation: str, request_type: type[Message], message: bytes) -> Summary:
+    """Describe a serialized request. A malformed one has only its operation."""
     try:
         request = request_type.FromString(message)
     except DecodeError:
@@ -259,12 +260,13 @@ def _summarize_message(operation: str, request_type: type[Message], message: byt
         case rpc.TxnRequest():
             operations = list(islice(_requested_keys(request), _OPERATIONS_MAX))
             keys = [key for key in operations if key is not None]
+            # If the list was cut off, the rest may contain a write.
             may_write = len(operations) == _OPERATIONS_MAX or any(key.is_write for key in keys)
-            return Summary(operation, keys, {}, may_write)
+            return Summary(operation, keys, {}, is_change=may_write)
         case rpc.AlarmRequest():
-            return Summary(operation, [], _details_of(request), request.action != request.GET)
+            return Summary(operation, [], _details_of(request), is_change=request.action != request.GET)
         case rpc.DowngradeRequest():
-            return Summary(operation, [], _details_of(request), request.action != request.VALIDATE)
+            return Summary(operation, [], _details_of(request), is_change=request.action != request.VALIDATE)
     return Summary(operation, [], _details_of(request))
 
 
@@ -280,7 +282,7 @@ def _requested_keys(request: rpc.TxnRequest) -> Iterator[Key | None]:
                     yield key_of("delete", deletion.key, deletion.range_end)
                 case "request_range":
                     yield key_of("get", operation.request_range.key, operation.request_range.range_end)
-                case _:
+                case _:  # a nested transaction, or an empty operation
                     yield None
                     yield from _requested_keys(operation.request_txn)
     for compare in request.compare:
@@ -300,6 +302,7 @@ def changed_keys(result: ApplyResult) -> Iterable[Key]:
 
 
 def _executed_keys(operations: Iterable[object], deleted_counts: Iterator[int]) -> Iterator[Key]:
+    """Yield the writes among executed operations. ``deleted_counts`` has one number per deletion."""
     for operation in operations:
         if isinstance(operation, Put | rpc.PutRequest):
             yield key_of("put", operation.key)
@@ -327,6 +330,7 @@ def _details_of(request: Message) -> dict[str, Any]:
 
 
 def _shown(value: object) -> object:
+    """Return a field's value for a summary: truncated, and for a message only its shown fields."""
     if isinstance(value, Message):
         return _details_of(value)
     if isinstance(value, bytes):

@@ -66,7 +66,7 @@ def key_of(path: str, request: bytes, rng: Random) -> bytes:
     if numbers is None:
         return b""
     for number in numbers:
-        field = _find(field, number)
+        field = _first_field(field, number)
     key = bytes(field[:KEY_BYTES_MAX])
     if key and path.startswith(_MACHINES):
         return (b"machine/%b/" % key)[:KEY_BYTES_MAX]
@@ -95,18 +95,19 @@ def prefixes_of(prefix: bytes) -> list[bytes]:
 
 
 def _key_of_txn(txn: memoryview, rng: Random) -> memoryview:
+    """Return the key of the comparison or operation that covers a random byte of a transaction."""
     for _ in range(_NESTING_MAX):
         number, entry = _field_at(txn, int(rng.random() * len(txn)))
         if number == _COMPARE:
-            return _find(entry, _COMPARE_KEY)
+            return _first_field(entry, _COMPARE_KEY)
         number, request = _field_at(entry, 0)
         if number != _NESTED_TXN:
-            return _find(request, 1)
+            return _first_field(request, 1)
         txn = request
     return _EMPTY
 
 
-def _find(message: memoryview, wanted: int) -> memoryview:
+def _first_field(message: memoryview, wanted: int) -> memoryview:
     """Return the contents of the first field with this number, or nothing."""
     for number, start, end in islice(_fields(message), _FIELDS_MAX):
         if number == wanted:
@@ -130,9 +131,9 @@ def _fields(message: memoryview) -> Iterator[tuple[int, int, int]]:
             tag, position = decode_varint(message, position)
             length, start = decode_varint(message, position)
             wire_type = tag & 7
-            if wire_type == 0:
+            if wire_type == 0:  # an integer, which was just read as ``length``
                 length = 0
-            elif wire_type != 2 or start + length > len(message):
+            elif wire_type != 2 or start + length > len(message):  # 2: bytes with a length
                 return
             position = start + length
             yield tag >> 3, start, position

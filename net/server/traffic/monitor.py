@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf
-from typing import Final, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -106,6 +106,13 @@ class _Token(msgspec.Struct):
     client_common_name: str = ""
 
 
+class _Ranked(NamedTuple):
+    """A call and its cost, which is a size or a duration."""
+
+    cost: float
+    call: Call
+
+
 class _Ranking:
     """The calls with the highest costs in each period of the last minute."""
 
@@ -114,45 +121,48 @@ class _Ranking:
         self.threshold = floor
         self._floor = floor
         # The costs and calls of each period, highest first. The last list is that of the current period.
-        self._periods: deque[list[tuple[float, Call]]] = deque(
-            [[]], maxlen=WINDOW_SECONDS // _PERIOD_SECONDS + 1
-        )
+        self._periods: deque[list[_Ranked]] = deque([[]], maxlen=WINDOW_SECONDS // _PERIOD_SECONDS + 1)
 
     def start_period(self) -> None:
         self._periods.append([])
         self.threshold = self._floor
 
     def offer(self, cost: float, call: Call) -> None:
+        """Add a call to the current period if it is among its ``CALLS_LISTED`` most costly ones."""
         current = self._periods[-1]
         if len(current) == CALLS_LISTED:
-            if cost <= current[-1][0]:
+            if cost <= current[-1].cost:
                 return
             current.pop()
-        current.append((cost, call))
-        current.sort(key=_by_cost)
+        current.append(_Ranked(cost, call))
+        current.sort(key=_highest_cost_first)
         if len(current) == CALLS_LISTED:
-            self.threshold = max(self._floor, current[-1][0] * _MARGIN)
+            self.threshold = max(self._floor, current[-1].cost * _MARGIN)
 
     def highest(self, since: float) -> list[Call]:
-        recent = [entry for period in self._periods for entry in period if entry[1].ended >= since]
-        recent.sort(key=_by_cost)
-        return [call for _, call in recent[:CALLS_LISTED]]
+        """Return the most costly calls that ended at or after the time ``since``, highest first."""
+        recent = [entry for period in self._periods for entry in period if entry.call.ended >= since]
+        recent.sort(key=_highest_cost_first)
+        return [entry.call for entry in recent[:CALLS_LISTED]]
 
 
-def _by_cost(entry: tuple[float, Call]) -> float:
-    return -entry[0]
+def _highest_cost_first(entry: _Ranked) -> float:
+    return -entry.cost
 
 
 class TrafficMonitor:
     """Records the calls of one member. Sizes are bytes of protobuf messages, and times are monotonic seconds.
 
     No method raises, whatever a request contains.
-
-    Args:
-        name_of: Identifies the user of a sampled call. It must have no side effects.
     """
 
     def __init__(self, world: World, name_of: NameOf, slow_calls: SlowCalls | None = None) -> None:
+        """Create an empty monitor.
+
+        Args:
+            name_of: Identifies the user of a sampled call. It must have no side effects.
+            slow_calls: Is notified of slow unary calls, unless it is None.
+        """
         #: The methods whose duration is the member's doing. A lock, for example, waits for other clients.
         self.timed_paths: Container[str] = ()
         #: The clock of all times.
@@ -179,18 +189,18 @@ class TrafficMonitor:
         sampler = self._sampler
         countdown = sampler.countdown
         call_bytes = sampler.call_bytes
-        large = self._largest.threshold
-        slow_if_before = now - self._slow_seconds(now)
+        large_bytes = self._largest.threshold
+        slow_if_started_before = now - self._slow_seconds(now)
         for call, sent in calls:
             size = len(call.message) + sent
             countdown -= size + call_bytes
-            if countdown < 0 or size > large or call.started < slow_if_before:
+            if countdown < 0 or size > large_bytes or call.started < slow_if_started_before:
                 sampler.countdown = countdown
                 self._examine(call.path, call, remote, call.message, sent, call.started, now)
                 countdown = sampler.countdown
                 call_bytes = sampler.call_bytes
-                large = self._largest.threshold
-                slow_if_before = now - self._slow_seconds(now)
+                large_bytes = self._largest.threshold
+                slow_if_started_before = now - self._slow_seconds(now)
         sampler.countdown = countdown
 
     def record_call(
@@ -229,11 +239,19 @@ class TrafficMonitor:
     ) -> None:  # fmt: skip
         """Store a sample. The amounts are those of the sampled messages alone."""
         if len(self._samples) == SAMPLES_KEPT:
-            self._complete_since = self._samples.popleft()[0]
+            self._complete_since, _ = self._samples.popleft()
         prefix = longest_prefix(key[:KEY_BYTES_MAX])
         user = user[:_USER_CHARACTERS_MAX]
         load = Load(
-            remote, user, path, prefix, weight * requests, weight * received, weight * sent, 1, weight
+            remote,
+            user,
+            path,
+            prefix,
+            requests=weight * requests,
+            received=weight * received,
+            sent=weight * sent,
+            samples=1,
+            weight=weight,
         )
         self._samples.append((self.now(), load))
 
@@ -267,7 +285,7 @@ class TrafficMonitor:
         return self._name_of(caller.metadata, caller.client_common_name)[:_USER_CHARACTERS_MAX]
 
     def choose(self, messages: Sequence[bytes]) -> bytes:
-        """Return one of the messages, at random in proportion to their sizes. None may be empty."""
+        """Return one of the messages, which must not be empty, at random in proportion to their sizes."""
         return self._rng.choices(messages, [len(message) for message in messages])[0]
 
     def report(self) -> Report:
@@ -281,9 +299,9 @@ class TrafficMonitor:
 
     def _slow_seconds(self, now: float) -> float:
         """Return the duration above which a call must be examined."""
-        listed = self._slowest.threshold
-        warned = inf if self._slow_calls is None else self._slow_calls.slow_call_seconds(now)
-        return warned if warned < listed else listed
+        listed_above = self._slowest.threshold
+        warned_above = inf if self._slow_calls is None else self._slow_calls.slow_call_seconds(now)
+        return warned_above if warned_above < listed_above else listed_above
 
     def _examine(
         self, path: str, caller: Credentials, remote: str, request: bytes, sent: int, started: float,
@@ -310,6 +328,7 @@ class TrafficMonitor:
             self._slowest.offer(call.seconds, call)
 
     def _adapt(self, now: float) -> None:
+        """Adapt the sampler and drop old samples, about once per second. Start a period if it is due."""
         self._adapt_at = now + 1
         self._sampler.adapt(now)
         self._expire(now - WINDOW_SECONDS)

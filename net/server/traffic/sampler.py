@@ -27,15 +27,17 @@ _CALLS_PER_SAMPLE: Final = 100
 
 
 class Sampler:
-    """Selects calls. For each call, subtract its length from ``countdown``, and ``take`` it if that is then
-    negative. The caller does this itself because a method call would double the cost.
+    """Selects the calls to sample.
 
-    The length is ``size + count * call_bytes``, for ``count`` calls with ``size`` bytes together.
+    For each call, the caller subtracts its length from ``countdown``, and calls ``take`` if that is then
+    negative. A method for the subtraction would double the cost. The length is ``size + count * call_bytes``,
+    for ``count`` calls with ``size`` bytes together.
     """
 
     __slots__ = ("_adapted_at", "_bytes", "_calls", "_distance", "_rng", "call_bytes", "countdown")
 
     def __init__(self, rng: Random, now: float) -> None:
+        """Start at the monotonic time ``now``. Every call is sampled until the load is known."""
         #: The distance to the next point, rounded down.
         self.countdown = 0
         #: The length of an empty call; at least 1.
@@ -54,7 +56,8 @@ class Sampler:
         weight = 1.0
         if self._distance:
             length = size + count * self.call_bytes
-            weight = -1 / expm1(-length / self._distance)
+            probability = -expm1(-length / self._distance)  # that the call contains a point
+            weight = 1 / probability
         self._decay(now)
         self._calls += weight * count
         self._bytes += weight * size
@@ -78,7 +81,7 @@ class Sampler:
             self._distance = 0.0
             self.countdown = 0
             return
-        samples = min(max(self._calls / _CALLS_PER_SAMPLE, SAMPLES_MIN), SAMPLES_MAX)
+        samples_per_second = min(max(self._calls / _CALLS_PER_SAMPLE, SAMPLES_MIN), SAMPLES_MAX)
         self.call_bytes = int(self._bytes / self._calls) + 1
-        self._distance = (self._bytes + self._calls * self.call_bytes) / samples
+        self._distance = (self._bytes + self._calls * self.call_bytes) / samples_per_second
         self.countdown = int(self._rng.expovariate(1.0) * self._distance)

@@ -69,21 +69,24 @@ class _Totals:
 
 
 def summarize(members: Sequence[MemberReport]) -> rpc.TopResponse:
-    """Return the response without its header."""
+    """Return the cluster's totals, its busiest clients and prefixes, and its largest and slowest calls.
+
+    The response has no header.
+    """
     response = rpc.TopResponse()
     loads: list[Load] = []
     largest: list[rpc.TopCall] = []
     slowest: list[rpc.TopCall] = []
     for member in members:
-        name = _text(member.name)
+        name = _escaped(member.name)
         entry = response.members.add(id=member.id, name=name, error=member.error)
         report = member.report
         if report is not None:
             entry.seconds = round(report.seconds)
             entry.amount.CopyFrom(_amount(report.loads))
             loads += _merged(report.loads)
-            largest += [_call(name, report, call) for call in report.largest]
-            slowest += [_call(name, report, call) for call in report.slowest]
+            largest += [_call_row(name, report, call) for call in report.largest]
+            slowest += [_call_row(name, report, call) for call in report.slowest]
     largest.sort(key=lambda call: -call.received_bytes - call.sent_bytes)
     slowest.sort(key=lambda call: -call.duration_us)
     response.largest.extend(largest[:CALLS_LISTED])
@@ -93,19 +96,18 @@ def summarize(members: Sequence[MemberReport]) -> rpc.TopResponse:
     totals = _Totals(loads)
     clients = _reliable(_grouped(loads, _client_of))
     for client in totals.busiest(clients):
-        response.clients.append(_client_with_connections(clients[client], totals))
+        response.clients.append(_client_row_with_connections(clients[client], totals))
     prefixes = _without_redundant(_reliable(_by_prefix(loads)), totals)
     for prefix in totals.busiest(prefixes):
-        response.prefixes.append(_prefix(prefix, prefixes[prefix], totals))
+        response.prefixes.append(_prefix_row(prefix, prefixes[prefix], totals))
     return response
 
 
 def _merged(loads: Sequence[Load]) -> list[Load]:
     """Add up the samples that differ only in their amounts."""
     merged = []
-    for labels, group in _grouped(
-        loads, lambda load: (load.remote, load.user, load.path, load.prefix)
-    ).items():
+    groups = _grouped(loads, lambda load: (load.remote, load.user, load.path, load.prefix))
+    for labels, group in groups.items():
         received = sum(load.received for load in group)
         sent = sum(load.sent for load in group)
         weight = sum(load.weight for load in group)
@@ -113,47 +115,50 @@ def _merged(loads: Sequence[Load]) -> list[Load]:
     return merged
 
 
-def _client_with_connections(loads: list[Load], totals: _Totals) -> rpc.TopClient:
-    client = _client(loads, totals)
+def _client_row_with_connections(loads: list[Load], totals: _Totals) -> rpc.TopClient:
+    """Return the row of one client. If it has several connections, the busiest get rows of their own."""
+    client = _client_row(loads, totals)
     by_remote = _grouped(loads, lambda load: load.remote)
     if len(by_remote) > 1:
         connections = sorted(_reliable(by_remote).values(), key=totals.score, reverse=True)
         minimum = _CONNECTION_PART * totals.score(loads)
         for connection in connections[:_CONNECTIONS_MAX]:
             if totals.score(connection) >= minimum:
-                client.connections.append(_client(connection, totals))
+                client.connections.append(_client_row(connection, totals))
     return client
 
 
-def _client(loads: list[Load], totals: _Totals) -> rpc.TopClient:
+def _client_row(loads: list[Load], totals: _Totals) -> rpc.TopClient:
     return rpc.TopClient(
         address=_address(loads),
-        user=_text(loads[0].user),
+        user=_escaped(loads[0].user),
         amount=_amount(loads),
         method=_main_method(loads, totals),
-        prefix=_text(_main_prefix(loads, totals)),
+        prefix=_escaped(_main_prefix(loads, totals)),
     )
 
 
-def _prefix(prefix: bytes, loads: list[Load], totals: _Totals) -> rpc.TopPrefix:
+def _prefix_row(prefix: bytes, loads: list[Load], totals: _Totals) -> rpc.TopPrefix:
+    """Return the row of a key prefix, with the method and the client that use it most."""
     clients = _grouped(loads, _client_of)
     of_main_client = clients[totals.main(clients)]
     return rpc.TopPrefix(
-        prefix=_text(prefix),
+        prefix=_escaped(prefix),
         amount=_amount(loads),
         method=_main_method(loads, totals),
         address=_address(of_main_client),
-        user=_text(of_main_client[0].user),
+        user=_escaped(of_main_client[0].user),
     )
 
 
-def _call(member: str, report: Report, call: Call) -> rpc.TopCall:
+def _call_row(member: str, report: Report, call: Call) -> rpc.TopCall:
+    """Return the row of one of the largest or slowest calls in a member's report."""
     return rpc.TopCall(
         member=member,
-        address=_text(call.remote),
-        user=_text(call.user),
+        address=_escaped(call.remote),
+        user=_escaped(call.user),
         method=_method_name(call.path),
-        key=_text(call.key),
+        key=_escaped(call.key),
         received_bytes=call.received,
         sent_bytes=call.sent,
         duration_us=max(0, round(call.seconds * 1e6)),
@@ -197,6 +202,7 @@ def _without_redundant(groups: dict[bytes, list[Load]], totals: _Totals) -> dict
 
 
 def _main_prefix(loads: list[Load], totals: _Totals) -> bytes:
+    """Return the prefix with the highest score, extended while it keeps most of it; b"" without keys."""
     groups = _by_prefix(loads)
     if not groups:
         return b""
@@ -219,6 +225,7 @@ def _method_name(path: str) -> str:
 
 
 def _client_of(load: Load) -> tuple[str, str]:
+    """Return the host and the user, which together identify a client."""
     return _host(load.remote), load.user
 
 
@@ -231,8 +238,8 @@ def _address(loads: list[Load]) -> str:
     """Return the host of one client's loads, with the port if they have only one."""
     remote = loads[0].remote
     if all(load.remote == remote for load in loads):
-        return _text(remote)
-    return _text(_host(remote))
+        return _escaped(remote)
+    return _escaped(_host(remote))
 
 
 def _grouped(loads: Iterable[Load], label_of: Callable[[Load], K]) -> dict[K, list[Load]]:
@@ -258,7 +265,7 @@ def _amount(loads: Sequence[Load]) -> rpc.TrafficAmount:
     )
 
 
-def _text(name: str | bytes) -> str:
+def _escaped(name: str | bytes) -> str:
     """Escape what is not printable. Clients choose these names, and a terminal must not interpret them."""
     if isinstance(name, bytes):
         name = name.decode("utf-8", "backslashreplace")

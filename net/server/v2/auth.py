@@ -60,15 +60,19 @@ class Access:
 
     async def permission(self, request: Request, key: str, *, recursive: bool) -> Callable[[], bool]:
         """Authenticate a request. The result returns whether it may read or write ``key`` at that moment."""
-        write = request.method not in ("GET", "HEAD")
+        is_write = request.method not in ("GET", "HEAD")
         if not request.headers.get("authorization"):
-            return partial(self.allows_guest, key, write=write)
+            return partial(self.allows_guest, key, write=is_write)
         user = await self._user(request) if self.auth_enabled else None
 
         def is_allowed() -> bool:
-            roles = (find_role(self.tree, name) for name in self._roles_of(user))
-            allowed = (role and role_allows(role, key, write=write, recursive=recursive) for role in roles)
-            return not self.auth_enabled or any(allowed)
+            if not self.auth_enabled:
+                return True
+            for name in self._roles_of(user):
+                role = find_role(self.tree, name)
+                if role is not None and role_allows(role, key, write=is_write, recursive=recursive):
+                    return True
+            return False
 
         return is_allowed
 
@@ -81,8 +85,12 @@ class Access:
 
     def _roles_of(self, user: User | None) -> Sequence[str]:
         """Return the current roles of an authenticated user; none if it was deleted or has a new password."""
-        current = None if user is None else find_user(self.tree, user.user)
-        return (current.roles or ()) if user and current and current.password == user.password else ()
+        if user is None:
+            return ()
+        current = find_user(self.tree, user.user)
+        if current is None or current.password != user.password:
+            return ()
+        return current.roles or ()
 
     async def _user(self, request: Request) -> User | None:
         """Authenticate the request by name and password; return None on failure."""
@@ -101,16 +109,17 @@ class Access:
         return user
 
     async def _verify(self, name: str, password: str) -> User | None:
+        """Return the user if the password is correct, otherwise None. Successful checks are cached."""
         user = find_user(self.tree, name)
         if user is None or not user.password:
             return None
-        proof = sha256(f"{user.password}:{password}".encode()).digest()
-        if proof in self._verified:
-            self._verified.move_to_end(proof)
+        cache_key = sha256(f"{user.password}:{password}".encode()).digest()
+        if cache_key in self._verified:
+            self._verified.move_to_end(cache_key)
             return user
         if not await self._passwords.matches(password, user.password.encode()):
             return None
-        self._verified[proof] = None
+        self._verified[cache_key] = None
         if len(self._verified) > _CACHE_MAX:
             self._verified.popitem(last=False)
         return user
@@ -121,11 +130,11 @@ class Access:
         """Return the password hash in its stored form."""
         return b64decode(await self._passwords.hash(password)).decode()
 
-    async def put(self, request: Request, path: str, value: object, before: int) -> None:
+    async def put(self, request: Request, path: str, value: object, prev_index: int) -> None:
         """Store a user, a role or the auth-enabled flag, on behalf of ``request``.
 
         Args:
-            before: the modified index of the old value; 0 if it must not exist.
+            prev_index: the modified index of the old value; 0 if it must not exist.
 
         Raises:
             V2Error: the node already exists, was deleted, or was modified concurrently.
@@ -135,7 +144,7 @@ class Access:
                 await self._create_if_missing(request, directory, is_dir=True)
             await self._create_if_missing(request, ENABLED, "false")
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        change = Write("PUT", path, 0, text, prev_exist=before > 0, prev_index=before, secret=True)
+        change = Write("PUT", path, 0, text, prev_exist=prev_index > 0, prev_index=prev_index, secret=True)
         await self._write(request, change)
 
     async def delete(self, request: Request, path: str) -> None:
@@ -171,9 +180,8 @@ async def write(node: Node, request: Write, origin: object = None) -> tuple[Even
 
     def finish(outcome: ApplyResult | RpcError) -> None:
         store = node.machine.v2  # nothing was applied since, so the last event is this write's
-        result.set(
-            outcome if isinstance(outcome, RpcError) else outcome.error or (store.last_event, store.index)
-        )
+        error = outcome if isinstance(outcome, RpcError) else outcome.error
+        result.set(error or (store.last_event, store.index))
 
     node.propose(Command.V2_WRITE, msgspec.msgpack.encode(request), finish, origin=origin)
     return await result.wait()

@@ -54,7 +54,7 @@ class AuthHandler:
             return no_credentials()
         if "/" in name:
             return error_response(400, "Invalid path", self._headers)
-        handler = self._enable if kind == "enable" else self._user if kind == "users" else self._role
+        handler = {"enable": self._serve_enable, "users": self._serve_users, "roles": self._serve_roles}[kind]
         for _ in range(_ATTEMPTS):
             try:
                 response = await handler(request, name)
@@ -66,44 +66,49 @@ class AuthHandler:
             except PermissionDenied as denied:
                 return error_response(denied.status, str(denied), self._headers)
             except RpcError as error:
-                if not isinstance(error, V2Error) or error.reason not in _CONFLICT_REASONS:
+                is_conflict = isinstance(error, V2Error) and error.reason in _CONFLICT_REASONS
+                if not is_conflict:  # after a conflict with a concurrent change, try again
                     return error_response(500, error.message, self._headers)
         return error_response(409, "auth: too many concurrent modifications", self._headers)
 
     def _json_response(self, value: Any, status: int = 200) -> Response:
         return Response(status, self._headers, go_json(value) + b"\n")
 
-    async def _enable(self, request: Request, _: str) -> Response:
+    async def _serve_enable(self, request: Request, _: str) -> Response:
+        """Serve ``/v2/auth/enable``: GET shows the state, PUT enables auth, and DELETE disables it."""
         tree = self._access.tree
-        on = self._access.auth_enabled
+        is_enabled = self._access.auth_enabled
         if request.method == "GET":
-            return self._json_response({"enabled": on})
-        if (request.method == "PUT") == on:
-            raise PermissionDenied(409, "already enabled" if on else "already disabled")
-        if not on:
+            return self._json_response({"enabled": is_enabled})
+        should_enable = request.method == "PUT"
+        if should_enable == is_enabled:
+            raise PermissionDenied(409, "already enabled" if is_enabled else "already disabled")
+        if should_enable:
             if rules.find_user(tree, rules.ROOT) is None:
                 raise PermissionDenied(409, "No root user available, please create one")
             if rules.find_role(tree, rules.GUEST) is None:
-                await self._access.put(request, f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, 0)
-        await self._access.put(
-            request, rules.ENABLED, "false" if on else "true", self._index_of(rules.ENABLED)
-        )
+                await self._access.put(
+                    request, f"{rules.ROLES}/{rules.GUEST}", rules.GUEST_ROLE, prev_index=0
+                )
+        value = "true" if should_enable else "false"
+        await self._access.put(request, rules.ENABLED, value, self._index_of(rules.ENABLED))
         return Response(200, self._headers)
 
     def _index_of(self, path: str) -> int:
+        """Return the modified index of a node, or 0 if it does not exist."""
         node = self._access.tree.nodes.get(path)
         return 0 if node is None else node.modified
 
     # ---- users
 
-    async def _user(self, request: Request, name: str) -> Response:
+    async def _serve_users(self, request: Request, name: str) -> Response:
+        """List the users if ``name`` is "". Otherwise get, delete, create or update that user."""
         tree = self._access.tree
         path = f"{rules.USERS}/{name}"
         if not name:
-            return self._json_response(
-                {"users": [self._user_json(one) for one in rules.all_users(tree)] or None}
-            )
-        before = self._index_of(path)
+            users = [self._user_json(user_name) for user_name in rules.all_users(tree)]
+            return self._json_response({"users": users or None})
+        prev_index = self._index_of(path)
         user = rules.find_user(tree, name)
         if request.method == "GET":
             if user is None:
@@ -119,15 +124,20 @@ class AuthHandler:
                 raise PermissionDenied(404, f"User {name} does not exist")
             await self._access.delete(request, path)
             return Response(200, self._headers)
-        requested = _read(request, User)
+        requested = _parse_body(request, User)
         if requested is None or requested.user != name:
             return error_response(400, _invalid_body_message("User", requested), self._headers)
         changed = await self._changed_user(requested, user)
-        await self._access.put(request, path, changed, before if user is not None else 0)
+        await self._access.put(request, path, changed, prev_index if user is not None else 0)
         shown = User(changed.user, roles=changed.roles)
         return self._json_response(shown, 200 if user is not None else 201)
 
     async def _changed_user(self, requested: User, user: User | None) -> User:
+        """Return the user to store for a PUT. ``user`` is the existing one, or None.
+
+        Raises:
+            PermissionDenied: The request is neither a valid update nor a valid creation.
+        """
         changes_roles = bool(requested.grant or requested.revoke)
         if changes_roles and requested.roles:
             raise _unprefixed_error(400, "User JSON contains both roles and grant/revoke")
@@ -149,20 +159,21 @@ class AuthHandler:
         """Return a user with expanded roles, omitting roles that do not exist."""
         tree = self._access.tree
         user = rules.find_user(tree, name)
-        roles = [rules.find_role(tree, role) for role in (user.roles or () if user is not None else ())]
+        role_names = user.roles if user is not None else None
+        roles = [rules.find_role(tree, role_name) for role_name in role_names or ()]
         known = [role for role in roles if role is not None]
         return {"user": name} | ({"roles": known} if known else {})
 
     # ---- roles
 
-    async def _role(self, request: Request, name: str) -> Response:
+    async def _serve_roles(self, request: Request, name: str) -> Response:
+        """List the roles if ``name`` is "". Otherwise get, delete, create or update that role."""
         tree = self._access.tree
         path = f"{rules.ROLES}/{name}"
         if not name:
-            return self._json_response(
-                {"roles": [rules.find_role(tree, one) for one in rules.all_roles(tree)]}
-            )
-        before = self._index_of(path)
+            roles = [rules.find_role(tree, role_name) for role_name in rules.all_roles(tree)]
+            return self._json_response({"roles": roles})
+        prev_index = self._index_of(path)
         role = rules.find_role(tree, name)
         if request.method == "GET":
             if role is None:
@@ -174,22 +185,22 @@ class AuthHandler:
                 raise PermissionDenied(404, f"Role {name} doesn't exist.")
             await self._access.delete(request, path)
             return Response(200, self._headers)
-        requested = _read(request, Role)
+        requested = _parse_body(request, Role)
         if requested is None or requested.role != name:
             return error_response(400, _invalid_body_message("Role", requested), self._headers)
         _reject_root_role(name)
-        if not _is_nonempty(requested.grant) and not _is_nonempty(requested.revoke):
+        if not _is_nonempty(requested.grant) and not _is_nonempty(requested.revoke):  # a new role
             if role is not None:
                 raise PermissionDenied(409, f"Role {name} already exists.")
             created = Role(name, requested.permissions)
-            await self._access.put(request, path, created, 0)
+            await self._access.put(request, path, created, prev_index=0)
             return self._json_response(created, 201)
         if not requested.permissions.empty:
             raise _unprefixed_error(400, "Role JSON contains both permissions and grant/revoke")
         if role is None:
             raise PermissionDenied(404, f"Role {name} doesn't exist.")
         changed = rules.merged_role(role, requested)
-        await self._access.put(request, path, changed, before)
+        await self._access.put(request, path, changed, prev_index)
         return self._json_response(changed)
 
 
@@ -209,7 +220,7 @@ def _unprefixed_error(status: int, text: str) -> PermissionDenied:
     return denied
 
 
-def _read(request: Request, kind: type[_Body]) -> _Body | None:
+def _parse_body(request: Request, kind: type[_Body]) -> _Body | None:
     try:
         return msgspec.json.decode(request.body, type=kind)
     except (msgspec.MsgspecError, RecursionError):

@@ -57,9 +57,15 @@ LONG_NODES: Final = 5000
 _PARSE_INLINE_BYTES: Final = 64 << 10  # a larger form is parsed outside the event loop
 
 
-#: A response without headers: status, store index, body.
-_Result: TypeAlias = tuple[int, int, bytes]
-_Done: TypeAlias = Callable[[int, int, bytes], None]
+class _Result(msgspec.Struct, gc=False):
+    """A response without its headers."""
+
+    status: int
+    index: int  # of the store
+    body: bytes
+
+
+_Done: TypeAlias = Callable[[_Result], None]
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _WRITE: Final = Command.V2_WRITE  # an Enum member lookup costs 0.1 µs
@@ -67,7 +73,7 @@ _NO_FILE: Final = (Node(), b"")
 
 
 class KeysHandler:
-    """Handles ``/v2/keys`` requests. ``cluster`` is the cluster ID header."""
+    """Handles ``/v2/keys`` requests."""
 
     def __init__(
         self,
@@ -78,6 +84,7 @@ class KeysHandler:
         write_queue: WriteQueue,
         cluster: tuple[str, str],
     ) -> None:
+        """Create a handler with empty caches. ``cluster`` is the name and value of the cluster ID header."""
         self._clock = world.clock
         self._compute = world.compute
         self._probe = world.probe
@@ -90,6 +97,7 @@ class KeysHandler:
         self._compute_lock = trio.Lock()  # one large job at a time; a listing copies all nodes
         self._reads: dict[str, Read] = {}  # parsed inline GETs by request target
         self._files: dict[str, tuple[Node, bytes]] = {}  # cached response bodies by path
+        # The last result of ``_header_lines``, and the store index, commit index and term that it shows.
         self._lines_for = (-1, 0, 0)
         self._last_lines = b""
         self.watchers = Watchers(lambda: node.machine.v2)
@@ -106,8 +114,8 @@ class KeysHandler:
         try:
             form = await self._form(request)
             parsed = self._parse(method, path, form)
-            named = request.path[len(KEYS_PATH) :] or "/"  # keep the trailing slash: /a/ matches /a/*
-            is_allowed = await self._access.permission(request, named, recursive=parsed.recursive)
+            path_as_given = request.path[len(KEYS_PATH) :] or "/"  # with a trailing slash, /a/ matches /a/*
+            is_allowed = await self._access.permission(request, path_as_given, recursive=parsed.recursive)
             if not is_allowed():
                 raise _NO_CREDENTIALS.with_traceback(None)
             if method == "GET" and isinstance(parsed, Read) and parsed.wait and not parsed.quorum:
@@ -115,11 +123,11 @@ class KeysHandler:
             if isinstance(parsed, Read):
                 return await self._read(parsed, is_allowed, account_of(request))
             result: _Result = await wait_for(
-                lambda done: self._write(parsed, form, is_allowed, lambda *found: done(found), request.record)
+                partial(self._write, parsed, form, is_allowed, origin=request.record)
             )
         except RpcError as error:
             result = _error_result(error)
-        return self._response(*result)
+        return self._response(result)
 
     async def _read(self, read: Read, is_allowed: Callable[[], bool], account: Account) -> Response:
         """Build the response to a read, once the member has memory for it."""
@@ -132,7 +140,7 @@ class KeysHandler:
                 result = await self._read_offloaded(read, is_allowed)
             else:
                 result = self._read_local(read) if is_allowed() else _error_result(_NO_CREDENTIALS)
-            response = self._response(*result)
+            response = self._response(result)
             response.reservation = Reservation(account, 0)
             response.reservation.resize(len(response.body))
         return response
@@ -141,18 +149,18 @@ class KeysHandler:
         """Estimate the bytes that a response takes until it is sent: its body, and the framed copy."""
         return 2 * self._node.machine.v2.tree.listing_bytes(read.path, LONG_NODES, recursive=read.recursive)
 
-    def _response(self, status: int, index: int, body: bytes) -> Response:
-        headers = self._headers(index, status < 300)
-        if len(body) > BUFFER_BYTES:
+    def _response(self, result: _Result) -> Response:
+        headers = self._headers(result.index, is_success=result.status < 300)
+        if len(result.body) > BUFFER_BYTES:
             headers.append(CHUNKED)
-        return Response(status, headers, body)
+        return Response(result.status, headers, result.body)
 
-    def _headers(self, index: int, done: bool) -> Headers:
-        found = [JSON, self._cluster, ("X-Etcd-Index", str(index))]
-        if done:
+    def _headers(self, index: int, *, is_success: bool) -> Headers:
+        headers = [JSON, self._cluster, ("X-Etcd-Index", str(index))]
+        if is_success:
             node = self._node
-            found += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.durable_term))]
-        return found
+            headers += [("X-Raft-Index", str(node.commit_index)), ("X-Raft-Term", str(node.durable_term))]
+        return headers
 
     async def _form(self, request: Request) -> Form:
         """Parse the body and the query; a large body outside the event loop."""
@@ -180,35 +188,37 @@ class KeysHandler:
                 return self._read_failed(error)
             store.counters["getsSuccess"] += 1
             store.counters["recursive"] += read.recursive
-            listed = partial(_encode_listing, store.tree.copy(), read, self._now())
-            return 200, index, await self._compute.run(listed)
+            encode = partial(_encode_listing, store.tree.copy(), read, self._now())
+            return _Result(200, index, await self._compute.run(encode))
 
     def _wait(self, read: Read, is_allowed: Callable[[], bool]) -> Response:
+        """Register a watcher, and return a response that streams its events."""
         watcher = self.watchers.register(
             read.path, is_allowed, recursive=read.recursive, from_index=read.wait_index, once=not read.stream
         )
-        headers = self._headers(self._node.machine.v2.index, True)
-        produce = partial(_send_events, watcher, read.stream)
-        leave = partial(self.watchers.unregister, watcher)
-        return StreamedResponse(200, headers, produce, leave)
+        headers = self._headers(self._node.machine.v2.index, is_success=True)
+        produce = partial(_send_events, watcher, is_stream=read.stream)
+        unregister = partial(self.watchers.unregister, watcher)
+        return StreamedResponse(200, headers, produce, unregister)
 
     # ---- inline
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
-        """See ``InlineRouter``."""
+        """Return the inline handler for requests with this head, or None if they need the task."""
         if head.method == "GET":
-            return self._reader(head.target, http)
-        return self._writer(head, http) if head.method in ("PUT", "POST", "DELETE") else None
+            return self._bind_read(head.target, http)
+        return self._bind_write(head, http) if head.method in ("PUT", "POST", "DELETE") else None
 
-    def _reader(self, target: str, http: HttpProtocol) -> InlineHandler | None:
+    def _bind_read(self, target: str, http: HttpProtocol) -> InlineHandler | None:
         """Return a reusable handler for GETs of this target, or None."""
         read = self._reads.get(target) or self._parse_target(target)
         if read is None:
             return None
         done = partial(self._reply, http)
-        confirmed = self._guarded(partial(self._confirmed, read, done), done)
+        on_read_index = self._guarded(partial(self._on_read_index, read, done), done)
 
         def on_data(_: bytes) -> bool:
+            """Serve one GET. Return False to leave it to the task, because it needs auth or is large."""
             if self._access.auth_enabled:
                 return False
             if read.wait and not read.quorum:
@@ -216,9 +226,9 @@ class KeysHandler:
             elif self._memory_for(read) > SMALL_BYTES or self._is_large(read):
                 return False
             elif read.quorum:
-                self._node.read_index(confirmed)
+                self._node.read_index(on_read_index)
             else:
-                done(*self._read_local(read))
+                done(self._read_local(read))
             self.received["GET"] += 1
             return True
 
@@ -242,7 +252,7 @@ class KeysHandler:
             self._reads[target] = read
         return read
 
-    def _writer(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
+    def _bind_write(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
         """Return a reusable handler for writes with this request head, or None."""
         method = head.method
         path, _, search = head.target.partition("?")
@@ -251,18 +261,19 @@ class KeysHandler:
             return None
         is_form = head.fields.headers.get("content-type") == _FORM
         done = partial(self._reply, http)
-        written = self._guarded(partial(self._written, False, done), done)
+        on_applied = self._guarded(partial(self._on_applied, done), done)
 
         def write(body: bytes) -> bool:
+            """Serve one write. Return False to leave it to the task, because it needs auth or is unusual."""
             if method == "DELETE":
                 body = b""
-            if self._access.auth_enabled or (
-                body and not is_form
-            ):  # the content type may be spelled differently
+            if self._access.auth_enabled:
+                return False
+            if body and not is_form:  # the content type may be spelled differently
                 return False
             simple_write = None if search else parse_simple_write(method, key, body, self._now())
             if simple_write is not None:
-                self._propose(simple_write, self._is_open, written)
+                self._propose(simple_write, self._is_auth_disabled, on_applied)
                 self.received[method] += 1
                 return True
             try:
@@ -270,7 +281,7 @@ class KeysHandler:
                 parsed = parse_write(method, key, form, self._now())
             except (V2Error, UnicodeDecodeError):
                 return False
-            self._write(parsed, form, self._is_open, done)
+            self._write(parsed, form, self._is_auth_disabled, done)
             self.received[method] += 1
             return True
 
@@ -283,7 +294,7 @@ class KeysHandler:
             try:
                 return step(argument)
             except Exception as error:
-                done(*_error_result(status_of(self._probe, error)))
+                done(_error_result(status_of(self._probe, error)))
                 return True  # the request has been served
 
         return guarded
@@ -296,7 +307,7 @@ class KeysHandler:
                 read.path, is_allowed, recursive=read.recursive, from_index=read.wait_index, once=True
             )
         except V2Error as error:
-            done(*_error_result(error))
+            done(_error_result(error))
             return
         send = http.defer_body(
             self._header_lines(self._node.machine.v2.index), partial(self.watchers.unregister, watcher)
@@ -306,11 +317,12 @@ class KeysHandler:
         else:
             watcher.callback = send
 
-    def _reply(self, http: HttpProtocol, status: int, index: int, body: bytes) -> None:
-        if status < 300:
-            http.reply(status, self._header_lines(index), body)
+    def _reply(self, http: HttpProtocol, result: _Result) -> None:
+        if result.status < 300:
+            headers = self._header_lines(result.index)
         else:
-            http.reply(status, b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, index), body)
+            headers = b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, result.index)
+        http.reply(result.status, headers, result.body)
 
     def _header_lines(self, index: int) -> bytes:
         """Return the headers of a successful response, cached until an index or the term changes."""
@@ -327,24 +339,25 @@ class KeysHandler:
 
     def _parse(self, method: str, path: str, form: Form) -> Read | Write:
         if method in ("GET", "HEAD"):
-            found: Read | Write = parse_read(path, form)
+            parsed: Read | Write = parse_read(path, form)
         else:
-            found = parse_write(method, path, form, self._now())
+            parsed = parse_write(method, path, form, self._now())
         self.received[method] += 1
-        return found
+        return parsed
 
     def _now(self) -> int:
         return int(self._clock.wall() * SECOND)
 
-    def _is_open(self) -> bool:
+    def _is_auth_disabled(self) -> bool:
         return not self._access.auth_enabled
 
     def _write(
         self, write: Write, form: Form, is_allowed: Callable[[], bool], done: _Done, origin: object = None
     ) -> None:
         """Propose a write and call ``done`` with the result, immediately or from the node's task."""
-        silent = form.get("noValueOnSuccess") in ("true", "1")
-        self._propose(write, is_allowed, self._guarded(partial(self._written, silent, done), done), origin)
+        omits_value = form.get("noValueOnSuccess") in ("true", "1")
+        on_applied = self._guarded(partial(self._on_applied, done, omits_value=omits_value), done)
+        self._propose(write, is_allowed, on_applied, origin)
 
     def _propose(
         self, write: Write, is_allowed: Callable[[], bool], done: Callable[[ApplyResult | RpcError], None],
@@ -370,22 +383,25 @@ class KeysHandler:
             done(call.error)
 
         if self._write_queue.admits(len(payload)):
-            propose(None, None)
+            propose(None, deadline=None)
             return
         try:
             self._write_queue.enqueue(CallbackCall(payload, {}, fail), propose)
         except RpcError as error:
             done(error)
 
-    def _confirmed(self, read: Read, done: _Done, error: RpcError | None) -> None:
+    def _on_read_index(self, read: Read, done: _Done, error: RpcError | None) -> None:
+        """Continue an inline read with ``quorum=true``, and pass its response to ``done``."""
         if error is None and not self._access.allows_guest(read.path):  # auth was enabled in the meantime
             error = _NO_CREDENTIALS
-        done(*(self._read_local(read) if error is None else _error_result(error)))
+        done(self._read_local(read) if error is None else _error_result(error))
 
     def _read_local(self, read: Read) -> _Result:
+        """Return the response to a read from this member's state. That of a file may come from a cache."""
         store = self._node.machine.v2
         node, body = self._files.get(read.path, _NO_FILE)
-        if node is not store.tree.nodes.get(read.path) or store.tree.detached:
+        is_cached = node is store.tree.nodes.get(read.path) and not store.tree.detached
+        if not is_cached:
             try:
                 node = store.tree.listing(
                     read.path, self._now(), recursive=read.recursive, in_order=read.in_order
@@ -397,7 +413,7 @@ class KeysHandler:
         store.counters["getsSuccess"] += 1
         if read.recursive:
             store.counters["recursive"] += 1
-        return 200, store.index, body
+        return _Result(200, store.index, body)
 
     def _cache_response(self, node: Node, body: bytes) -> None:
         """Cache the response for a file. It stays valid until the node is replaced."""
@@ -412,15 +428,16 @@ class KeysHandler:
         error.index = store.index
         return _error_result(error)
 
-    def _written(self, silent: bool, done: _Done, outcome: ApplyResult | RpcError) -> None:
+    def _on_applied(self, done: _Done, outcome: ApplyResult | RpcError, *, omits_value: bool = False) -> None:
+        """Pass the response to a write to ``done``. With ``omits_value``, it shows only the action."""
         error = outcome.error if isinstance(outcome, ApplyResult) else outcome
         if error is not None:
-            done(*_error_result(error))
+            done(_error_result(error))
             return
         store = self._node.machine.v2  # nothing was applied since, so the last event is this write's
         event = store.last_event
-        body = b'{"action":"%b"}\n' % event.action.encode() if silent else event_json(event)
-        done(201 if event.created_node else 200, store.index, body)
+        body = b'{"action":"%b"}\n' % event.action.encode() if omits_value else event_json(event)
+        done(_Result(201 if event.created_node else 200, store.index, body))
 
 
 def _encode_listing(tree: Tree, read: Read, now: int) -> bytes:
@@ -432,7 +449,7 @@ def _encode_listing(tree: Tree, read: Read, now: int) -> bytes:
 def _error_result(error: RpcError) -> _Result:
     if not isinstance(error, V2Error):
         error = V2Error(Reason.RAFT_INTERNAL, error.message)
-    return error.status, error.index, error_json(error)
+    return _Result(error.status, error.index, error_json(error))
 
 
 def _simple_key(path: str) -> str:
@@ -442,12 +459,14 @@ def _simple_key(path: str) -> str:
     return path[len(KEYS_PATH) :].rstrip("/") or "/"
 
 
-async def _send_events(watcher: Watcher, stream: bool, write: Callable[[bytes], Awaitable[None]]) -> None:
-    """Write one event, or all events if ``stream`` is set."""
+async def _send_events(
+    watcher: Watcher, write: Callable[[bytes], Awaitable[None]], *, is_stream: bool
+) -> None:
+    """Write one event, or all events if ``is_stream`` is set."""
     body = await watcher.next()
     while body is not None:
         await write(body)
-        body = await watcher.next() if stream else None
+        body = await watcher.next() if is_stream else None
 
 
 def _body_form(request: Request) -> str:

@@ -80,6 +80,7 @@ class MembersHandler:
             return error_response(rejected.status, str(rejected), self._headers)
 
     def _show(self, name: str) -> Response:
+        """List the members if ``name`` is "", or return the leader if it is "leader"."""
         node = self._node
         if not name:
             return self._json_response({"members": [_member_json(member) for member in node.members()]})
@@ -100,6 +101,7 @@ class MembersHandler:
         return self._json_response(_member_json(MemberView(added.ID, "", tuple(added.peerURLs))), 201)
 
     async def _change(self, request: Request, name: str) -> Response:
+        """Update (PUT) or remove (DELETE) the member whose hexadecimal ID is ``name``."""
         try:
             member_id = int(name, 16)
         except ValueError:
@@ -119,11 +121,10 @@ class MembersHandler:
         """Call the Cluster service and return its response; raise its error in v2 form."""
         handler = self._methods.unary[f"/etcdserverpb.Cluster/{method}"]
         try:
-            return (
-                await call_unary(handler, message.SerializeToString(), {}, remote=request.remote)
-            ).response
+            call = await call_unary(handler, message.SerializeToString(), {}, remote=request.remote)
         except RpcError as error:
             raise _to_http_error(error, name) from None
+        return call.response
 
 
 def _to_http_error(error: RpcError, name: str) -> _HttpError:
@@ -142,6 +143,7 @@ def _to_http_error(error: RpcError, name: str) -> _HttpError:
 
 
 def _read_urls(request: Request) -> list[str]:
+    """Return the sorted ``peerURLs`` of a JSON body. Raises ``_HttpError`` if there is no valid list."""
     kind = request.headers.get("content-type", "").partition(";")[0]
     if kind != "application/json":
         raise _HttpError(415, f"Bad Content-Type {kind}, accept application/json")

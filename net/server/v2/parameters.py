@@ -50,15 +50,15 @@ def parse_form(*texts: str) -> Form:
     Raises:
         V2Error: INVALID_FORM.
     """
-    found: Form = {}
+    form: Form = {}
     for text in texts:
-        for pair in text.split("&") if text else ():
+        for pair in text.split("&"):
             if ";" in pair:
                 raise V2Error(Reason.INVALID_FORM, "invalid semicolon separator in query")
             if pair:
                 name, _, value = pair.partition("=")
-                found.setdefault(_unquoted(name), _unquoted(value))
-    return found
+                form.setdefault(_unquoted(name), _unquoted(value))
+    return form
 
 
 def _unquoted(text: str) -> str:
@@ -73,7 +73,8 @@ def _unquoted(text: str) -> str:
 
 def parse_read(path: str, form: Form) -> Read:
     """Parse a GET or HEAD request. Raises ``V2Error``."""
-    return _parse("GET", path, form)[0]
+    read, _prev_index, _is_dir = _parse("GET", path, form)
+    return read
 
 
 def parse_write(method: str, path: str, form: Form, now: int) -> Write:
@@ -92,9 +93,18 @@ def parse_write(method: str, path: str, form: Form, now: int) -> Write:
         if ttl is None:
             raise V2Error(Reason.REFRESH_TTL_REQUIRED, "No TTL value set")
     return Write(
-        method, path, now, form.get("value", ""), is_dir, read.recursive, prev_exist,
-        form.get("prevValue", ""), prev_index, ttl, refresh,
-    )  # fmt: skip
+        method,
+        path,
+        now,
+        value=form.get("value", ""),
+        dir=is_dir,
+        recursive=read.recursive,
+        prev_exist=prev_exist,
+        prev_value=form.get("prevValue", ""),
+        prev_index=prev_index,
+        ttl=ttl,
+        refresh=refresh,
+    )
 
 
 def parse_simple_write(method: str, path: str, body: bytes, now: int) -> Write | None:
@@ -106,7 +116,7 @@ def parse_simple_write(method: str, path: str, body: bytes, now: int) -> Write |
         return None
     if not body.startswith(b"value=") or path.count("/") > DEPTH_MAX:
         return None
-    return Write(method, path, now, body[6:].decode())
+    return Write(method, path, now, body.removeprefix(b"value=").decode())
 
 
 def _parse(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
@@ -115,30 +125,34 @@ def _parse(method: str, path: str, form: Form) -> tuple[Read, int, bool]:
         raise V2Error(Reason.INVALID_FORM, f"a key has at most {DEPTH_MAX} levels")
     prev_index = _number(form, "prevIndex", Reason.INDEX_NAN)
     wait_index = _number(form, "waitIndex", Reason.INDEX_NAN)
-    recursive, in_order, wait, is_dir, quorum, stream = [_bool(form, name) for name in _FLAGS]
+    recursive = _bool(form, "recursive")
+    in_order = _bool(form, "sorted")
+    wait = _bool(form, "wait")
+    is_dir = _bool(form, "dir")
+    quorum = _bool(form, "quorum")
+    stream = _bool(form, "stream")
     if wait and method != "GET":
         raise V2Error(Reason.INVALID_FIELD, '"wait" can only be used with GET requests')
     if form.get("prevValue") == "":
         raise V2Error(Reason.PREV_VALUE_REQUIRED, '"prevValue" cannot be empty')
-    _bool(form, "noValueOnSuccess")
+    _bool(form, "noValueOnSuccess")  # only validated here
     return Read(path, recursive, in_order, quorum, wait, wait_index, stream), prev_index, is_dir
 
 
-_FLAGS: Final = ("recursive", "sorted", "wait", "dir", "quorum", "stream")
-
-
 def _bool(form: Form, name: str, *, quoted: bool = True) -> bool:
+    """Return a boolean parameter; False if it is absent. ``quoted`` puts quotes around it in the error."""
     text = form.get(name)
     if text is None:
         return False
-    found = _BOOLS.get(text)
-    if found is None:
+    value = _BOOLS.get(text)
+    if value is None:
         shown = f'"{name}"' if quoted else name
         raise V2Error(Reason.INVALID_FIELD, f"invalid value for {shown}")
-    return found
+    return value
 
 
 def _number(form: Form, name: str, reason: Reason) -> int:
+    """Return an unsigned 64-bit parameter; 0 if it is absent. An invalid one raises ``reason``."""
     text = form.get(name)
     if text is None:
         return 0

@@ -51,6 +51,7 @@ class V2Router:
         peers: Peers,
         server: PeerServer,
     ) -> None:
+        """Create the handlers. The watchers follow the node only if the v2 API is enabled."""
         self._expiry = V2Expiry(world, node)
         self._recorder = recorder
         access = Access(node, Passwords(world, config.bcrypt_cost), recorder)
@@ -66,7 +67,7 @@ class V2Router:
             node.on_installed.append(lambda _: self._keys.watchers.catch_up())
 
     def bind(self, head: Head, http: HttpProtocol) -> InlineHandler | None:
-        """See ``InlineRouter``."""
+        """Return the inline handler for a request under ``/v2/keys/``, or None if it needs the task."""
         if self._recorder.is_auditing and head.method != "GET":  # only ``handle`` creates records
             return None
         return self._keys.bind(head, http) if head.target.startswith("/v2/keys/") else None
@@ -86,6 +87,7 @@ class V2Router:
             self._recorder.end(record, status)
 
     async def _route(self, request: Request) -> Response:
+        """Pass a request to the handler of its path, or return 404."""
         path = request.path
         if _is_under(path, KEYS_PATH):
             return await self._keys.handle(request)
@@ -131,14 +133,14 @@ _WRITES: Final = {
 def v2_samples(store: V2Store, watchers: Watchers, received: Mapping[str, int]) -> Iterator[Sample]:
     """Yield one member's current samples. ``received`` counts requests by method."""
     counters = store.counters
-    name = "etcd_debugging_store_"
+    prefix = "etcd_debugging_store_"
     recursive = counters["recursive"]
     for action, reads in (("get", counters["getsSuccess"] - recursive), ("getRecursive", recursive)):
-        yield Sample(f"{name}reads_total", float(reads), (("action", action),))
-    for count, action in _WRITES.items():
-        yield Sample(f"{name}writes_total", float(counters[f"{count}Success"]), (("action", action),))
-    yield Sample(f"{name}expires_total", float(counters["expireCount"]))
-    yield Sample(f"{name}watch_requests_total", float(watchers.registered_total))
-    yield Sample(f"{name}watchers", float(watchers.count))
+        yield Sample(f"{prefix}reads_total", float(reads), (("action", action),))
+    for counter, action in _WRITES.items():
+        yield Sample(f"{prefix}writes_total", float(counters[f"{counter}Success"]), (("action", action),))
+    yield Sample(f"{prefix}expires_total", float(counters["expireCount"]))
+    yield Sample(f"{prefix}watch_requests_total", float(watchers.registered_total))
+    yield Sample(f"{prefix}watchers", float(watchers.count))
     for method, requests in received.items():
         yield Sample("etcd_http_received_total", float(requests), (("method", method),))

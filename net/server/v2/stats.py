@@ -34,34 +34,37 @@ class StatsHandler:
     def __init__(
         self, world: World, node: Node, name: str, watchers: Watchers, peers: Peers, server: PeerServer
     ) -> None:
+        """Record the start time, and follow the node's changes of leader."""
         self._clock = world.clock
         self._node = node
         self._name = name
         self._watchers = watchers
         self._peers = peers
         self._server = server
-        self._started = self._led_since = world.clock.wall()
+        self._started = world.clock.wall()
+        self._led_since = self._started  # the last change of the leader
         self._leader = 0
-        node.on_soft_state.append(self._follow_leader)
+        node.on_soft_state.append(self._on_soft_state)
 
-    def _follow_leader(self, soft_state: SoftState) -> None:
+    def _on_soft_state(self, soft_state: SoftState) -> None:
         if soft_state.leader_id != self._leader:
             self._leader = soft_state.leader_id
             self._led_since = self._clock.wall()
 
     def handle(self, request: Request) -> Response:
         """Handle a request under ``STATS_PATH``."""
-        handlers = {"self": self._self, "leader": self._followers, "store": self._store}
+        handlers = {"self": self._member_stats, "leader": self._leader_stats, "store": self._store_stats}
         handler = handlers.get(request.path[len(STATS_PATH) + 1 :])
         if handler is None:
             return plain_error(404, "404 page not found")
         if request.method != "GET":
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-        if handler == self._followers and not self._node.is_leader:
+        if handler == self._leader_stats and not self._node.is_leader:
             return error_response(403, "not current leader")
         return Response(200, [JSON], go_json(handler()))
 
-    def _self(self) -> dict[str, Any]:
+    def _member_stats(self) -> dict[str, Any]:
+        """Return the body of ``/v2/stats/self``: this member's role, its leader and its peer traffic."""
         node = self._node
         now = self._clock.wall()
         return {
@@ -80,21 +83,24 @@ class StatsHandler:
 
     def _traffic(self, direction: str, traffic: Traffic) -> dict[str, Any]:
         """Return the traffic statistics of one direction, omitting zero rates."""
-        batches, size = traffic.rates(self._clock.monotonic())
-        rates = {f"{direction}PkgRate": batches, f"{direction}BandwidthRate": size}
+        batch_rate, byte_rate = traffic.rates(self._clock.monotonic())
+        rates = {f"{direction}PkgRate": batch_rate, f"{direction}BandwidthRate": byte_rate}
         shown = {name: rate for name, rate in rates.items() if rate}
         return {f"{direction}AppendRequestCnt": traffic.batches} | shown
 
-    def _followers(self) -> dict[str, Any]:
-        followers = {f"{member:x}": _follower(peer) for member, peer in sorted(self._peers.peers.items())}
+    def _leader_stats(self) -> dict[str, Any]:
+        followers = {
+            f"{member:x}": _follower_stats(peer) for member, peer in sorted(self._peers.peers.items())
+        }
         return {"leader": f"{self._node.member_id:x}", "followers": followers}
 
-    def _store(self) -> dict[str, int]:
+    def _store_stats(self) -> dict[str, int]:
         counters = self._node.machine.v2.counters
         return {name: counters[name] for name in _STORE} | {"watchers": self._watchers.count}
 
 
-def _follower(peer: Peer) -> dict[str, Any]:
+def _follower_stats(peer: Peer) -> dict[str, Any]:
+    """Return a follower's part of ``/v2/stats/leader``: latencies and the counts of appends."""
     latency = peer.latency
     return {
         "latency": {

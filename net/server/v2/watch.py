@@ -56,14 +56,14 @@ class Watcher:
         return body if isinstance(body, bytes) else event_json(body)
 
     def enqueue(self, body: bytes | Event) -> None:
-        """Queue an event; ``deliver`` delivers it later."""
+        """Queue an event for ``deliver``. End the watch instead if it has a full backlog or no permission."""
         if len(self.bodies) >= EVENTS_WAITING_MAX or not self.is_allowed():
             self.end()
         elif not self.ended:
             self.bodies.append(body)
 
     def deliver(self) -> None:
-        """Deliver the queued events."""
+        """Wake the waiting task. If there is a ``callback``, pass it one event and end the watch."""
         if self.callback is not None:
             callback = self.callback
             self.callback = None
@@ -84,9 +84,15 @@ class Watcher:
             return False
         if key == path:
             return True
-        if key.startswith(path if path == "/" else f"{path}/"):
-            return self.recursive and "/_" not in key[len(path) - (path == "/") :]
-        return event.node.dir and event.action in ("delete", "expire") and path.startswith(f"{key}/")
+        directory = "" if path == "/" else path
+        if key.startswith(f"{directory}/"):  # a descendant
+            is_hidden = "/_" in key.removeprefix(directory)
+            return self.recursive and not is_hidden
+        return _removes_directory(event) and path.startswith(f"{key}/")
+
+
+def _removes_directory(event: Event) -> bool:
+    return event.node.dir and event.action in ("delete", "expire")
 
 
 class Watchers:
@@ -132,41 +138,39 @@ class Watchers:
 
     def unregister(self, watcher: Watcher) -> None:
         """Unregister a watcher. Idempotent."""
-        here = self._by_path.get(watcher.path, {})
-        if watcher in here:
-            del here[watcher]
+        path_watchers = self._by_path.get(watcher.path, {})
+        if watcher in path_watchers:
+            del path_watchers[watcher]
             self.count -= 1
-            if not here:
+            if not path_watchers:
                 del self._by_path[watcher.path]
 
     def dispatch(self, events: Sequence[Event]) -> None:
         """Dispatch events, in order, to the matching watchers."""
-        for event in events if self._by_path else ():
-            if not event.silent:
-                found = [watcher for watcher in self._candidates(event) if watcher.matches(event)]
-                body = event_json(event) if found else b""
-                for watcher in found:
+        for event in events:
+            if self._by_path and not event.silent:
+                matching = [watcher for watcher in self._candidates(event) if watcher.matches(event)]
+                body = event_json(event) if matching else b""
+                for watcher in matching:
                     watcher.enqueue(body)
                     self._fanout.notify(watcher)
         self._dispatched_index = events[-1].node.modified
 
     def _candidates(self, event: Event) -> list[Watcher]:
-        """Return the watchers of the key and its ancestors, and of its descendants if a directory was
-        removed.
-        """
+        """Return the watchers of the key and its ancestors, and those below a directory that was removed."""
         key = event.node.key
         by_path = self._by_path
-        found = list(by_path.get("/", ()))
-        at = key.find("/", 1)
-        while at > 0:
-            found += by_path.get(key[:at], ())
-            at = key.find("/", at + 1)
-        found += by_path.get(key, ())
-        if event.node.dir and event.action in ("delete", "expire"):
-            for path, here in by_path.items():
+        candidates = list(by_path.get("/", ()))
+        slash = key.find("/", 1)
+        while slash > 0:
+            candidates += by_path.get(key[:slash], ())
+            slash = key.find("/", slash + 1)
+        candidates += by_path.get(key, ())
+        if _removes_directory(event):
+            for path, path_watchers in by_path.items():
                 if path.startswith(f"{key}/"):
-                    found += here
-        return found
+                    candidates += path_watchers
+        return candidates
 
     def catch_up(self) -> None:
         """Dispatch the missed events from the history after a snapshot has replaced the store.
@@ -201,4 +205,4 @@ class Watchers:
             watcher.end()
 
     def _all(self) -> list[Watcher]:
-        return [watcher for here in self._by_path.values() for watcher in here]
+        return [watcher for path_watchers in self._by_path.values() for watcher in path_watchers]
