@@ -20,11 +20,14 @@ __all__ = ["ANSWER_SECONDS", "AttemptChecks"]
 ANSWER_SECONDS: Final = 60.0
 _METHOD: Final = "machine_attempt"
 _RETRY_SECONDS: Final = 0.2  # Fixed: only a pause between attempts.
-_ANSWERS: Final = {b"stopped": True, b"not stopped": False}
+# The responses to a check.
+_RUNNING: Final = b"running"
+_STOPPED: Final = b"stopped"
+_NOT_STOPPED: Final = b"not stopped"
 
 
 class AttemptChecks:
-    """Asks the questions of this member while it leads, and answers those of other leaders.
+    """Checks attempts while this member leads, and responds to the checks of other leaders.
 
     Args:
         current: Returns the attempts of this member's evaluator; None if it has none.
@@ -38,7 +41,7 @@ class AttemptChecks:
         parts.peer_calls.register(_METHOD, self._answer)
 
     def start(self, nursery: trio.Nursery, attempts: Attempts) -> None:
-        """Start to ask the open questions. No job may be running."""
+        """Start a task for each of ``attempts.members_to_ask``. The evaluator must not be running."""
         for token, member in attempts.members_to_ask.items():
             if token not in attempts.crash_reports and (attempts, token) not in self._asking:
                 self._asking.add((attempts, token))
@@ -46,6 +49,10 @@ class AttemptChecks:
         attempts.members_to_ask.clear()
 
     async def _ask(self, attempts: Attempts, token: str, member: int) -> None:
+        """Query a member until the outcome of an attempt is known, and record it in ``attempts``.
+
+        After ``ANSWER_SECONDS`` without an outcome, the attempt counts as having stopped the member.
+        """
         clock = self._world.clock
         deadline = clock.monotonic() + ANSWER_SECONDS
         while self._current() is attempts:
@@ -54,20 +61,20 @@ class AttemptChecks:
                 attempts.unanswered_tokens.discard(token)
             else:
                 attempts.unanswered_tokens.add(token)
-            answer = _ANSWERS.get(response)
-            if answer is not None or clock.monotonic() >= deadline:
-                attempts.crash_reports[token] = answer is not False
+            if response in (_STOPPED, _NOT_STOPPED) or clock.monotonic() >= deadline:
+                attempts.crash_reports[token] = response != _NOT_STOPPED
                 break
             await clock.sleep(_RETRY_SECONDS)
         self._asking.remove((attempts, token))
 
     async def _request(self, token: bytes, member: int) -> bytes:
+        """Return a member's response about an attempt, or b"" if it gives none."""
         if member == self._parts.node.member_id:
             return await self._answer(token)
         if member in self._parts.node.machine.members.removed:
             # An operator has replaced the leader that made the attempt, so it can never respond. The call
             # gets another attempt. ``ATTEMPTS_MAX`` still bounds those of a harmful one.
-            return b"not stopped"
+            return _NOT_STOPPED
         timeout = self._parts.node.limits.peer_timeout
         try:
             return await self._parts.peer_calls.call_member(member, _METHOD, token, timeout)
@@ -76,4 +83,6 @@ class AttemptChecks:
 
     async def _answer(self, token: bytes) -> bytes:
         has_stopped = self._world.user_code.has_stopped_in(token.decode(errors="replace"))
-        return b"running" if has_stopped is None else b"stopped" if has_stopped else b"not stopped"
+        if has_stopped is None:
+            return _RUNNING
+        return _STOPPED if has_stopped else _NOT_STOPPED

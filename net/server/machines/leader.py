@@ -72,7 +72,7 @@ _TIMER_SECONDS_MAX: Final = 1.0  # Fixed: only bounds a sleep.
 
 
 class Recipient(Protocol):
-    """Whoever gets the results of a request: a client or a follower."""
+    """The client or the follower that gets the results of a request."""
 
     @property
     def is_behind(self) -> bool:
@@ -101,14 +101,15 @@ class _Pending(Progress):
         self, request: Request, arrived: float, deadline: float, done: Done, recipient: Recipient,
         on_results: Callable[[int], None] | None,
     ) -> None:  # fmt: skip
+        """Record a request of ``Leader.submit``. ``arrived`` and ``deadline`` are in monotonic seconds."""
         super().__init__(request)
         self.recipient = recipient
         self.on_results = on_results
         self.counted = 0  # its part of ``Leader._partial_bytes``
-        self.arrived = arrived  # monotonic seconds
+        self.arrived = arrived
         self.deadline = deadline
         self.done: Done | None = done
-        self.entries = 0  # that hold some of its calls
+        self.entries = 0  # the number of proposed entries that hold some of its calls
         self.evaluator: Evaluator | None = None  # of those entries
         self.error: RpcError | None = None  # a missing permission
         self.is_reading = False  # a ReadIndex for its lock is in flight
@@ -120,11 +121,7 @@ class _Pending(Progress):
 
 
 class Leader:
-    """Runs the commands, timers and upgrades of all state machines while this member leads.
-
-    Args:
-        call_seconds: The time limit of one call.
-    """
+    """Runs the commands, timers and upgrades of all state machines while this member leads."""
 
     def __init__(
         self,
@@ -135,8 +132,14 @@ class Leader:
         backpressure: Backpressure,
         call_seconds: float,
     ) -> None:
+        """Subscribe to the node's applied entries and changes of role, and to the backend's commits.
+
+        Args:
+            call_seconds: The time limit of one call.
+        """
         self._world = world
-        self._node = node = parts.node
+        node = parts.node
+        self._node = node
         self._definitions = definitions
         self._quota = quota
         self._backpressure = backpressure
@@ -147,7 +150,7 @@ class Leader:
         self._evaluator: Evaluator | None = None
         self._in_flight = 0  # entries of the evaluator
         self._should_pause = False  # the last proposal has failed
-        self._number = 0  # of the last entry; it is never used again, even if that entry has failed
+        self._last_entry_number = 0  # never used again, even if that entry has failed
         self._queue: deque[_Pending] = deque()
         self._held: list[_Pending] = []  # waiting for an activation, or for a member's answer
         self._held_until = 0.0
@@ -189,6 +192,7 @@ class Leader:
             )
 
     def _finish(self, pending: _Pending, outcome: Response | RpcError) -> None:
+        """Pass the outcome to a request's callback and release its bytes, unless it is finished already."""
         done = pending.done
         pending.done = None
         if done is not None:
@@ -201,6 +205,7 @@ class Leader:
         self._finish(pending, rpc_errors.TIMEOUT if pending.entries else error)
 
     def _on_new_state(self, _: object) -> None:
+        """Discard the evaluator and what the polls have shown, because the role or the leader has changed."""
         self._evaluator = None
         self._in_flight = 0
         self.rollout.reset()
@@ -211,6 +216,7 @@ class Leader:
             self._waker.wake()
 
     def _on_applied(self) -> None:
+        """Follow a change of the replicated time, and wake the task if it needs a new evaluator."""
         groups = self._node.machine.custom.groups
         if TIME in groups and groups[TIME][b""] is not self._time_row:
             self._time_row = groups[TIME][b""]
@@ -236,6 +242,10 @@ class Leader:
             await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
+        """Evaluate entries while there is work, and otherwise sleep until there may be some.
+
+        ``nursery`` hosts the checks of attempts. On cancellation, the waiting requests fail with STOPPED.
+        """
         clock = self._world.clock
         try:
             while True:
@@ -243,6 +253,8 @@ class Leader:
                     self._should_pause = False
                     await clock.sleep(_POLL_SECONDS)
                 evaluator = self._current_evaluator()
+                if evaluator is not None:
+                    self._requeue_waiting(evaluator)
                 if evaluator is not None and self._has_work(evaluator):
                     if not self._backpressure.admits_entry():
                         await self._await_commit()
@@ -250,7 +262,10 @@ class Leader:
                     await self._evaluate(evaluator)
                     if evaluator.attempts.members_to_ask:
                         self._checks.start(nursery, evaluator.attempts)
-                    if evaluator is not self._evaluator or self._has_work(evaluator):
+                    is_discarded = evaluator is not self._evaluator
+                    if not is_discarded:
+                        self._requeue_waiting(evaluator)
+                    if is_discarded or self._has_work(evaluator):
                         await trio.lowlevel.checkpoint()
                         continue
                 self._reject_waiting()
@@ -273,7 +288,7 @@ class Leader:
         self._awaits_commit = False
 
     def _current_evaluator(self) -> Evaluator | None:
-        """Return the evaluator if this member may evaluate now."""
+        """Return the evaluator, which is replaced if it is outdated; None if evaluation must wait."""
         node = self._node
         # Only an entry of its own term shows a new leader that it has applied all entries of earlier terms.
         if not node.is_leader or node.machine.applied_term != node.term or self.rollout.clock.offset is None:
@@ -281,6 +296,7 @@ class Leader:
         if self._in_flight >= ENTRIES_IN_FLIGHT or (node.alarms and self._has_alarm(rpc.CORRUPT)):
             return None
         if self._evaluator is not None and self._evaluator.lifecycle.has_changed_schemas:
+            # Wait for its entries, and then start a new evaluator from the applied rows.
             if self._in_flight:
                 return None
             for pending in (*self._queue, *self._held):
@@ -296,7 +312,8 @@ class Leader:
     def _has_alarm(self, kind: int) -> bool:
         return any(alarm.kind == kind for alarm in self._node.alarms)
 
-    def _has_work(self, evaluator: Evaluator) -> bool:
+    def _requeue_waiting(self, evaluator: Evaluator) -> None:
+        """Move the held requests and the suspects whose wait is over back into the queue."""
         if self._held and self._world.clock.monotonic() >= self._held_until:
             self._queue.extend(self._held)
             self._held = []
@@ -305,11 +322,15 @@ class Leader:
             turns = [self._suspects.popleft() for _ in range(min(len(self._suspects), 2))]
             self._queue.extendleft(reversed(turns))
             self._is_suspect_queued = True
+
+    def _has_work(self, evaluator: Evaluator) -> bool:
+        """Return whether an operation, a request, an activation or a due timer needs an entry."""
         if evaluator.lifecycle.has_work:
             return True
         return bool(self._queue or self.rollout.activations) or self._seconds_to_timer(evaluator) <= 0
 
     def _seconds_to_timer(self, evaluator: Evaluator) -> float:
+        """Return the seconds until a timer must run: at most 0 if one is due, infinity if there is none."""
         if evaluator.awaiting_attempt and not evaluator.attempts.replicating_token:
             return 0.0
         if evaluator.next_due is None:
@@ -318,17 +339,19 @@ class Leader:
         return max(evaluator.next_due, evaluator.time.elapsed + _TIMER_SECONDS_MIN) - now
 
     def _seconds_to_wait(self, evaluator: Evaluator | None) -> float | None:
-        """Return how long to sleep; None: until an event."""
+        """Return the seconds to sleep, or None to sleep until woken. Waiting requests hurry the next poll."""
         if self._held or (self._queue and self._in_flight < ENTRIES_IN_FLIGHT):
             self.rollout.wake(urgent=True)
             return _POLL_SECONDS
         if evaluator is None:
             return _TIMER_SECONDS_MAX if self._node.alarms and self._definitions else None
         seconds = self._seconds_to_timer(evaluator)
-        return None if seconds == inf else min(max(seconds, _TIMER_SECONDS_MIN), _TIMER_SECONDS_MAX)
+        if seconds == inf:
+            return None
+        return min(max(seconds, _TIMER_SECONDS_MIN), _TIMER_SECONDS_MAX)
 
     def _reject_waiting(self) -> None:
-        """Fail the requests that cannot be evaluated here."""
+        """Fail the requests that have timed out; all of them if this member does not lead, or on CORRUPT."""
         if not self._node.is_leader or (self._node.alarms and self._has_alarm(rpc.CORRUPT)):
             waiting = (*self._held, *self._queue)
             self._queue = deque()
@@ -341,10 +364,7 @@ class Leader:
             self._reject(self._queue.popleft(), rpc_errors.NOT_PROPOSED)
 
     async def _evaluate(self, evaluator: Evaluator) -> None:
-        """Run the next queued requests, due timers and activations, and propose their writes as one entry.
-
-        This runs for every entry, so its four phases are not separate functions.
-        """
+        """Run the next queued requests, due timers and activations, and propose their writes as one entry."""
         node = self._node
         rollout = self.rollout
         now = self._world.clock.monotonic()
@@ -352,56 +372,81 @@ class Leader:
         term = node.term
         auth_revision = node.machine.auth.active_revision
 
-        # 1. Choose the requests and the new classes. A denied request does not run, but it is rejected only
-        # with the entry, whose commit proves that its permissions were current.
+        # A denied request does not run, but it is rejected only with the entry, whose commit proves that its
+        # permissions were current.
         taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
         self._is_suspect_queued = False
         admitted = [pending for pending in taken if self._admit(pending, evaluator, now)]
         denied = [pending for pending in admitted if pending.error is not None]
         requests = [pending for pending in admitted if pending.error is None] if denied else admitted
-        schemas = evaluator.schemas
-        ready = rollout.activations
-        rollout.activations = []
-        if ready:  # no class is activated while its state machine is being imported, renamed or deleted
-            operations = evaluator.lifecycle.operations
-            ready = [definition for definition in ready if definition.name not in operations]
+        activations = self._take_activations(evaluator) if rollout.activations else []
         batch = Batch(
             time=rollout.clock.next_entry_time(evaluator.time, now),
             wall_clock=(rollout.clock.offset or 0.0) + now,
             free_bytes=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
             requests=requests,
-            activations=[new for new in ready if new.schema != schemas.get(new.name)],
+            activations=activations,
         )
 
-        # 2. Run the user code. It stops when the entry is full, so it may not reach all requests.
+        # The user code stops when the entry is full, so it may not reach all requests.
         time_limit = self._call_seconds
-        if ready and any(Plan(new.schema, schemas.get(new.name)).moved for new in batch.activations):
+        schemas = evaluator.schemas
+        if activations and any(Plan(new.schema, schemas.get(new.name)).moved for new in activations):
             time_limit *= _MOVE_TIME_FACTOR
         try:
             await self._world.user_code.run(evaluator.evaluate(batch), time_limit, batch.close)
         finally:
             self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
 
-        # 3. Take the requests that it has reached from the queue again, and requeue the unfinished ones.
-        started = [self._queue.popleft() for _ in range(batch.started)]
-        if waiting := [pending for pending in started if pending.wait_reason]:
+        started = self._take_started(batch.started)
+        self._report(batch)
+        if started or denied or evaluator.has_writes:
+            self._propose_entry(evaluator, started, denied, term, auth_revision)
+
+    def _take_activations(self, evaluator: Evaluator) -> list[Definition]:
+        """Clear the rollout's list of classes to activate, and return those that can be activated now."""
+        definitions = self.rollout.activations
+        self.rollout.activations = []
+        # No class is activated while its state machine is being imported, renamed or deleted.
+        operations = evaluator.lifecycle.operations
+        return [
+            definition
+            for definition in definitions
+            if definition.name not in operations
+            and definition.schema != evaluator.schemas.get(definition.name)
+        ]
+
+    def _take_started(self, count: int) -> list[_Pending]:
+        """Take the ``count`` requests that the evaluator has reached, and return those that are in its entry.
+
+        The unfinished ones are queued again.
+        """
+        started = [self._queue.popleft() for _ in range(count)]
+        waiting = [pending for pending in started if pending.wait_reason]
+        if waiting:
             started = [pending for pending in started if not pending.wait_reason]
             self._postpone(waiting)
-        # They go last, so that others get a turn.
+        # The unfinished requests go last, so that others get a turn.
         self._queue.extend(pending for pending in started if not pending.is_complete)
         if self._queue and self._world.clock.monotonic() - self._queue[0].arrived > _BACKLOG_SECONDS:
             self._take_turns(started)
         for pending in started:
             if pending.on_results is not None or not pending.is_complete:
                 self._count_results(pending)
-        self._report(batch)
+        return started
 
-        # 4. Propose the entry. ``_on_result`` responds to its requests once it is applied.
-        if not (started or denied or evaluator.has_writes):
-            return
+    def _propose_entry(
+        self,
+        evaluator: Evaluator,
+        started: list[_Pending],
+        denied: list[_Pending],
+        term: int,
+        auth_revision: int,
+    ) -> None:
+        """Propose the evaluator's writes. ``_on_result`` responds to the requests when it is applied."""
         _last_term, last_number = evaluator.last
-        self._number = max(self._number, last_number) + 1
-        payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._number, auth_revision))
+        self._last_entry_number = max(self._last_entry_number, last_number) + 1
+        payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._last_entry_number, auth_revision))
         for pending in started:
             pending.entries += 1
             pending.evaluator = evaluator
@@ -411,8 +456,9 @@ class Leader:
             self._in_flight += 1
         self._quota.count(len(payload))
         self._backpressure.count_entry(len(payload))
-        done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
-        node.propose_internal(Command.MACHINE_WRITES, payload, done)
+        has_attempt = evaluator.attempts.take_written()
+        done = partial(self._on_result, evaluator, parts, has_attempt)
+        self._node.propose_internal(Command.MACHINE_WRITES, payload, done)
 
     def _take_turns(self, started: list[_Pending]) -> None:
         """Move the queued requests of the recipients that have just had a turn behind all others.
@@ -426,14 +472,19 @@ class Leader:
         """Keep retries whose attempts cannot run yet. They are in no entry, so they can still be rejected."""
         for pending in waiting:
             if pending.wait_reason is Decision.AWAIT_MEMBER:
-                self._held.append(pending)
-                self._held_until = self._world.clock.monotonic() + _POLL_SECONDS
+                self._hold(pending, self._world.clock.monotonic())
             elif pending.wait_reason is Decision.AWAIT_ENTRY:
                 self._suspects.appendleft(pending)
-            else:
+            else:  # AWAIT_TURN
                 self._suspects.append(pending)
 
+    def _hold(self, pending: _Pending, now: float) -> None:
+        """Set a request aside. All held requests are queued again after ``_POLL_SECONDS``."""
+        self._held.append(pending)
+        self._held_until = now + _POLL_SECONDS
+
     def _count_results(self, pending: _Pending) -> None:
+        """Add the bytes of a request's new results to ``_partial_bytes``, and call its ``on_results``."""
         if pending.done is not None:
             size = pending.result_bytes - pending.counted
             pending.counted = pending.result_bytes
@@ -448,7 +499,7 @@ class Leader:
         if pending.done is None or pending.deadline <= now or pending.evaluator not in (None, evaluator):
             self._reject(pending, rpc_errors.NOT_PROPOSED)
             return False
-        if pending.entries:
+        if pending.entries:  # some of its calls have run, so it cannot be returned unstarted
             pending.is_response_full = pending.recipient.is_behind or self._partial_bytes > PARTIAL_BYTES_MAX
         elif pending.recipient.is_behind:
             self._finish(pending, BACKLOG)
@@ -456,34 +507,34 @@ class Leader:
         pending.error = self._authorize(request) if self._node.machine.auth.enabled else None
         if request.action == Action.MANAGE:
             evaluator.lifecycle.deployed = self.rollout.deployed()
-        if request.options is not None and pending.error is None and not self._check_lock(pending, now):
+        if pending.error is not None:  # the entry carries the denial
+            return True
+        if request.options is not None and not self._check_lock(pending, now):
             return False
-        for calls in () if pending.error else request.groups:
+        opens_session = request.action == Action.OPEN_SESSION and not request.has_idempotency_key
+        for calls in request.groups:
             if not evaluator.serves(calls.machine):
-                if operation := evaluator.lifecycle.operations.get(calls.machine):
-                    self._reject(pending, operation.rejection(calls.machine))
-                    return False
-                error = self.rollout.rejection(
-                    calls.machine, evaluator.schemas.get(calls.machine), request.user
-                )
-                seconds = WAIT_TIMEOUTS * self._node.limits.peer_timeout
-                if self.rollout.is_unavailable(calls.machine):
-                    seconds = _UNAVAILABLE_SECONDS
-                if error.code == Status.NOT_FOUND or now >= pending.arrived + seconds:
-                    self._reject(pending, error)
-                else:
-                    self._held.append(pending)
-                    self._held_until = now + _POLL_SECONDS
+                self._hold_or_reject(pending, calls.machine, evaluator, now)
                 return False
-            if (
-                request.action == Action.OPEN_SESSION
-                and not request.has_idempotency_key
-                and calls.method not in self._definitions[calls.machine].methods
-            ):
+            if opens_session and calls.method not in self._definitions[calls.machine].methods:
                 text = unknown_method(self._definitions[calls.machine], calls.method).message
                 self._reject(pending, RpcRejected(Status.NOT_FOUND, text))
                 return False
         return True
+
+    def _hold_or_reject(self, pending: _Pending, machine: str, evaluator: Evaluator, now: float) -> None:
+        """Handle a request for a state machine that is not active here: hold it while waiting may help."""
+        if operation := evaluator.lifecycle.operations.get(machine):
+            self._reject(pending, operation.rejection(machine))
+            return
+        error = self.rollout.rejection(machine, evaluator.schemas.get(machine), pending.request.user)
+        wait_seconds = WAIT_TIMEOUTS * self._node.limits.peer_timeout
+        if self.rollout.is_unavailable(machine):
+            wait_seconds = _UNAVAILABLE_SECONDS
+        if error.code == Status.NOT_FOUND or now >= pending.arrived + wait_seconds:
+            self._reject(pending, error)
+        else:
+            self._hold(pending, now)
 
     def _check_lock(self, pending: _Pending, now: float) -> bool:
         """Record whether the lock of a request was lost. If that is unknown, hold it and return False."""
@@ -502,30 +553,32 @@ class Leader:
             if not pending.is_reading:
                 pending.is_reading = True
                 self._node.read_index(pending.on_read)
-            self._held.append(pending)
-            self._held_until = now + _POLL_SECONDS
+            self._hold(pending, now)
         return False
 
     def _authorize(self, request: Request) -> RpcError | None:
-        """Require WRITE for a command and READ for a query. Either will do for a method that is not known."""
+        """Return the error if the user may not make a request, otherwise None.
+
+        A command needs WRITE and a query READ. Either will do for a method that is not known.
+        """
         auth = self._node.machine.auth
         user = request.user
         if request.action in (Action.RESET_TIME, Action.MANAGE, Action.RETRY_TIMERS, Action.CANCEL_TIMERS):
             return check_admin(auth, user)
-        if (options := request.options) is not None:
+        options = request.options
+        if options is not None:
             if options.held is not None and (error := check_keys(auth, user, options.held.key, b"", READ)):
                 return error
             if options.subscription is not None:
                 machine = request.groups[0].machine
                 method = request.groups[0].method
-                return check_call(auth, user, machine, method, WRITE) or check_call(
-                    auth, user, machine, "@events", READ
-                )
+                error = check_call(auth, user, machine, method, WRITE)
+                return error or check_call(auth, user, machine, "@events", READ)
         for calls in request.groups:
             definition = self._definitions.get(calls.machine)
             function = definition.methods.get(calls.method) if definition else None
             kinds: tuple[int, ...] = (WRITE,)
-            # A key can belong to a command that a later release has removed, or has made a query.
+            # An idempotency key can belong to a command that a later release has removed, or made a query.
             if not request.has_idempotency_key:
                 if function is None:
                     kinds = (READ, WRITE)
@@ -537,15 +590,19 @@ class Leader:
         return None
 
     def _report(self, batch: Batch) -> None:
+        """Publish a batch's log, record how its activations went, and raise NOSPACE if it hit the quota."""
         batch.log.publish(self._world.probe)
-        for one in batch.activations:
-            if one.name in batch.problems:
-                self.rollout.record_problem(one.name, batch.problems[one.name])
-            elif one.name in batch.postponed:
+        for definition in batch.activations:
+            if definition.name in batch.problems:
+                self.rollout.record_problem(definition.name, batch.problems[definition.name])
+            elif definition.name in batch.postponed:
                 self.rollout.wake(urgent=True)
             else:
                 self._world.probe.log(
-                    "info", "activating a state machine", machine=one.name, version=one.schema.version
+                    "info",
+                    "activating a state machine",
+                    machine=definition.name,
+                    version=definition.schema.version,
                 )
         if batch.exceeds_quota and not self._has_alarm(rpc.NOSPACE):
             self._quota.raise_alarm(lambda: None)
@@ -554,30 +611,41 @@ class Leader:
         self, evaluator: Evaluator, parts: list[tuple[_Pending, bool]], has_attempt: bool,
         outcome: ApplyResult | RpcError,
     ) -> None:  # fmt: skip
-        """Respond to the requests whose last call is in an entry, or recover from its failure."""
+        """Respond to the requests whose last call is in an entry, or recover from its failure.
+
+        Args:
+            parts: Each request in the entry, and whether this is its last entry.
+            has_attempt: Whether the entry records the attempt of a suspect.
+        """
         error = outcome if isinstance(outcome, RpcError) else outcome.error
         if evaluator is self._evaluator:
-            self._evaluator, self._in_flight = (None, 0) if error else (evaluator, self._in_flight - 1)
+            if error is None:
+                self._in_flight -= 1
+            else:  # the later entries have no effect either
+                self._evaluator = None
+                self._in_flight = 0
             # While Raft rejects proposals, a due timer or a deletion would be evaluated in a busy loop.
             self._should_pause = isinstance(outcome, RpcError)
         if has_attempt and error is None:
             evaluator.attempts.replicating_token = ""
         for pending, is_last in parts:
-            if error is None and isinstance(outcome, ApplyResult):
-                if pending.error is not None:
-                    self._reject(pending, pending.error)
-                elif is_last:
-                    self._finish(pending, Response(outcome.revision, pending.outcomes))
-            elif pending.entries > (pending.error is None) or not is_last:
-                self._finish(pending, rpc_errors.TIMEOUT)  # its calls in other entries may take effect
-            else:
-                # NOT_LEADER makes the member that has received the request send it again.
-                self._finish(
-                    pending,
-                    rpc_errors.NOT_LEADER
-                    if error == rpc_errors.STALE_WRITES
-                    else error or rpc_errors.TIMEOUT,
-                )
+            if error is not None:
+                self._finish(pending, _error_for(pending, error, is_last=is_last))
+            elif pending.error is not None:
+                self._reject(pending, pending.error)
+            elif is_last:
+                assert isinstance(outcome, ApplyResult)
+                self._finish(pending, Response(outcome.revision, pending.outcomes))
         is_busy = has_attempt or evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
         if self._queue or error or evaluator.next_due is not None or self.rollout.activations or is_busy:
             self._waker.wake()
+
+
+def _error_for(pending: _Pending, entry_error: RpcError, *, is_last: bool) -> RpcError:
+    """Return the error for a request whose entry has failed. ``is_last``: it needs no further entry."""
+    # ``pending.entries`` does not count an entry that only carries a denial.
+    other_entries = pending.entries - 1 if pending.error is None else pending.entries
+    if other_entries > 0 or not is_last:
+        return rpc_errors.TIMEOUT  # its calls in other entries may take effect
+    # NOT_LEADER makes the member that has received the request send it again.
+    return rpc_errors.NOT_LEADER if entry_error == rpc_errors.STALE_WRITES else entry_error

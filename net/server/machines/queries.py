@@ -44,6 +44,8 @@ _POLL_SECONDS: Final = 0.02  # while all waiting clients have a backlog. Fixed: 
 
 
 class _Query(msgspec.Struct):
+    """A query that waits or runs. ``outcome`` is None until it has run."""
+
     call: UnaryCall
     request: Request
     done: Done
@@ -57,17 +59,18 @@ class _Query(msgspec.Struct):
 
 
 class Queries:
-    """The queries of one member.
-
-    Args:
-        forward: Receives a query that this member cannot serve, with its deadline, callback and client.
-        call_seconds: The time limit of one query.
-    """
+    """The queries of one member."""
 
     def __init__(
         self, world: World, parts: MemberParts, definitions: Mapping[str, Definition],
         forward: Callable[[Request, float | None, Done, Client], None], call_seconds: float,
     ) -> None:  # fmt: skip
+        """Create empty queues. Queries make progress only while ``run`` is running.
+
+        Args:
+            forward: Receives a query that this member cannot serve, with its deadline, callback and client.
+            call_seconds: The time limit of one query.
+        """
         self._world = world
         self._node = parts.node
         self._flush = parts.flush
@@ -111,29 +114,35 @@ class Queries:
             if not self._queues:
                 await self._waker.sleep()
             elif queries := self._take():
-                await self._run([one for one in queries if self._admit(one)])
+                admitted = [query for query in queries if self._admit(query)]
+                await self._run(admitted)
                 self._flush()
                 if self._queues:
                     await trio.lowlevel.checkpoint()
-            else:
+            else:  # all waiting clients have a backlog
                 with self._world.clock.timeout(_POLL_SECONDS):
                     await self._waker.sleep()
 
     def _take(self) -> list[_Query]:
+        """Remove the queries for one job: an equal share from each client that has no backlog."""
         queries: list[_Query] = []
         share = max(1, _QUERIES_PER_JOB // len(self._queues))
         for client, queue in list(self._queues.items()):
+            # An abandoned query is taken despite a backlog, so that it is dropped.
             if len(queries) < _QUERIES_PER_JOB and (not client.is_behind or queue[0].call.responded):
                 queries += [queue.popleft() for _ in range(min(len(queue), share))]
                 del self._queues[client]
                 if queue:
-                    self._queues[client] = queue
+                    self._queues[client] = queue  # now last in the order
         for query in queries:
             self._queued_bytes.add(query.call.client, -query.request.size)
         return queries
 
     def _admit(self, query: _Query) -> bool:
-        """Authorize a query in the step that takes its snapshot. Return whether it runs here."""
+        """Authorize a query in the step that takes its snapshot, and return whether it runs here.
+
+        Otherwise it is failed, forwarded to the leader, or dropped because its client has given up.
+        """
         calls = query.request.groups[0]
         error: RpcError | None = check_call(
             self._node.machine.auth, query.request.user, calls.machine, calls.method, READ
@@ -148,9 +157,10 @@ class Queries:
         return False
 
     def _has_active_class(self, machine: str) -> bool:
+        """Return whether this member's class has the active schema. If so, ``_bound`` holds it afterwards."""
         row = self._node.machine.custom.groups.get(SCHEMAS, _EMPTY).get(machine.encode())
-        known, bound = self._bound.get(machine, (None, None))
-        if row is not known:
+        cached_row, bound = self._bound.get(machine, (None, None))
+        if row is not cached_row:
             active = None if row is None else msgspec.msgpack.decode(row, type=Schema)
             definition = self._definitions[machine]
             bound = definition.bind(active) if active is not None and active == definition.schema else None
@@ -158,6 +168,7 @@ class Queries:
         return bound is not None
 
     async def _run(self, queries: list[_Query]) -> None:
+        """Run queries as one job of user code, and respond. Those that it did not reach are queued again."""
         revision = self._node.machine.revision
         log = CallLog()
         self._is_closed = False
@@ -172,6 +183,7 @@ class Queries:
                 self._respond(query, revision, query.outcome)
 
     def _respond(self, query: _Query, revision: int, outcome: bytes | Failure) -> None:
+        """Respond to a query. If there is no memory for a large result, discard it and retry the query."""
         size = len(outcome) if isinstance(outcome, bytes) else 0
         if size > SMALL_BYTES and size > query.reserved:
             if not account_of(query.call.client).try_add(size - query.reserved):
@@ -190,8 +202,9 @@ class Queries:
         self._is_closed = True
 
     def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> UserCodeJob:
+        """Yield a transaction per query and store its outcome, until the job is closed or full."""
         clock = self._world.clock.monotonic
-        size = 0
+        result_bytes = 0
         for query in queries:
             calls = query.request.groups[0]
             _, definition = self._bound[calls.machine]
@@ -199,11 +212,12 @@ class Queries:
             scope = Scope(definition, rows, Time())
             function = definition.methods[calls.method]
             call = Transaction(scope, function, calls.arguments[0])
-            began = clock()
+            started = clock()
             outcome = yield call
             failure = log.log_and_return_failure(call, outcome)
-            query.outcome = found = failure or outcome.result  # type: ignore[union-attr]
-            log.record_metrics(calls.machine, calls.method, 1, failure is not None, clock() - began)
-            size += len(found) if isinstance(found, bytes) else 0
-            if self._is_closed or size >= _RESULT_BYTES_PER_JOB:
+            result = failure or outcome.result  # type: ignore[union-attr]
+            query.outcome = result
+            log.record_metrics(calls.machine, calls.method, 1, failure is not None, clock() - started)
+            result_bytes += len(result) if isinstance(result, bytes) else 0
+            if self._is_closed or result_bytes >= _RESULT_BYTES_PER_JOB:
                 return

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 import trio
@@ -72,6 +72,16 @@ class _Class(msgspec.Struct, frozen=True, array_like=True):
 _decode_schema: Final = lru_cache(64)(msgspec.msgpack.Decoder(Schema).decode)
 
 
+class _Failure(NamedTuple):
+    """A failed activation on this member."""
+
+    error: str
+    time: float  # monotonic seconds
+
+
+_NO_FAILURE: Final = _Failure("", -inf)
+
+
 class _Announcement(msgspec.Struct, frozen=True, array_like=True):
     """A member's response to a poll."""
 
@@ -80,11 +90,7 @@ class _Announcement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Rollout:
-    """Responds to polls, and polls while this member leads a cluster that uses state machines.
-
-    Args:
-        on_change: Called when a response may have made calls or an activation possible.
-    """
+    """Responds to polls, and polls while this member leads a cluster that uses state machines."""
 
     def __init__(
         self,
@@ -93,6 +99,11 @@ class Rollout:
         definitions: Mapping[str, Definition],
         on_change: Callable[[], None],
     ) -> None:
+        """Register the handler for polls, and tell the node how to find its unreadable state machines.
+
+        Args:
+            on_change: Called when a response may have made calls or an activation possible.
+        """
         self.clock = LeaderClock()
         #: The classes that this member should activate now.
         self.activations: list[Definition] = []
@@ -101,7 +112,7 @@ class Rollout:
         self._peer_calls = parts.peer_calls
         self._definitions = definitions
         self._on_change = on_change
-        self._problems: dict[str, tuple[str, float]] = {}  # of failed activations, with their times
+        self._problems: dict[str, _Failure] = {}  # by state machine
         self._classes: dict[int, dict[str, _Class]] = {}  # of the members that have responded last time
         self._offsets: dict[int, float] = {}  # their wall clocks minus this member's monotonic clock
         self._has_polled = False  # in this term
@@ -150,9 +161,11 @@ class Rollout:
         """Return why this member's class cannot read the applied state; "" if it can, or has no class."""
         if machine not in self._definitions:
             return ""
-        return self._check(machine, self._definitions[machine].candidate(self._node.limits.max_request_bytes))
+        return self._why_unreadable(
+            machine, self._definitions[machine].candidate(self._node.limits.max_request_bytes)
+        )
 
-    def _check(self, machine: str, candidate: Candidate) -> str:
+    def _why_unreadable(self, machine: str, candidate: Candidate) -> str:
         """Return why a class cannot read the applied state; "" if it can, or if there is none."""
         groups = self._node.machine.custom.groups
         row = groups[SCHEMAS].get(machine.encode()) if SCHEMAS in groups else None
@@ -165,9 +178,10 @@ class Rollout:
 
     def _unreadable_machines(self) -> dict[str, str]:
         reasons = {name: self.why_unreadable(name) for name in self._definitions}
-        return {name: self._for_anyone(reason) for name, reason in reasons.items() if reason}
+        return {name: self._public_reason(reason) for name, reason in reasons.items() if reason}
 
-    def _for_anyone(self, reason: str) -> str:
+    def _public_reason(self, reason: str) -> str:
+        """Return the reason as the health check may show it: without details while auth is enabled."""
         return _UNREADABLE if self._node.machine.auth.enabled else reason
 
     def warn_about_missing_classes(self) -> None:
@@ -175,16 +189,18 @@ class Rollout:
         for key in self._node.machine.custom.groups.get(SCHEMAS, ()):
             if key not in self._seen:
                 self._seen.add(key)
-                if (name := key.decode()) not in self._definitions:
-                    self._world.probe.log(
-                        "warn", "this member stores a state machine for which it has no class", machine=name,
-                        remedy=f"start it with --machine; if the class was renamed: tercetctl machine rename "
-                        f"{name} NEW; if the state is obsolete: tercetctl machine delete {name}",
-                    )  # fmt: skip
+                name = key.decode()
+                if name not in self._definitions:
+                    message = "this member stores a state machine for which it has no class"
+                    remedy = (
+                        f"start it with --machine; if the class was renamed: tercetctl machine rename "
+                        f"{name} NEW; if the state is obsolete: tercetctl machine delete {name}"
+                    )
+                    self._world.probe.log("warn", message, machine=name, remedy=remedy)
 
     def record_problem(self, machine: str, text: str) -> None:
         """Record that the activation of a class has failed. Members without it then stop counting it."""
-        self._problems[machine] = text, self._world.clock.monotonic()
+        self._problems[machine] = _Failure(text, self._world.clock.monotonic())
         self._world.probe.log("error", "failed to activate a state machine", machine=machine, error=text)
 
     def problem(self, machine: str, user: Identity) -> str:
@@ -196,8 +212,12 @@ class Rollout:
 
     def _problem(self, machine: str) -> str:
         """Return the error of a failed activation, which may quote stored values; "" if there is none."""
-        known = (classes[machine].problem for classes in self._classes.values() if machine in classes)
-        return self._problems[machine][0] if machine in self._problems else next(filter(None, known), "")
+        if machine in self._problems:
+            return self._problems[machine].error
+        for classes in self._classes.values():
+            if machine in classes and classes[machine].problem:
+                return classes[machine].problem
+        return ""
 
     def rejection(self, machine: str, active: Schema | None, user: Identity) -> RpcRejected:
         """Return why the leader cannot run a call. Unless it is NOT_FOUND, waiting may help."""
@@ -230,20 +250,21 @@ class Rollout:
     # ---- polling
 
     def _announcement(self) -> _Announcement:
+        limit = self._node.limits.max_request_bytes
         classes = {
-            name: _Class(
-                one.candidate(self._node.limits.max_request_bytes), self._problems.get(name, ("",))[0]
-            )
-            for name, one in self._definitions.items()
+            name: _Class(definition.candidate(limit), self._problems.get(name, _NO_FAILURE).error)
+            for name, definition in self._definitions.items()
         }
         return _Announcement(self._world.clock.wall(), classes)
 
     async def _announce(self, payload: bytes) -> bytes:
+        """Respond to a poll, whose payload has the outages that the leader has found."""
         if payload:  # it is empty until the leader has heard from the members
             self._report(msgspec.msgpack.decode(payload, type=_Outages))
         return msgspec.msgpack.encode(self._announcement())
 
     def _report(self, outages: _Outages) -> None:
+        """Publish the outages and this member's unreadable classes to the metrics, health check and log."""
         for name in {**self._definitions, **self._outages, **outages}:
             self._world.probe.gauge("tercet_machine_unavailable", float(name in outages), machine=name)
         self._outages = outages
@@ -279,6 +300,7 @@ class Rollout:
             if node.is_leader and node.term == term:
                 self._has_polled = True
                 self._decide(is_complete=True)
+                # Pause until the next poll, unless a call or the replicated time is waiting for it.
                 due = clock.monotonic() + POLL_SECONDS
                 while node.term == term and clock.monotonic() < due:
                     await clock.sleep(_URGENT_SECONDS)
@@ -286,6 +308,7 @@ class Rollout:
                         break
 
     async def _poll(self, member_id: int, term: int) -> None:
+        """Request a member's announcement, and record it if ``term`` lasts. Forget a member that fails."""
         payload = msgspec.msgpack.encode(self._outages) if self._has_polled else b""
         timeout = self._node.limits.peer_timeout
         try:
@@ -308,20 +331,24 @@ class Rollout:
     # ---- decisions
 
     def _decide(self, *, is_complete: bool) -> None:
-        voters = [one.id for one in self._node.machine.members.voters()]
-        self._agree_on_time(voters, is_complete)
+        """Derive the time and the classes to activate from the announcements so far.
+
+        ``is_complete``: every member has responded or failed. Only then may leadership move, and are the
+        outages reported.
+        """
+        voters = [voter.id for voter in self._node.machine.members.voters()]
+        self._agree_on_time(voters, is_complete=is_complete)
         active = stored_schemas(self._node.machine.custom.groups)
-        targets = active | self._successors(voters, active, self._check_announced())
+        unreadable = self._check_announced()
+        targets = active | self._successors(voters, active, unreadable)  # the schemas that should be active
         for name in stored_operations(self._node.machine.custom.groups):
             targets.pop(name, None)
-        self.activations = [
-            one
-            for name, one in self._definitions.items()
-            if targets.get(name) == one.schema != active.get(name) and self._may_retry(name)
-        ]
-        for name, one in self._definitions.items():
-            if one.schema == active.get(name):
+        self.activations = []
+        for name, definition in self._definitions.items():
+            if definition.schema == active.get(name):
                 self._problems.pop(name, None)
+            elif definition.schema == targets.get(name) and self._may_retry(name):
+                self.activations.append(definition)
         if is_complete:
             self._transfer_leadership(voters, targets)
             self._report(self._find_outages(voters, active, targets))
@@ -330,21 +357,32 @@ class Rollout:
     def _find_outages(
         self, voters: list[int], active: dict[str, Schema], targets: dict[str, Schema]
     ) -> _Outages:
-        known = {name: None for classes in self._classes.values() for name in classes}
+        """Return the state machines that no voter can serve, each with its cause.
+
+        Args:
+            active: The stored schemas, by state machine.
+            targets: The schemas that should be active, because they are or because a majority has them.
+        """
+        announced = {name: None for classes in self._classes.values() for name in classes}
         outages = {}
-        for name in {**active, **known}:
-            if name in active and any(self._schema_of(one, name) == active[name] for one in voters):
+        for name in {**active, **announced}:
+            if name in active and any(self._schema_of(voter, name) == active[name] for voter in voters):
                 continue
-            # A new class that only a minority has is the normal state of a rolling deployment.
-            if self._problem(name) and name not in self._reasons:
-                outages[name] = _FAILED if name in known else ""
-            elif self._problem(name) or (name in active and targets.get(name) == active[name]):
-                outages[name] = self._cause_of_outage(name) if name in known else ""
+            has_failed = bool(self._problem(name))
+            has_no_successor = name in active and targets.get(name) == active[name]
+            if not (has_failed or has_no_successor):
+                continue  # a rolling deployment: the new class has yet to reach a majority or be activated
+            if name not in announced:
+                outages[name] = ""  # no member has a class, so it may be retired
+            elif has_failed and name not in self._reasons:
+                outages[name] = _FAILED
+            else:
+                outages[name] = self._cause_of_outage(name)
         return outages
 
     def _cause_of_outage(self, machine: str) -> str:
         if machine in self._reasons:
-            return self._for_anyone(self._reasons[machine])
+            return self._public_reason(self._reasons[machine])
         return "no running voter has the active class: deploy the same class to a majority"
 
     def _check_announced(self) -> set[tuple[int, str]]:
@@ -353,7 +391,7 @@ class Rollout:
         self._reasons = {}
         for name, candidates in self.deployed().items():
             for member_id, candidate in candidates.items():
-                if reason := self._check(name, candidate):
+                if reason := self._why_unreadable(name, candidate):
                     unreadable.add((member_id, name))
                     self._reasons.setdefault(name, reason[:_REASON_CHARACTERS_MAX])
         return unreadable
@@ -367,40 +405,43 @@ class Rollout:
             for name, announced in self._classes.get(voter, {}).items():
                 schema = announced.candidate.schema
                 is_successor = schema != active.get(name) and (voter, name) not in unreadable
-                if is_successor and self._counts(voter, name, announced):
+                if is_successor and self._counts_toward_majority(voter, name, announced):
                     votes.append((name, schema))
         return {name: schema for name, schema in votes if 2 * votes.count((name, schema)) > len(voters)}
 
-    def _counts(self, voter: int, machine: str, one: _Class) -> bool:
+    def _counts_toward_majority(self, voter: int, machine: str, announced: _Class) -> bool:
         """Return whether the class of a voter counts toward a majority.
 
         A class that has failed counts only for a leader that can try it again. So a leader with the former
         class keeps serving, and an upgrade is still retried after it has failed on a majority.
         """
-        own = self._node.member_id
-        if voter != own and not one.problem:
+        own_id = self._node.member_id
+        if voter != own_id and not announced.problem:
             return True
-        return self._schema_of(own, machine) == one.candidate.schema and self._may_retry(machine)
+        return self._schema_of(own_id, machine) == announced.candidate.schema and self._may_retry(machine)
 
     def _may_retry(self, machine: str) -> bool:
-        _, failed_at = self._problems.get(machine, ("", -inf))
+        failed_at = self._problems.get(machine, _NO_FAILURE).time
         return self._world.clock.monotonic() >= failed_at + RETRY_SECONDS
 
     def _schema_of(self, member_id: int, machine: str) -> Schema | None:
-        found = self._classes.get(member_id, {}).get(machine)
-        return None if found is None else found.candidate.schema
+        announced = self._classes.get(member_id, {}).get(machine)
+        return None if announced is None else announced.candidate.schema
 
     def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
+        """Transfer leadership to an up-to-date voter that has more of the ``targets`` than this member."""
         node = self._node
         now = self._world.clock.monotonic()
 
-        def served(member_id: int) -> int:
+        def served_count(member_id: int) -> int:
             return sum(self._schema_of(member_id, name) == schema for name, schema in targets.items())
 
-        current = [one for one in voters if (node.match_index(one) or 0) + _LAG_MAX >= node.commit_index]
-        best = max(current, key=served, default=node.member_id)
+        up_to_date = [
+            voter for voter in voters if (node.match_index(voter) or 0) + _LAG_MAX >= node.commit_index
+        ]
+        best = max(up_to_date, key=served_count, default=node.member_id)
         allowed_at = self._transferred_at + _TRANSFER_TIMEOUTS * node.limits.peer_timeout
-        if served(best) > served(node.member_id) and now >= allowed_at:
+        if served_count(best) > served_count(node.member_id) and now >= allowed_at:
             self._transferred_at = now
             self._world.probe.log(
                 "info",
@@ -409,28 +450,34 @@ class Rollout:
             )
             node.transfer_leadership(best)
 
-    def _agree_on_time(self, voters: list[int], is_complete: bool) -> None:
-        offsets = {one: self._offsets[one] for one in voters if one in self._offsets}
+    def _agree_on_time(self, voters: list[int], *, is_complete: bool) -> None:
+        """Set ``clock.offset`` from the wall clocks of a quorum, and warn about clocks that differ."""
+        offsets = {voter: self._offsets[voter] for voter in voters if voter in self._offsets}
         quorum = len(voters) // 2 + 1
-        own = self._offsets.get(self._node.member_id)
-        if own is None or len(offsets) < quorum:
+        own_offset = self._offsets.get(self._node.member_id)
+        if own_offset is None or len(offsets) < quorum:
             return
         if not is_complete and max(offsets.values()) - min(offsets.values()) > TOLERANCE_SECONDS:
             return  # the remaining members decide which clock is right
-        self.clock.offset = offset = agreed_offset(own, offsets.values(), quorum)
-        for member_id, other in offsets.items():
-            self._warn(
-                abs(other - offset), "a member's clock differs from the majority's, which state machines use",
-                member=f"{member_id:x}", offset_seconds=round(other - offset, 1),
-            )  # fmt: skip
+        offset = agreed_offset(own_offset, offsets.values(), quorum)
+        self.clock.offset = offset
+        for member_id, member_offset in offsets.items():
+            self._warn_once(
+                abs(member_offset - offset),
+                "a member's clock differs from the majority's, which state machines use",
+                member=f"{member_id:x}",
+                offset_seconds=round(member_offset - offset, 1),
+            )
         time = stored_time(self._node.machine.custom.groups)
-        ahead = time.elapsed - time.shift - offset - self._world.clock.monotonic()
-        self._warn(
-            ahead, "the replicated time is ahead of the clocks; to reset it: tercetctl machine reset-time",
-            member="", offset_seconds=round(ahead, 1),
-        )  # fmt: skip
+        seconds_ahead = time.elapsed - time.shift - offset - self._world.clock.monotonic()
+        self._warn_once(
+            seconds_ahead,
+            "the replicated time is ahead of the clocks; to reset it: tercetctl machine reset-time",
+            member="",
+            offset_seconds=round(seconds_ahead, 1),
+        )
 
-    def _warn(self, seconds: float, message: str, *, member: str, offset_seconds: float) -> None:
+    def _warn_once(self, seconds: float, message: str, *, member: str, offset_seconds: float) -> None:
         """Log once when a difference of clocks exceeds the tolerance."""
         if seconds <= TOLERANCE_SECONDS:
             self._warnings.discard(member)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -38,8 +38,14 @@ _FORWARD_BYTES: Final = 1 << 20
 #: result of the maximum size, and a response still fits into a frame.
 FORWARDED_RESULT_BYTES: Final = 8 << 20
 
-#: A request, its deadline in monotonic seconds, its callback, and its client.
-_Waiting: TypeAlias = tuple[Request, float, Done, Recipient]
+
+class _Waiting(NamedTuple):
+    """A request that has no outcome yet."""
+
+    request: Request
+    deadline: float  # monotonic seconds
+    done: Done
+    client: Recipient
 
 
 class _Error(msgspec.Struct, frozen=True):
@@ -55,6 +61,8 @@ _decode_responses: Final = msgspec.msgpack.Decoder(list[tuple[Response | None, _
 
 
 class _Total(msgspec.Struct):
+    """A counter that several objects share."""
+
     size: int = 0  # bytes
 
 
@@ -86,6 +94,7 @@ class Router:
     """Routes the requests that one member receives, and serves those that followers forward to it."""
 
     def __init__(self, clock: Clock, parts: MemberParts, leader: Leader) -> None:
+        """Register the handler for forwarded requests, so create only one per node."""
         self._clock = clock
         self._node = parts.node
         self._parts = parts
@@ -110,12 +119,14 @@ class Router:
             done(outcome)
 
         latest = self._clock.monotonic() + self._node.limits.request_timeout
-        self._route((request, latest if deadline is None else min(deadline, latest), finish, client))
+        deadline = latest if deadline is None else min(deadline, latest)
+        self._route(_Waiting(request, deadline, finish, client))
 
     def _route(self, waiting: _Waiting) -> None:
-        request, deadline, _, client = waiting
+        """Submit a request here if this member leads. Otherwise queue it for forwarding."""
         if self._node.is_leader:
-            self._leader.submit(request, deadline, partial(self._on_outcome, waiting), client)
+            on_outcome = partial(self._on_outcome, waiting)
+            self._leader.submit(waiting.request, waiting.deadline, on_outcome, waiting.client)
         else:
             self._enqueue(waiting)
 
@@ -124,11 +135,12 @@ class Router:
         self._waker.wake()
 
     def _on_outcome(self, waiting: _Waiting, outcome: Response | RpcError) -> None:
+        """Complete a request, or queue it again if the error shows that it had no effect."""
         if isinstance(outcome, RpcError) and outcome in _SEND_AGAIN:
             self._should_pause = True
             self._enqueue(waiting)
         else:
-            waiting[2](outcome)
+            waiting.done(outcome)
 
     async def run(self) -> None:
         """Forward requests until cancelled."""
@@ -141,9 +153,8 @@ class Router:
                     if self._should_pause or not node.leader_id or self._forwards >= _FORWARDS_MAX:
                         self._should_pause = False
                         await self._clock.sleep(_RETRY_SECONDS)
-                    batch = self._take(
-                        _FORWARD_BYTES if node.leader_id and self._forwards < _FORWARDS_MAX else 0
-                    )
+                    can_forward = bool(node.leader_id) and self._forwards < _FORWARDS_MAX
+                    batch = self._take(_FORWARD_BYTES if can_forward else 0)
                     if node.is_leader:
                         for waiting in batch:
                             self._route(waiting)
@@ -151,32 +162,36 @@ class Router:
                         self._forwards += 1
                         nursery.start_soon(self._forward, node.leader_id, batch)
         finally:
-            for _, _, done, _ in self._queue:
-                done(rpc_errors.STOPPED)
+            for waiting in self._queue:
+                waiting.done(rpc_errors.STOPPED)
 
-    def _take(self, size: int) -> list[_Waiting]:
-        """Remove requests with about ``size`` bytes, and fail those that have expired on the way."""
+    def _take(self, bytes_left: int) -> list[_Waiting]:
+        """Remove requests of about ``bytes_left`` in total, and fail the expired ones at the front.
+
+        Requests whose clients have unread responses go to the end of the queue.
+        """
         batch = []
         behind = []
         now = self._clock.monotonic()
-        while self._queue and (size > 0 or self._queue[0][1] <= now):
-            request, deadline, done, client = waiting = self._queue.popleft()
-            if deadline <= now:
-                done(rpc_errors.NOT_PROPOSED)
-            elif client.is_behind:
+        while self._queue and (bytes_left > 0 or self._queue[0].deadline <= now):
+            waiting = self._queue.popleft()
+            if waiting.deadline <= now:
+                waiting.done(rpc_errors.NOT_PROPOSED)
+            elif waiting.client.is_behind:
                 behind.append(waiting)
             else:
                 batch.append(waiting)
-                size -= request.size
+                bytes_left -= waiting.request.size
         for waiting in behind:
             self._should_pause = True
             self._enqueue(waiting)
         return batch
 
     async def _forward(self, leader_id: int, batch: list[_Waiting]) -> None:
+        """Send requests to the leader in one call. Each gets an outcome, which is STOPPED on cancellation."""
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
         try:
-            payload = msgspec.msgpack.encode([waiting[0] for waiting in batch])
+            payload = msgspec.msgpack.encode([waiting.request for waiting in batch])
             data = await self._parts.peer_calls.forward(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
@@ -214,7 +229,9 @@ class Router:
                 await finished.wait()
         finally:
             results.close()
-        return msgspec.msgpack.encode([_sendable(outcomes.pop(one)) for one in range(len(requests))])
+        return msgspec.msgpack.encode(
+            [_sendable(outcomes.pop(position)) for position in range(len(requests))]
+        )
 
 
 def _sendable(outcome: Response | RpcError) -> tuple[Response | None, _Error | None]:
@@ -226,4 +243,5 @@ def _sendable(outcome: Response | RpcError) -> tuple[Response | None, _Error | N
 def _rpc_error(error: _Error | None) -> RpcError:
     if error is None:
         return rpc_errors.TIMEOUT
-    return (RpcRejected if error.is_definite else RpcUnknown)(error.code, error.message)
+    error_type = RpcRejected if error.is_definite else RpcUnknown
+    return error_type(error.code, error.message)
