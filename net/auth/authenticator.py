@@ -12,7 +12,7 @@ is still unknown after that is invalid.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from tercet.core import rpc_errors
 from tercet.core.auth.commands import AS_USER, wrap
@@ -32,6 +32,8 @@ __all__ = ["Authenticator", "Check", "Credentials", "Permission", "as_user"]
 
 #: Returns the error for a user who lacks a permission, else None (``core.auth.authorize``).
 Check: TypeAlias = Callable[[AuthStore, Identity], "RpcError | None"]
+_BEARER: Final = "bearer "
+_BEARER_LENGTH: Final = len(_BEARER)
 
 
 class Credentials(Protocol):
@@ -45,9 +47,7 @@ class Credentials(Protocol):
 
 
 class Authenticator:
-    """One member's authenticator. With ``client_cert_auth``, the certificate identifies a caller without a
-    token.
-    """
+    """Resolves the credentials of one member's calls to users."""
 
     def __init__(
         self,
@@ -58,6 +58,11 @@ class Authenticator:
         *,
         client_cert_auth: bool,
     ) -> None:
+        """Subscribe to the node, to notice changes of the permissions.
+
+        Args:
+            client_cert_auth: Whether the certificate identifies a caller without a token.
+        """
         self.behavior = behavior
         #: Called with a call whose token is rejected.
         self.on_invalid_token: Callable[[Credentials], None] = lambda _: None
@@ -81,7 +86,8 @@ class Authenticator:
         return self._node.machine.auth.active_revision
 
     def _on_applied(self) -> None:
-        if (version := self._node.machine.auth.active_revision) != self._last_version:
+        version = self._node.machine.auth.active_revision
+        if version != self._last_version:
             self._last_version = version
             self._changed.wake()
 
@@ -165,7 +171,7 @@ class Authenticator:
 
 
 class Permission:
-    """The permissions that one call relies on. Whoever waits during the call must ``recheck`` afterwards."""
+    """The permissions that one call relies on. A handler must call ``recheck`` after each wait."""
 
     __slots__ = ("_authenticator", "_call", "_checks", "_is_stream", "_version", "user")
 
@@ -208,7 +214,9 @@ class Permission:
 
 def as_user(user: Identity, kind: int, payload: bytes) -> tuple[int, bytes]:
     """Return the kind and payload of a command that every member authorizes for ``user``."""
-    return (AS_USER, wrap(user, kind, payload)) if user.revision else (kind, payload)
+    if not user.revision:  # an anonymous caller
+        return kind, payload
+    return AS_USER, wrap(user, kind, payload)
 
 
 def _token_of(metadata: Mapping[str, str]) -> str | None:
@@ -216,4 +224,6 @@ def _token_of(metadata: Mapping[str, str]) -> str | None:
     token = metadata.get("token")
     if token is None:
         token = metadata.get("authorization")
-    return token[7:].lstrip() if token is not None and token[:7].lower() == "bearer " else token
+    if token is not None and token[:_BEARER_LENGTH].lower() == _BEARER:
+        return token[_BEARER_LENGTH:].lstrip()
+    return token

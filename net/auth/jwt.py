@@ -26,7 +26,7 @@ from ..flags.goflags.go_format import parse_duration
 __all__ = ["JwtTokens"]
 
 _TTL_SECONDS: Final = 300.0  # Fixed: etcd's default, which the option ttl changes.
-_KNOWN = ("sign-method", "pub-key", "priv-key", "ttl")
+_OPTION_NAMES = ("sign-method", "pub-key", "priv-key", "ttl")
 _FAMILIES: Final[Mapping[str, tuple[type, ...]]] = {
     "RS": (rsa.RSAPublicKey, rsa.RSAPrivateKey),
     "PS": (rsa.RSAPublicKey, rsa.RSAPrivateKey),
@@ -40,27 +40,28 @@ _METHODS: Final = (
 _CURVES: Final[Mapping[str, str]] = {"ES256": "secp256r1", "ES384": "secp384r1", "ES512": "secp521r1"}
 _VERIFY_ONLY = RpcRejected(Status.UNKNOWN, "auth: token signing attempted with verify-only key")
 _UNCHECKED = ("exp", "aud", "iss", "iat", "nbf", "sub", "jti")  # exp is checked against the world's clock
-_CHECKS: Any = {f"verify_{claim}": False for claim in _UNCHECKED}
+_DECODE_OPTIONS: Any = {f"verify_{claim}": False for claim in _UNCHECKED}
 _CACHE_MAX = 1000
 
 
 class JwtTokens:
-    """Signs and verifies the tokens of one member.
-
-    Args:
-        options: sign-method; pub-key and priv-key (file names); ttl (a duration such as 5m).
-        read: returns a file's bytes.
-        wall: returns Unix time in seconds.
-
-    Raises:
-        ValueError: an option is invalid, a key is missing, or the keys do not match.
-        OSError: a key cannot be read.
-    """
+    """Signs and verifies the tokens of one member."""
 
     def __init__(
         self, options: Mapping[str, str], read: Callable[[str], bytes], wall: Callable[[], float]
     ) -> None:
-        if any(name not in _KNOWN for name in options):
+        """Validate the options and load the keys.
+
+        Args:
+            options: sign-method; pub-key and priv-key (file names); ttl (a duration such as 5m).
+            read: returns a file's bytes.
+            wall: returns Unix time in seconds.
+
+        Raises:
+            ValueError: an option is invalid, a key is missing, or the keys do not match.
+            OSError: a key cannot be read.
+        """
+        if any(name not in _OPTION_NAMES for name in options):
             raise ValueError("auth: invalid auth options")
         self._method = options.get("sign-method", "")
         if self._method not in _METHODS:
@@ -68,7 +69,7 @@ class JwtTokens:
         self._ttl = parse_duration(options["ttl"]) if options.get("ttl") else _TTL_SECONDS
         public = read(options["pub-key"]) if options.get("pub-key") else b""
         private = read(options["priv-key"]) if options.get("priv-key") else b""
-        self._verify, self._sign = _keys(self._method, public, private)
+        self._verification_key, self._signing_key = _load_keys(self._method, public, private)
         self._wall = wall
         self._verified: dict[str, tuple[Identity, float]] = {}
 
@@ -80,11 +81,11 @@ class JwtTokens:
         """Sign a token for a user at an auth revision. Raises ``RpcError`` without a private key."""
         self.require_signing()
         claims = {"username": name, "revision": revision, "exp": int(self._wall() + self._ttl)}
-        return jwt.encode(claims, self._sign, algorithm=self._method)
+        return jwt.encode(claims, self._signing_key, algorithm=self._method)
 
     def require_signing(self) -> None:
         """Raise ``RpcError`` if this member cannot issue tokens."""
-        if self._sign is None:
+        if self._signing_key is None:
             raise _VERIFY_ONLY.with_traceback(None)
 
     def index_of(self, token: str) -> int:
@@ -96,73 +97,82 @@ class JwtTokens:
 
     def look_up(self, token: str) -> Identity | None:
         """Return the token's identity; None if it is invalid or expired."""
-        known = self._verified.get(token)
-        if known is None:
-            known = self._check(token)
-            if known is None:
+        verified = self._verified.get(token)
+        if verified is None:
+            verified = self._check(token)
+            if verified is None:
                 return None
             if len(self._verified) >= _CACHE_MAX:
                 self._verified.clear()
-            self._verified[token] = known
-        identity, end = known
-        if end <= self._wall():
+            self._verified[token] = verified
+        identity, expires_at = verified
+        if expires_at <= self._wall():
             self._verified.pop(token, None)
             return None
         return identity
 
     def owner(self, token: str) -> str:
         """Return the user of a token that has been verified, or ""."""
-        known = self._verified.get(token)
-        return known[0].name if known is not None else ""
+        if token not in self._verified:
+            return ""
+        identity, _expires_at = self._verified[token]
+        return identity.name
 
     def _check(self, token: str) -> tuple[Identity, float] | None:
+        """Verify a token's signature and claims. Return its identity and Unix time of expiry, or None."""
         try:
-            claims = jwt.decode(token, self._verify, algorithms=[self._method], options=_CHECKS)
+            claims = jwt.decode(
+                token, self._verification_key, algorithms=[self._method], options=_DECODE_OPTIONS
+            )
         except (jwt.PyJWTError, ValueError):
             return None
         name = claims.get("username")
         revision = claims.get("revision")
-        end = claims.get("exp")
-        if not isinstance(name, str) or not _is_number(revision) or not _is_number(end):
+        expires_at = claims.get("exp")
+        if not isinstance(name, str) or not _is_number(revision) or not _is_number(expires_at):
             return None
-        return (Identity(name, int(revision)), float(end)) if 0 < revision < 1 << 64 else None
+        if not 0 < revision < 1 << 64:
+            return None
+        return Identity(name, int(revision)), float(expires_at)
 
 
 def _is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
 
 
-def _keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
+def _load_keys(method: str, public: bytes, private: bytes) -> tuple[Any, Any]:
     """Return the verification key and the signing key, which may be None."""
-    if method.startswith("HS"):
+    if method.startswith("HS"):  # HMAC: one secret serves both purposes
         if not private:
             raise ValueError("auth: missing key data")
         return private, private
     if not public and not private:
         raise ValueError("auth: missing key data")
     family = _FAMILIES[method[:2]]
-    sign = _private(private) if private else None
-    verify = _public(public) if public else None
-    if sign is not None:
-        derived = sign.public_key()
-        if verify is not None and _spki(derived) != _spki(verify):
+    signing_key = _load_private_key(private) if private else None
+    verification_key = _load_public_key(public) if public else None
+    if signing_key is not None:
+        derived = signing_key.public_key()
+        if verification_key is not None and _der_of(derived) != _der_of(verification_key):
             raise ValueError("auth: public and private keys don't match")
-        verify = derived
-    if not isinstance(verify, family):
+        verification_key = derived
+    if not isinstance(verification_key, family):
         raise ValueError(f"auth: the key type does not match {method}")
-    if isinstance(verify, ec.EllipticCurvePublicKey) and verify.curve.name != _CURVES[method]:
-        raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, the key has {verify.curve.name}")
-    return verify, sign
+    if isinstance(verification_key, ec.EllipticCurvePublicKey):
+        curve = verification_key.curve.name
+        if curve != _CURVES[method]:
+            raise ValueError(f"auth: {method} needs the curve {_CURVES[method]}, the key has {curve}")
+    return verification_key, signing_key
 
 
-def _private(data: bytes) -> Any:
+def _load_private_key(data: bytes) -> Any:
     try:
         return serialization.load_pem_private_key(data, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ValueError(f"auth: the private key cannot be read: {error}") from None
 
 
-def _public(data: bytes) -> Any:
+def _load_public_key(data: bytes) -> Any:
     try:
         if b"BEGIN CERTIFICATE" in data:
             return load_pem_x509_certificate(data).public_key()
@@ -171,7 +181,7 @@ def _public(data: bytes) -> Any:
         raise ValueError(f"auth: the public key cannot be read: {error}") from None
 
 
-def _spki(key: Any) -> bytes:
+def _der_of(key: Any) -> bytes:
     data: bytes = key.public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )

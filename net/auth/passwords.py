@@ -55,8 +55,9 @@ class Passwords:
     async def hash(self, password: str, client: object = None) -> str:
         """Return the base64-encoded hash, as requests carry it."""
         secret = password.encode()[:PASSWORD_BYTES_MAX]
-        raw = self._salts.getrandbits(128).to_bytes(16, "big")
-        salt = b"$2a$%02d$" % self._cost + b64encode(raw)[:22].translate(_BCRYPT_ALPHABET)
+        salt_bytes = self._salts.getrandbits(128).to_bytes(16, "big")
+        # The version, the cost and 22 characters of salt, drawn from the world so that a run is repeatable.
+        salt = b"$2a$%02d$" % self._cost + b64encode(salt_bytes)[:22].translate(_BCRYPT_ALPHABET)
         hashed = await self._run(partial(bcrypt.hashpw, secret, salt), client)
         return b64encode(hashed).decode()
 
@@ -66,6 +67,7 @@ class Passwords:
         return await self._run(partial(_matches, secret, hashed), client)
 
     async def _run(self, function: Callable[[], T], client: object) -> T:
+        """Call ``function`` outside the event loop, once both the client and the member have a free slot."""
         party = object() if client is None else client
         await self._client_slots.acquire(party)
         try:

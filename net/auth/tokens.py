@@ -69,10 +69,11 @@ class SimpleProvider:
         return f"{secret}.{index}"
 
     def index_of(self, token: str) -> int:
-        parts = split_token(token)
-        return parts[1] if parts is not None else 0
+        _secret, index = split_token(token) or ("", 0)
+        return index
 
     def look_up(self, token: str) -> Identity | None:
+        """Return the token's identity and extend its life; None if it is invalid or expired."""
         auth = self._auth()
         now = self._clock.monotonic()
         if auth.has_token_events:
