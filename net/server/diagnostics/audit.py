@@ -90,24 +90,12 @@ class AuditLog:
 
     def on_applied(self, entry: Entry, result: ApplyResult) -> None:
         """Log an applied entry that this member has proposed, with its client if that is still known."""
-        queue = self.queue
         record = self._waiting.pop(result.sequence, None)
-        if record is None:
+        if record is None:  # the request has ended already, or there was none
             user, address = self._late.pop(result.sequence, ("", ""))
+        elif self._try_add_plain_put(record, result):
+            return
         else:
-            # Nearly all lines are those of plain puts. Building them here saves parsing the request again.
-            if record.path == _PUT and result.events:
-                written = result.events[0].record
-                key = written.key
-                user = record.user or record.client_common_name  # a put with a token has been identified
-                is_short_ascii = len(key) + len(user) <= NAME_CHARACTERS_MAX and key.isascii()
-                if is_short_ascii and not written.lease:
-                    keys = [Key(key.decode(), "put")]
-                    queue.add(
-                        Line(queue.timestamp(), user, record.remote, "Put", keys, result.revision, "OK")
-                    )
-                    record.is_audited = True
-                    return
             user = self._user_of(record)
             address = record.remote
         command = read_command(entry)
@@ -119,8 +107,25 @@ class AuditLog:
             command = self._without_refreshed_keys(command)
         user = user or command.user[:NAME_CHARACTERS_MAX]
         line = self._new_line(user, address, result.revision, result_of("", result.error))
-        line.replayed = result.sequence < self._node.first_sequence
-        queue.add_lazily(_entry_lines(line, command, result), held_bytes=2 * len(entry.data))
+        line.replayed = result.sequence < self._node.first_sequence  # proposed before the last restart
+        self.queue.add_lazily(_entry_lines(line, command, result), held_bytes=2 * len(entry.data))
+
+    def _try_add_plain_put(self, record: RequestRecord, result: ApplyResult) -> bool:
+        """Log a successful put of a short ASCII key without a lease. Return False for any other request.
+
+        Nearly all lines are those of such puts. Building them here saves parsing the request again.
+        """
+        if record.path != _PUT or not result.events:
+            return False
+        written = result.events[0].record
+        key = written.key
+        user = record.user or record.client_common_name  # a put with a token has been identified
+        if len(key) + len(user) > NAME_CHARACTERS_MAX or not key.isascii() or written.lease:
+            return False
+        keys = [Key(key.decode(), "put")]
+        self.queue.add(Line(self.queue.timestamp(), user, record.remote, "Put", keys, result.revision, "OK"))
+        record.is_audited = True
+        return True
 
     def _new_line(self, user: str, address: str, revision: int, result: str) -> Line:
         """Return a line with the current time. ``_split`` adds the operation and the keys."""

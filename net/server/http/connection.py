@@ -313,20 +313,21 @@ class _HttpConnection:
         early_bytes = await self._http.switch_protocols(encode_headers(accepting_headers(request.headers)))
         headers = with_token(request.headers)
         socket = WebSocket(self._connection, early_bytes, self._http.account, self._http.uploads, headers)
+        connected = trio.CancelScope()  # cancelled when the client has gone
 
         async def receive() -> bytes | None:
             message = None
             with suppress(OSError, trio.ClosedResourceError):
                 message = await socket.receive()
             if message is None:
-                scope.cancel()  # a WebSocket has no half-close
+                connected.cancel()  # a WebSocket has no half-close
             return message
 
         async def send_or_cancel(sending: Awaitable[None]) -> None:
             try:
                 await sending
             except (OSError, trio.ClosedResourceError):  # do not raise through the service; see _send_body
-                scope.cancel()
+                connected.cancel()
                 await trio.lowlevel.checkpoint()
 
         # A message is a line without its newline.
@@ -338,7 +339,7 @@ class _HttpConnection:
                 await send_or_cancel(socket.send_in_pieces(size - 1, text))
 
         metadata = metadata_of(headers)
-        with suppress(OSError, trio.ClosedResourceError), trio.CancelScope() as scope:
+        with suppress(OSError, trio.ClosedResourceError), connected:
             try:
                 await gateway.stream_bidirectional(
                     self._world,

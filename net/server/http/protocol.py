@@ -87,7 +87,7 @@ class HttpProtocol:
     """
 
     def __init__(self, world: World, connection: Connection, max_request_bytes: int) -> None:
-        """Set up the parser and the memory accounts. A body may be at least twice ``max_request_bytes``."""
+        """Set up the parser and the memory accounts. ``max_request_bytes`` may raise the body limit."""
         self.account = Account(world.response_memory, connection.close)
         self.uploads = Uploads(RequestAccount(world.request_memory, connection.close))
         self.headers: Mapping[str, str] = {}  # of the task's request

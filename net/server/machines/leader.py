@@ -332,7 +332,7 @@ class Leader:
     def _seconds_to_timer(self, evaluator: Evaluator) -> float:
         """Return the seconds until a timer must run: at most 0 if one is due, infinity if there is none."""
         if evaluator.awaiting_attempt and not evaluator.attempts.replicating_token:
-            return 0.0
+            return 0.0  # a timer or a rewrite was waiting for an attempt that is no longer in flight
         if evaluator.next_due is None:
             return inf
         now = self.rollout.clock.next_entry_time(evaluator.time, self._world.clock.monotonic()).elapsed
@@ -343,7 +343,7 @@ class Leader:
         if self._held or (self._queue and self._in_flight < ENTRIES_IN_FLIGHT):
             self.rollout.wake(urgent=True)
             return _POLL_SECONDS
-        if evaluator is None:
+        if evaluator is None:  # if an alarm may be the cause, poll until it is disarmed
             return _TIMER_SECONDS_MAX if self._node.alarms and self._definitions else None
         seconds = self._seconds_to_timer(evaluator)
         if seconds == inf:

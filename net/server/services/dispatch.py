@@ -209,7 +209,7 @@ class Dispatcher:
                 if not (node.machine.auth.enabled or "token" in metadata or "authorization" in metadata):
                     handler(call)
                 elif authenticator.token_is_ahead(call):
-                    # Another member has issued the token, with an entry that this one has yet to apply.
+                    # This member has yet to apply the entry that issued the token, so it catches up first.
                     node.read_index(partial(responses.resume, call, authorize_and_handle, ()), call.deadline)
                 else:
                     authorize_and_handle(call)

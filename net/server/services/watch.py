@@ -139,7 +139,7 @@ class WatchService:
         remaining = run_first_step(self._remove_in_pages(watchers))
         if remaining is None:
             return
-        if self._nursery is None:  # the member is stopping
+        if self._nursery is None:  # ``run`` is not running
             finish(remaining)
         else:
             self._nursery.start_soon(self.world.budget.run, remaining)
@@ -507,7 +507,7 @@ class _Stream:
         header = b""
         encoded_events: list[bytes] = []
         for _ in range(_RESPONSES_PER_YIELD):
-            if not self._ready or self._control or size >= limit:
+            if not self._ready or self._control or size >= limit:  # control responses take priority
                 break
             _watch_id, watcher = self._ready.popitem(last=False)
             if has_auth and not self._reauthorize(watcher):

@@ -103,7 +103,7 @@ class WriteQueue:
         self.credit = 0
         if size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES:
             return True
-        return self._node.is_stopping  # the node rejects the write, so it need not wait
+        return self._node.is_stopping  # a member that is stopping queues no further write
 
     def reserve(self, kept_values: int) -> Callable[[], None]:
         """Count a proposal with this many ``ignore_value`` puts, until the returned function is called."""

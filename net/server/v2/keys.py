@@ -330,9 +330,8 @@ class KeysHandler:
         position = (index, node.commit_index, node.durable_term)
         if position != self._lines_for:
             self._lines_for = position
-            self._last_lines = b"%bX-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n" % (
-                self._first_lines, *position,
-            )  # fmt: skip
+            position_lines = b"X-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n" % position
+            self._last_lines = self._first_lines + position_lines
         return self._last_lines
 
     # ---- execution
