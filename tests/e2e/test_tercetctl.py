@@ -8,6 +8,7 @@ import pty
 import re
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -281,3 +282,23 @@ def _run_with_prompt(cluster: Cluster, text: str, *args: str) -> str:
     assert process.returncode == 0
     os.close(ours)
     return out
+
+
+@pytest.mark.parametrize(
+    ("tool", "api", "version"), [("ctl", "3", "version"), ("ctl", "2", "--version"), ("utl", "3", "version")]
+)
+def test_tool_shows_its_own_name_unless_it_is_called_by_etcds(
+    tool: str, api: str, version: str, tmp_path: Path
+) -> None:
+    def names_in_output(program: Path, argument: str) -> set[str]:
+        variables = environment() | {"ETCDCTL_API": api}
+        result = subprocess.run([program, argument], capture_output=True, text=True, env=variables)
+        return set(re.findall(rf"\w+{tool}", result.stdout + result.stderr))
+
+    installed = Path(sys.executable).with_name(f"tercet{tool}")
+    link = tmp_path / f"etcd{tool}"
+    link.symlink_to(installed)
+    for program in (installed, link):
+        assert names_in_output(program, "--help") == {program.name}
+        assert names_in_output(program, "--no-such-flag") == {program.name}
+    assert names_in_output(installed, version) == {link.name}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -80,6 +81,13 @@ def replay(directory: Path, groups: Sequence[str], *programs: str) -> None:
             for process in running:
                 process.terminate()
             raise
+
+
+def link_with_etcd_name(directory: Path, name: str) -> str:
+    """Link ``name``, etcdctl or etcdutl, to our tool, whose help then has that name. Return the command."""
+    link = directory / name
+    link.symlink_to(Path(sys.executable).with_name(name.replace("etcd", "tercet")))
+    return shlex.quote(str(link))
 
 
 def differences(

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 
 import pytest
 
-from ..e2e.processes import CTL, UTL
-from .replay import differences, replay
+from .replay import differences, link_with_etcd_name, replay
 
 #: `m3_help` covers every help text.
 GROUPS = (
@@ -24,7 +22,9 @@ pytestmark = pytest.mark.needs("etcd37")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record every group with tercetctl."""
     directory = tmp_path_factory.mktemp("tercetctl")
-    replay(directory, GROUPS, "--etcdctl", shlex.join(CTL), "--etcdutl", shlex.join(UTL), "--fork")
+    etcdctl = link_with_etcd_name(directory, "etcdctl")
+    etcdutl = link_with_etcd_name(directory, "etcdutl")
+    replay(directory, GROUPS, "--etcdctl", etcdctl, "--etcdutl", etcdutl, "--fork")
     return directory
 
 

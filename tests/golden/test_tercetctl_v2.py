@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
-import sys
 from pathlib import Path
 
 import pytest
 
-from .replay import RECORDINGS_34, differences, replay
+from .replay import RECORDINGS_34, differences, link_with_etcd_name, replay
 
 GROUPS = ("c2_cluster", "c2_down", "m2_auth", "m2_keys", "m2_watch", "m2_help")
 
@@ -19,15 +17,8 @@ pytestmark = pytest.mark.needs("etcd")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record every group with tercetctl."""
     directory = tmp_path_factory.mktemp("tercetctl2")
-    replay(
-        directory,
-        GROUPS,
-        "--etcd",
-        "etcd",
-        "--etcdctl",
-        f"{shlex.quote(sys.executable)} -m tercet.net.cli.ctl",
-        "--fork",
-    )
+    etcdctl = link_with_etcd_name(directory, "etcdctl")
+    replay(directory, GROUPS, "--etcd", "etcd", "--etcdctl", etcdctl, "--fork")
     return directory
 
 

@@ -15,13 +15,14 @@ def etcdctl() -> None:
     """Run ``tercetctl`` with the v3 or the v2 commands, depending on ``ETCDCTL_API``."""
     _prepare()
     if os.environ.get("ETCDCTL_API") == "2":
+        from ..ctl_v2.definitions import ETCDCTL_V2
         from ..ctl_v2.run import run_v2
 
-        _run_and_exit(lambda: run_v2(sys.argv[1:], os.environ))
+        _run_and_exit(lambda: run_v2(ETCDCTL_V2.called_as(sys.argv[0]), sys.argv[1:], os.environ))
     from .definitions.etcdctl import ETCDCTL
     from .run import run_program
 
-    _run_and_exit(lambda: run_program(ETCDCTL, sys.argv[1:], os.environ))
+    _run_and_exit(lambda: run_program(ETCDCTL.called_as(sys.argv[0]), sys.argv[1:], os.environ))
 
 
 def etcdutl() -> None:
@@ -30,7 +31,7 @@ def etcdutl() -> None:
     from .definitions.etcdutl import ETCDUTL
     from .run import run_program
 
-    _run_and_exit(lambda: run_program(ETCDUTL, sys.argv[1:], os.environ))
+    _run_and_exit(lambda: run_program(ETCDUTL.called_as(sys.argv[0]), sys.argv[1:], os.environ))
 
 
 def _prepare() -> None:

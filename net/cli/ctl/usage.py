@@ -19,7 +19,8 @@ def help_text(program: Program, path: tuple[Command, ...]) -> str:
         return usage_text(program, path)
     return (
         f"{path[-1].long or path[-1].short}\n\n{usage_text(program, path)}"
-        'Use "etcdctl options" for a list of global command-line options (applies to all commands).\n'
+        f'Use "{program.root.name} options" for a list of global command-line options '
+        "(applies to all commands).\n"
     )
 
 
@@ -27,8 +28,7 @@ def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = Tr
     """Return the usage line, subcommands and flags of the last command in ``path``."""
     command = path[-1]
     is_root = len(path) == 1
-    program_name = path[0].name.replace("etcd", "tercet") if command.is_ours else path[0].name
-    names = [program_name, *(ancestor.name for ancestor in path[1:])]
+    names = [ancestor.name for ancestor in path]
     if command.children:
         use = [*names, "[command]"]
     else:

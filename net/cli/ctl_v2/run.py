@@ -9,40 +9,43 @@ from importlib import import_module
 from tercet.net.common.portable import UnsupportedPlatform
 
 from ...flags.goflags.parser import Dialect, FlagError, Parsed, by_name, parse_flags
-from ..ctl.definitions.command import Command
+from ..ctl.definitions.command import Command, Program
 from ..ctl.errors import Failure
 from ..ctl.output import write, write_error
 from .context import Context
-from .definitions import ETCDCTL_V2
 from .errors import BAD_ARGS, UNKNOWN_COMMAND
 from .usage import VERSION, help_text, version_text
 
 __all__ = ["run_v2"]
 
 
-def run_v2(argv: Sequence[str], environment: Mapping[str, str]) -> int:
+def run_v2(program: Program, argv: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run a command line and return its exit status."""
-    path: tuple[Command, ...] = (ETCDCTL_V2.root,)
+    path: tuple[Command, ...] = (program.root,)
     try:
-        parsed = parse_flags(by_name((*ETCDCTL_V2.flags, VERSION)), argv, Dialect.STDFLAG)
+        parsed = parse_flags(by_name((*program.flags, VERSION)), argv, Dialect.STDFLAG)
     except FlagError as problem:
-        return _wrong_usage(path, f"Incorrect Usage. {problem}", str(problem))
+        return _wrong_usage(program, path, f"Incorrect Usage. {problem}", str(problem))
     if parsed.given.pop("version", False):
-        write(version_text(ETCDCTL_V2))
+        write(version_text(program))
         return 0
     if parsed.help:
-        write(help_text(ETCDCTL_V2, path))
+        write(help_text(program, path))
         return 0
-    return _run_command(path, parsed, parsed.arguments, environment)
+    return _run_command(program, path, parsed, parsed.arguments, environment)
 
 
 def _run_command(
-    path: tuple[Command, ...], parsed: Parsed, argv: Sequence[str], environment: Mapping[str, str]
+    program: Program,
+    path: tuple[Command, ...],
+    parsed: Parsed,
+    argv: Sequence[str],
+    environment: Mapping[str, str],
 ) -> int:
     while path[-1].children and argv:
         word, *argv = argv
         if word in ("help", "h"):
-            return _help(path, argv)
+            return _help(program, path, argv)
         if word in ("-h", "--help", "-help"):
             break
         found = _child(path[-1], word)
@@ -51,14 +54,14 @@ def _run_command(
         path = (*path, found)
     command = path[-1]
     if not command.run:
-        write(help_text(ETCDCTL_V2, path))
+        write(help_text(program, path))
         return 0
     try:
         own = parse_flags(by_name(command.flags), argv, Dialect.STDFLAG_MIXED)
     except FlagError as problem:
-        return _wrong_usage(path, f"Incorrect Usage: {problem}", str(problem))
+        return _wrong_usage(program, path, f"Incorrect Usage: {problem}", str(problem))
     if own.help:
-        write(help_text(ETCDCTL_V2, path))
+        write(help_text(program, path))
         return 0
     module, _, function = command.run.partition(":")
     act = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
@@ -80,13 +83,13 @@ def _child(command: Command, word: str) -> Command | None:
     return next((one for one in command.children if word in (one.name, *one.aliases)), None)
 
 
-def _help(path: tuple[Command, ...], argv: Sequence[str]) -> int:
+def _help(program: Program, path: tuple[Command, ...], argv: Sequence[str]) -> int:
     if argv:
         found = _child(path[-1], argv[0])
         if found is None:
             return _unknown(argv[0])
         path = (*path, found)
-    write(help_text(ETCDCTL_V2, path))
+    write(help_text(program, path))
     return 0
 
 
@@ -95,7 +98,7 @@ def _unknown(word: str) -> int:
     return UNKNOWN_COMMAND
 
 
-def _wrong_usage(path: tuple[Command, ...], text: str, problem: str) -> int:
-    write(f"{text}\n\n{help_text(ETCDCTL_V2, path)}")
+def _wrong_usage(program: Program, path: tuple[Command, ...], text: str, problem: str) -> int:
+    write(f"{text}\n\n{help_text(program, path)}")
     write_error(f"{problem}\n")
     return BAD_ARGS

@@ -14,8 +14,8 @@ VERSION = bool_flag("version", "print the version", short="v")
 
 
 def version_text(program: Program) -> str:
-    """Return the ``--version`` output."""
-    return f"{program.root.name} version: {program.version}\nAPI version: 2\n"
+    """Return the ``--version`` output, with the name and version of the emulated etcd tool."""
+    return f"{program.etcd_name} version: {program.version}\nAPI version: 2\n"
 
 
 def help_text(program: Program, path: Sequence[Command]) -> str:

@@ -20,6 +20,7 @@ from tercet.core.wal import format as wal_format
 from tercet.net.cli.ctl.backend_export import as_snapshot
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
+from tercet.net.cli.ctl_v2.definitions import ETCDCTL_V2
 from tercet.net.cli.ctl_v2.run import run_v2
 from tercet.net.config import MemberConfig
 from tercet.net.member import run_member
@@ -103,7 +104,7 @@ def test_directory_of_another_format_is_rejected_and_not_modified(
     assert message in str(raised.value)
     data, target = str(tmp_path / "data"), str(tmp_path / "target")
     source = ["--data-dir", data, "--wal-dir", str(tmp_path / "wal")]
-    assert run_v2(["backup", *source, "--backup-dir", target], {}) != 0
+    assert run_v2(ETCDCTL_V2, ["backup", *source, "--backup-dir", target], {}) != 0
     assert message in capfd.readouterr().err
     commands = [["defrag", *source]]
     if change is not newer_wal:  # the others do not use the WAL

@@ -92,7 +92,7 @@ def script(context: Context) -> None:
     if template is None:
         raise FlagError(f'invalid argument {quoted(shell)} for "{name} completion"')
     called = os.path.basename(sys.argv[0])
-    programs = dict.fromkeys([name, name.replace("etcd", "tercet"), called])
+    programs = dict.fromkeys([context.program.etcd_name, context.program.tercet_name, called])
     known = [word for word in programs if word.isidentifier()]
     write(
         template.format(

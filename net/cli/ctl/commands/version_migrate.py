@@ -12,8 +12,8 @@ __all__ = ["migrate", "version"]
 
 
 def version(context: Context) -> None:
-    """Run ``version``: print the version of the emulated etcd tool."""
-    name = context.program.root.name
+    """Run ``version``: print the name and version of the emulated etcd tool, which scripts parse."""
+    name = context.program.etcd_name
     release = context.program.version
     write(f"{name} version: {release}\nAPI version: {release.rpartition('.')[0]}\n")
 

@@ -5,6 +5,7 @@ The command tables (``etcdctl``, ``etcdutl``) are pure data. A command's module 
 
 from __future__ import annotations
 
+import os
 from typing import NamedTuple
 
 from tercet.net.flags.goflags.parser import Flag
@@ -63,6 +64,26 @@ class Program(NamedTuple):
     #: descriptions, and no global flags), otherwise etcdutl's.
     groups: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def etcd_name(self) -> str:
+        """The name of etcd's tool, such as "etcdctl", also in a result of ``called_as``."""
+        return self.root.name.replace("tercet", "etcd")
+
+    @property
+    def tercet_name(self) -> str:
+        """The name of our tool, such as "tercetctl"."""
+        return self.root.name.replace("etcd", "tercet")
+
+    def called_as(self, executable: str) -> Program:
+        """Return the program with the name that its help and usage errors should show.
+
+        That is etcd's name if the path ``executable`` has it, as a link named ``etcdctl`` does, and
+        otherwise Tercet's.
+        """
+        if os.path.basename(executable) == self.etcd_name:
+            return self
+        return self._replace(root=_renamed(self.root, self.etcd_name, self.tercet_name))
+
     def path(self, names: tuple[str, ...]) -> tuple[Command, ...]:
         """Return the commands from the root to the one that ``names`` names."""
         commands = [self.root]
@@ -72,3 +93,13 @@ class Program(NamedTuple):
                 break
             commands.append(child)
         return tuple(commands)
+
+
+def _renamed(command: Command, old: str, new: str) -> Command:
+    """Return a command and its subcommands with the program's name replaced in their texts."""
+    return command._replace(
+        use=command.use.replace(old, new),
+        short=command.short.replace(old, new),
+        long=command.long.replace(old, new),
+        children=tuple(_renamed(child, old, new) for child in command.children),
+    )

@@ -10,7 +10,7 @@ import pytest
 
 from tercet.net.cli.ctl.command_lookup import UnknownCommand, all_flags, find, suggestions
 from tercet.net.cli.ctl.context import Context
-from tercet.net.cli.ctl.definitions.command import Command
+from tercet.net.cli.ctl.definitions.command import Command, Program
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
@@ -144,6 +144,18 @@ def test_every_command_has_a_function_and_a_help_text(program: object) -> None:
             walk((*path, child))
 
     walk((chosen.root,))
+
+
+@pytest.mark.parametrize("program", [ETCDCTL, ETCDUTL], ids=["etcdctl", "etcdutl"])
+def test_no_help_text_has_the_name_of_etcds_tool(program: Program) -> None:
+    ours = program.called_as("/usr/bin/another-name")
+    pending: list[tuple[Command, ...]] = [(ours.root,)]
+    while pending:
+        path = pending.pop()
+        text = help_text(ours, path)
+        assert f"Usage:\n  {program.tercet_name} " in text
+        assert program.etcd_name not in text.replace("/etcdctl-check-", "")  # the default prefix of `check`
+        pending += [(*path, child) for child in path[-1].children]
 
 
 def test_help_lists_the_commands_that_etcdctl_lacks() -> None:
