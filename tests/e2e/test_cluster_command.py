@@ -99,6 +99,8 @@ def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, po
     try:
         wait_until("the startup banner", lambda: "Ctrl-C stops the cluster" in launcher.text)
         assert len(re.findall(r"^  n[123] .* leader$", launcher.text, re.MULTILINE)) == 1
+        frozen_features = r"\b(?:v2|dns|dig|tercetctl|gateway|grpc-proxy)\b"
+        assert re.findall(frozen_features, launcher.text.replace(str(tmp_path), "")) == []
         put, get, status = re.findall(r"^  (etcdctl --endpoints \S+ .*)$", launcher.text, re.MULTILINE)
         shell = environment() | CTL_TIMEOUT_ENV | {"ETCDCTL_API": "3"}
         assert subprocess.check_output(put.split(), env=shell, text=True) == "OK\n"

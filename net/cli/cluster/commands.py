@@ -92,7 +92,6 @@ def _banner(launcher: Launcher, data_dir: Path, dns_port: int, table: str) -> st
         f"  etcdctl --endpoints {every} put hello world\n"
         f"  etcdctl --endpoints {every} get hello\n"
         f"  etcdctl --endpoints {every} endpoint status -w table\n"
-        f"  curl {plans[0].client_url}/v2/keys/hello -XPUT -d value=world   (v2 API)\n"
         f"{discovery if dns_port else ''}"
         "Inject a failure from another shell (also: pause, start, replace, status):\n"
         f"  {_cluster_command(data_dir, f'kill {plans[-1].name}')}\n\n"
