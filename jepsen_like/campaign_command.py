@@ -42,6 +42,7 @@ from .campaign.scenarios import scenarios_named
 from .campaign.store import describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
 from .campaign.trust import NODES_MAX, require_trusted, trust_options
 from .checkers.verdict import EXIT_CODES, Status
+from .mutations.listing import list_mutations_callback
 from .real.external_cluster import parse_endpoints, require_observable, run_observing
 from .real.processes import NeverStarted
 from .real.runner import require_supported, run_against
@@ -228,7 +229,8 @@ def _nodes(text: str) -> list[int]:
 @click.option("--changed", metavar="REV", default="",
               help="Concentrate on the workloads and faults that reach the code changed since this Git "
               "revision, e.g. origin/main.")  # fmt: skip
-@click.option("--mutation", default="", help="Plant a known bug, e.g. ack-before-fsync.")
+@click.option("--mutation", default="", metavar="NAME", callback=list_mutations_callback,
+              help="Plant a known bug, e.g. ack-before-fsync; '?' lists them.")  # fmt: skip
 @click.option("--against", metavar="COMMAND", default="",
               help="Test real processes: etcd, or any command that accepts etcd's flags.")  # fmt: skip
 @click.option("--endpoints", metavar="HOST:PORT,...", default="",

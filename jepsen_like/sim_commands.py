@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import SystemRandom
 
@@ -18,13 +19,21 @@ from tercet.sim.progress_bar import ProgressBar
 from .campaign.plan import Plan, RunResult, mutation_named, resolve_plan, run_plan, workload_for
 from .checkers.verdict import EXIT_CODES, Status, worst
 from .mutations import resolve_mutation
+from .mutations.listing import list_mutations_callback, list_mutations_if_requested
 from .workloads.registry import parse_workloads
 
 __all__ = ["explore", "run"]
 
 _PAUSE_MS = 60  # a single run can afford busier clients than a campaign
 
-explore = explore_command(lambda name: resolve_mutation(name).apply())
+
+def _plant(name: str) -> AbstractContextManager[None]:
+    """Handle ``--mutation`` for the model checker, whose package cannot import the planted bugs."""
+    list_mutations_if_requested(name)
+    return resolve_mutation(name).apply()
+
+
+explore = explore_command(_plant)
 
 
 @click.command("run")
@@ -43,9 +52,8 @@ explore = explore_command(lambda name: resolve_mutation(name).apply())
               help="Write the fault schedule as JSON, for --schedule (single seed only).")  # fmt: skip
 @click.option("--workload", metavar="NAME,...|FILE.py", default="mix", show_default=True,
               help="The workloads, as for tercet campaign run, which lists them.")  # fmt: skip
-@click.option(
-    "--mutation", default="", help="Plant a bug, e.g. commit-old-term; tercet campaign zoo --help lists them."
-)
+@click.option("--mutation", default="", metavar="NAME", callback=list_mutations_callback,
+              help="Plant a bug, e.g. commit-old-term; '?' lists them.")  # fmt: skip
 @click.option("--trace", type=OutputFile(), help="Write a trace to this file (single seed only).")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def run(

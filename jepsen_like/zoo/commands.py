@@ -12,6 +12,7 @@ from tercet.sim.process_pool import parallel_map
 
 from ..campaign.progress import echo_json
 from ..mutations import MUTATIONS, resolve_mutation
+from ..mutations.listing import list_mutations_if_requested
 from .model_search import search_model
 from .results import MutationResult, format_results
 from .simulator_search import search_simulator
@@ -25,6 +26,8 @@ _TITLES = {
 
 
 def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
+    for name in names:
+        list_mutations_if_requested(name)
     try:
         return tuple(resolve_mutation(name).name for name in names)
     except ValueError as error:
@@ -36,7 +39,7 @@ def _resolve_names(_: click.Context, __: click.Parameter, names: tuple[str, ...]
     "--world", type=click.Choice(["both", "explored", "simulated"]), default="both", show_default=True
 )
 @click.option("--mutation", "chosen", multiple=True, metavar="NAME", callback=_resolve_names,
-              help=f"Test only this bug: {', '.join(MUTATIONS)}.")  # fmt: skip
+              help="Test only this bug; '?' lists them. May be repeated.")  # fmt: skip
 @click.option("--seed", type=int, default=0, show_default=True, help="The first seed.")
 @click.option("--minutes", type=click.FloatRange(min=0.0), default=2.0, show_default=True,
               help="Time limit for each bug in each world.")  # fmt: skip

@@ -56,7 +56,7 @@ _OPTIONS = (
         help="Initial number of voters [default: 5, or 3 with --exhaustive].",
     ),
     _option(_COMMON, "--minutes", type=click.FloatRange(min=0.0), help="CPU time limit."),
-    _option(_COMMON, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term."),
+    _option(_COMMON, "--mutation", metavar="NAME", help="Plant a bug, e.g. commit-old-term; '?' lists them."),
     _option(
         _COMMON,
         "--consequences",
