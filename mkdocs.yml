@@ -1,5 +1,5 @@
 site_name: Tercet
-site_description: An etcd-compatible key-value cluster in Python that also runs in a deterministic simulator
+site_description: A cluster framework for Trio with a deterministic simulator, compatible with etcd
 site_dir: build/site
 use_directory_urls: false
 strict: true
@@ -49,35 +49,16 @@ plugins:
 nav:
   - Overview: index.md
   - Install: install.md
-  - For operators:
-      - Deploy on three hosts: deploy.md
-      - Deploy with systemd or containers: packaging/README.md
-      - Deploy in Kubernetes: statefulset.md
-      - Run a cluster: operations.md
-      - Runbooks: runbooks.md
-      - Run Kubernetes on Tercet: kubernetes.md
-      - Authentication: auth.md
-      - Back up, restore and migrate: snapshots.md
-      - Web console: console.md
-      - Balance a service with HAProxy: discovery-tutorial.md
-      - Performance: performance.md
-      - Reference:
-          - Command line: reference/cli.md
-          - Differences from etcd: reference/etcd-differences.md
-          - Supported platforms: reference/platforms.md
-          - Service discovery: reference/service-discovery.md
-          - Limits: reference/limits.md
-          - Security: SECURITY.md
-          - Changelog: CHANGELOG.md
-  - For application developers:
+  - Guarantees and limits: guarantees.md
+  - Build a replicated service:
       - Build and test a replicated service: tutorial.md
-      - Python client: client.md
-      - Synchronous client: sync-client.md
       - Replicated state machines: state-machines.md
+      - Embed a member: embed.md
       - Sessions, timers and events: state-machine-features.md
       - Inspection, maintenance, metrics and backups: state-machine-operations.md
       - A booking service, from test to restore: examples/booking.md
-      - Embed a member: embed.md
+      - Python client: client.md
+      - Synchronous client: sync-client.md
       - Examples:
           - Overview: examples/README.md
           - Exclusive backup: examples/backup.md
@@ -92,20 +73,31 @@ nav:
           - Bank transfers: examples/bank.md
       - Reference:
           - Python API: reference/api.md
-          - v2 API: v2-api.md
-  - For test engineers:
-      - Choose a way to test: ways-to-test.md
-      - Test your web application: web-application.md
-      - Find a bug in your own system: find-a-bug.md
-      - Test your code in the simulator: testing.md
+  - Run a real cluster:
+      - Deploy on three hosts: deploy.md
+      - Deploy with systemd or containers: packaging/README.md
+      - Deploy in Kubernetes: statefulset.md
+      - Operate a cluster: operations.md
+      - Runbooks: runbooks.md
+      - Run Kubernetes on Tercet: kubernetes.md
+      - Authentication: auth.md
+      - Back up, restore and migrate: snapshots.md
+      - Web console: console.md
+      - Performance: performance.md
+      - Reference:
+          - Command line: reference/cli.md
+          - Differences from etcd: reference/etcd-differences.md
+          - Supported platforms: reference/platforms.md
+          - Limits: reference/limits.md
+          - Security: SECURITY.md
+          - Changelog: CHANGELOG.md
+  - Run fault campaigns:
       - Run fault-injection campaigns: campaigns.md
       - Check recorded histories: histories.md
       - What the tests find and miss: found.md
       - Reference:
           - Faults and workloads: faults.md
-          - Simulated hosts: reference/simulated-hosts.md
-          - Simulated servers: reference/simulated-servers.md
-  - For teachers and students:
+  - Teach Raft:
       - Raft course: course/index.md
       - Lessons: lessons.html
       - What breaks without each rule: course/rules.md
@@ -134,7 +126,19 @@ nav:
           - zh/course/7-snapshots.md
           - zh/course/8-membership.md
           - 教师指南: zh/teaching.md
-  - For contributors:
+  - Test other applications:
+      - Choose a way to test: ways-to-test.md
+      - Test your web application: web-application.md
+      - Find a bug in your own system: find-a-bug.md
+      - Test your code in the simulator: testing.md
+      - Reference:
+          - Simulated hosts: reference/simulated-hosts.md
+          - Simulated servers: reference/simulated-servers.md
+  - Frozen features:
+      - v2 API: v2-api.md
+      - Balance a service with HAProxy: discovery-tutorial.md
+      - Service discovery: reference/service-discovery.md
+  - Contribute:
       - Contributing: CONTRIBUTING.md
       - Architecture: architecture.md
       - Raft: raft.md

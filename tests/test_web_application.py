@@ -1,4 +1,4 @@
-"""Follow the tutorial "Test your web application", and compare the README's example with it."""
+"""Follow the tutorial "Test your web application"."""
 
 from __future__ import annotations
 
@@ -77,10 +77,3 @@ def test_guide_test_has_the_commands_and_the_environment_of_the_compose_file(tmp
         assert f'"{services[name]["command"]}"' in test
         for variable, value in services[name]["environment"].items():
             assert f'"{variable}": "{value}"' in test
-
-
-@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
-def test_readme_shows_the_test_of_the_guide(readme: str) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / readme).read_text(), re.DOTALL)
-    [shown] = [block for block in blocks if "test_order_is_charged_once" in block]
-    assert re.sub(r"  #.*", "", shown) in GUIDE

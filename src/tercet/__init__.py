@@ -1,4 +1,4 @@
-"""Tercet: an etcd-compatible cluster whose whole stack also runs inside a deterministic simulator.
+"""Tercet: a cluster framework for Trio with a deterministic simulator, compatible with etcd.
 
 This module is the public API::
 

@@ -1,4 +1,4 @@
-"""``tercet bench``: the Kubernetes loads, failover, and a missing reference."""
+"""``tercet bench``: the default loads, those of Kubernetes, failover, and a missing reference."""
 
 from __future__ import annotations
 
@@ -10,6 +10,14 @@ from click.testing import CliRunner
 
 from tercet.jepsen_like.bench import failover, kubernetes
 from tercet.jepsen_like.bench.commands import bench
+
+
+@pytest.mark.needs("etcd37", "h2load")
+def test_default_loads_run_on_both_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    arguments = ["--members", "1", "--load", "16x16", "--rounds", "1", "--seconds", "0.5"]
+    result = CliRunner().invoke(bench, arguments)
+    assert result.exit_code == 0, result.output
 
 
 @pytest.mark.needs("etcd37")

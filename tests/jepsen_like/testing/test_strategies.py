@@ -29,10 +29,9 @@ def python_blocks(name: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
 
 
-def test_strategies_example_of_the_readme_passes() -> None:
-    example = next(block for block in python_blocks("README.md") if "def test_linearizable" in block)
+def test_strategies_example_of_the_guide_passes() -> None:
+    example = next(block for block in python_blocks("docs/testing.md") if "def test_linearizable" in block)
     assert len(example.splitlines()) <= 10
-    assert example in python_blocks("docs/testing.md")
     names: dict[str, object] = {}
     exec(example, names)
     names["test_linearizable"]()  # type: ignore[operator]
