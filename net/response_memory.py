@@ -173,7 +173,7 @@ class ResponseMemory:
         account.disconnect()
 
     def _fits(self, account: Account, size: int) -> bool:
-        """Return whether the account is exempt, or ``size`` more bytes fit beside all but the exempt one."""
+        """Return whether the account is exempt, or the accounts that are not have room for ``size`` bytes."""
         exempt = self._exempt
         if account is exempt:
             return True

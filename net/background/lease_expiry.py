@@ -448,7 +448,7 @@ class LeaseExpirer:
     def _propose_checkpoints(self, checkpoints: list[rpc.LeaseCheckpoint]) -> None:
         """Propose checkpoints. If the proposal is lost, the next interval repeats it."""
         lease_ids = [checkpoint.ID for checkpoint in checkpoints]
-        proposal = object()  # tells this proposal from later ones for the same lease
+        proposal = object()  # distinguishes this proposal from later ones for the same lease
         self._checkpointing.update(dict.fromkeys(lease_ids, proposal))
 
         def done(outcome: ApplyResult | RpcError) -> None:

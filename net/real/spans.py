@@ -33,7 +33,7 @@ class OtlpSpans:
     """Exports one member's spans. It does not touch the global tracer of an embedding program."""
 
     def __init__(self, config: MemberConfig) -> None:
-        """Start a tracer that samples as the parent span says, and otherwise at the configured rate."""
+        """Start a tracer that follows the parent span's sampling, and otherwise the configured rate."""
         self._ratio = min(config.distributed_tracing_sampling_rate, _MILLION) / _MILLION
         attributes = {"service.name": config.distributed_tracing_service_name}
         if config.distributed_tracing_instance_id:

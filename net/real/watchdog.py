@@ -78,11 +78,11 @@ class Watchdog:
             self._is_armed = True
             timer = _Timer.create(exits=self._exits)
             if timer is None:
-                return  # this system has no such timer; ``_is_armed`` stays set, so no later job tries again
+                return  # this system has no such timer; ``_is_armed`` stays set, so no later job retries
             timer.set(self._seconds)
             try:
                 threading.Thread(target=self._beat, args=(timer,), name="watchdog", daemon=True).start()
-            except RuntimeError:  # the process cannot start another thread; the next job tries again
+            except RuntimeError:  # the process cannot start another thread; the next job retries
                 timer.delete()
                 self._is_armed = False
 

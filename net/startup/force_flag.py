@@ -43,7 +43,7 @@ async def force_once(world: World, config: MemberConfig) -> None:
 
 
 async def _force(world: World, config: MemberConfig) -> None:
-    """Ask the other members, and then remove them. Raises ``RecoveryRejected`` if that would be wrong."""
+    """Query the other members, then remove them. Raises ``RecoveryRejected`` as ``Survey.check`` does."""
     with ExitStack() as resources:
         survivor = await open_survivor(world, config, resources)
         survey = Survey([survivor])
