@@ -56,14 +56,18 @@ class ProcessDisk:
                 portable.limit_file_size(self._cluster.pid(self._name), value)
 
     def damage(self, kind: str, rng: random.Random) -> bool:
-        """Flip a bit in the WAL or truncate it. Return False if there is no WAL. The member must be
-        stopped.
+        """Truncate the last WAL file ("cut-tail") or flip a bit in it ("rot"). The member must be stopped.
+
+        Returns:
+            False if the member has no WAL, so that nothing was damaged.
         """
-        logs = sorted((self._cluster.directory / self._name).rglob("*.wal"))
-        written = [(path, size) for path in logs if (size := _written(path)) > 1]
-        if not written:
+        wal_files = sorted((self._cluster.directory / self._name).rglob("*.wal"))
+        sizes = {path: _written_bytes(path) for path in wal_files}
+        written_files = [path for path in wal_files if sizes[path] > 1]
+        if not written_files:
             return False
-        path, size = written[-1]
+        path = written_files[-1]
+        size = sizes[path]
         if kind == "cut-tail":
             os.truncate(path, rng.randrange(size // 2, size))
             return True
@@ -72,10 +76,11 @@ class ProcessDisk:
             file.seek(offset)
             (byte,) = file.read(1)
             file.seek(offset)
-            file.write(bytes([byte ^ 1 << rng.randrange(8)]))
+            bit = 1 << rng.randrange(8)
+            file.write(bytes([byte ^ bit]))
         return True
 
 
-def _written(path: Path) -> int:
+def _written_bytes(path: Path) -> int:
     """Return a file's length without its preallocated trailing zeros."""
     return len(path.read_bytes().rstrip(b"\0"))

@@ -15,7 +15,7 @@ import time
 from collections.abc import Generator, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -49,9 +49,9 @@ _SAFE_WORKLOADS: Final = ("register", "txn", "append", "watch")
 _ALLOWED_WORKLOADS: Final = (*_SAFE_WORKLOADS, "kubernetes")
 _PAUSE_MS: Final = 200  # maximum pause of a client between two operations
 _FINISH_SECONDS: Final = 30.0
-_COMPARISONS: Final = 5  # hash comparisons before a mismatch is reported
-_HASH: Final = "/etcdserverpb.Maintenance/HashKV"
-_ROOT: Final = "tercet/"  # each run has a random prefix below this one
+_HASH_COMPARISONS: Final = 5  # hash comparisons before a mismatch is reported
+_HASH_KV: Final = "/etcdserverpb.Maintenance/HashKV"
+_KEY_ROOT: Final = "tercet/"  # each run has a random prefix below this one
 #: The next step after each error of authentication or authorization.
 _ADVICE: Final = {
     rpc_errors.USER_EMPTY.message: "pass --user NAME, or --cert and --key with a user's certificate",
@@ -59,7 +59,7 @@ _ADVICE: Final = {
     rpc_errors.INVALID_AUTH_TOKEN.message: "pass an --auth-jwt-token that outlasts the campaign, or --user",
     rpc_errors.PERMISSION_DENIED.message: (
         "give a role of the user access to the campaign's keys: "
-        f"tercetctl role grant-permission ROLE --prefix readwrite {_ROOT}"
+        f"tercetctl role grant-permission ROLE --prefix readwrite {_KEY_ROOT}"
     ),
 }
 _TLS_ADVICE: Final = "A cluster with TLS needs --cacert with its CA, and may need --cert and --key"
@@ -106,66 +106,83 @@ def run_observing(
             no verdict.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "campaign.jsonl").open("wb") as lines:
+    with (directory / "campaign.jsonl").open("wb") as results_file:
         for plan in plans:
             outcome, record = trio.run(_observe, _without_faults(plan), credentials)
             if outcome.verdict != "valid":
                 save_run(directory / f"seed-{plan.seed}", outcome, record)
-            lines.write(msgspec.json.encode(outcome) + b"\n")
-            lines.flush()
+            results_file.write(msgspec.json.encode(outcome) + b"\n")
+            results_file.flush()
             yield outcome
 
 
 def _without_faults(plan: Plan) -> Plan:
-    return resolve_plan(
-        msgspec.structs.replace(
-            plan,
-            workloads=with_main(plan.workloads, stream(plan.seed, "observe").choice(_SAFE_WORKLOADS)),
-            pause_ms=plan.pause_ms or _PAUSE_MS,
-            schedule=(),
-            knobs={},
-        )
+    """Return the fully specified plan, without faults and knobs. The default workload is a safe one."""
+    default_workload = stream(plan.seed, "observe").choice(_SAFE_WORKLOADS)
+    restricted = msgspec.structs.replace(
+        plan,
+        workloads=with_main(plan.workloads, default_workload),
+        pause_ms=plan.pause_ms or _PAUSE_MS,
+        schedule=(),
+        knobs={},
     )
+    return resolve_plan(restricted)
 
 
 async def _observe(plan: Plan, credentials: Credentials) -> tuple[RunResult, Record]:
+    """Run one plan under a new key prefix, delete its keys, and check its history.
+
+    Raises ``NeverStarted`` if the cluster cannot be used, before or after the workload.
+    """
     workload = workload_for(plan)
-    began = time.monotonic_ns()
-    used = time.process_time()
-    prefix = f"{_ROOT}{secrets.token_hex(8)}/".encode()
-    async with _client(plan.endpoints, credentials) as client:
+    began_ns = time.monotonic_ns()
+    began_cpu_seconds = time.process_time()
+    prefix = f"{_KEY_ROOT}{secrets.token_hex(8)}/".encode()
+    async with _direct_client(plan.endpoints, credentials) as client:
         try:
             revision = await _require_access(client, prefix)
             await require_whole_api(client, plan.main_workload, prefix)
             version = await _version(client)
         except TercetError as error:
             raise NeverStarted(f"cannot use the cluster: {_explain(error)}") from None
+        # Other users of the cluster also create revisions, so the history is not closed.
         workload.recorder.header = msgspec.structs.replace(
             workload.recorder.header, closed=False, start_revision=revision
         )
         try:
             try:
-                await _run_clients(plan, workload, credentials, prefix, client, began)
+                await _run_clients(plan, workload, credentials, prefix, client, began_ns)
                 violations = await _compare_hashes(client, prefix, credentials)
             finally:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + _FINISH_SECONDS):
-                    await _remove(client, prefix)
+                    await _delete_keys(client, prefix)
         except TercetError as error:
             # Watchers that have lost access look as if the cluster had withheld their events.
             raise NeverStarted(
                 f"seed {plan.seed} has no verdict, and may have left keys under {prefix.decode()}, because "
                 f"the cluster can no longer be used: {_explain(error)}"
             ) from None
-    spent = (time.monotonic_ns() - began) / 1e9
+    elapsed_seconds = (time.monotonic_ns() - began_ns) / 1e9
     result = Result(
-        seed=plan.seed, nodes=len(plan.endpoints), digest="", virtual_seconds=spent,
-        cpu_seconds=time.process_time() - used, operations=workload.operations, events=0, faults_fired={},
-        points={}, violations=violations, schedule=(), timeline=[], compactions=[],    )  # fmt: skip
+        seed=plan.seed,
+        nodes=len(plan.endpoints),
+        digest="",
+        virtual_seconds=elapsed_seconds,
+        cpu_seconds=time.process_time() - began_cpu_seconds,
+        operations=workload.operations,
+        events=0,
+        faults_fired={},
+        points={},
+        violations=violations,
+        schedule=(),
+        timeline=[],
+        compactions=[],
+    )
     outcome, record = check_run(plan, workload, result)
     return msgspec.structs.replace(outcome, version=version), record
 
 
-def _client(urls: tuple[str, ...], credentials: Credentials) -> RpcClient:
+def _direct_client(urls: tuple[str, ...], credentials: Credentials) -> RpcClient:
     """Return an unopened client that bypasses the proxies."""
     world = real_world("observer", write_log=lambda line: None)
     client = open_client(world, urls, tls=credentials.tls, login=credentials.login)
@@ -250,41 +267,50 @@ async def _run_clients(
             proxies.cancel_scope.cancel()
 
 
-async def _remove(client: RpcClient, prefix: bytes) -> None:
+async def _delete_keys(client: RpcClient, prefix: bytes) -> None:
     """Delete all keys with ``prefix``; one at a time if the server supports only Kubernetes' API subset."""
     end = prefix_end(prefix)
     try:
         await client.delete(prefix, range_end=end)
     except Rejected:
-        for one in (await client.get(prefix, range_end=end)).kvs:
-            unchanged = Compare.mod_revision(one.key, "=", one.mod_revision)
-            await client.txn((unchanged,), (Delete(one.key),), (Get(one.key),))
+        for kv in (await client.get(prefix, range_end=end)).kvs:
+            unchanged = Compare.mod_revision(kv.key, "=", kv.mod_revision)
+            await client.txn((unchanged,), (Delete(kv.key),), (Get(kv.key),))
+
+
+class _MemberHash(NamedTuple):
+    """A member's response to HashKV. The hash covers the revisions from ``compact_revision`` on."""
+
+    compact_revision: int
+    hash: int
 
 
 async def _compare_hashes(client: RpcClient, prefix: bytes, credentials: Credentials) -> list[Violation]:
     """Report members that have the same compaction revision but different hashes at one revision."""
 
     def member_client(url: str) -> RpcClient:
-        member = _client((url,), credentials)
+        member = _direct_client((url,), credentials)
         member.metadata = client.metadata
         return member
 
-    found: dict[str, tuple[int, int]] = {}
-    for _ in range(_COMPARISONS):
-        at = (await client.get(prefix)).header.revision
-        found = {}
+    hashes: dict[str, _MemberHash] = {}
+    for _ in range(_HASH_COMPARISONS):
+        revision = (await client.get(prefix)).header.revision
+        hashes = {}
         for url in client.endpoints:
             async with member_client(url) as member:
                 try:
-                    request = rpc.HashKVRequest(revision=at)
-                    response = await member.call(_HASH, request, rpc.HashKVResponse.FromString)
+                    request = rpc.HashKVRequest(revision=revision)
+                    response = await member.call(_HASH_KV, request, rpc.HashKVResponse.FromString)
                 except TercetError:
                     continue  # the member lags, or permission is denied
-                found[url] = response.compact_revision, response.hash
-        compacted = {revision for revision, _ in found.values()}
-        if len(compacted) != 1 or len(set(found.values())) == 1:
+                hashes[url] = _MemberHash(response.compact_revision, response.hash)
+        are_comparable = len({reported.compact_revision for reported in hashes.values()}) == 1
+        are_equal = len(set(hashes.values())) == 1
+        if not are_comparable or are_equal:
             return []
         await trio.sleep(1)
-    hashes = ", ".join(f"{url} hash {value:08x}" for url, (_, value) in found.items())
-    keys = await differing_keys({url: member_client(url) for url in found}, at)
-    return [Violation(Checker.DIVERGENCE, "convergence", f"data differ at revision {at}: {hashes}{keys}")]
+    summary = ", ".join(f"{url} hash {reported.hash:08x}" for url, reported in hashes.items())
+    keys = await differing_keys({url: member_client(url) for url in hashes}, revision)
+    detail = f"data differ at revision {revision}: {summary}{keys}"
+    return [Violation(Checker.DIVERGENCE, "convergence", detail)]

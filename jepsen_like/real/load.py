@@ -73,9 +73,13 @@ class RealClientContext:
         request_timeout: float = 5.0,
         login: tuple[str, str] | None = None,
     ) -> RpcClient:
-        known = self._urls()
-        first = (self.number if endpoint is None else endpoint) % len(known)
-        urls = (*known[first:], *known[:first]) if endpoint is None else (known[first],)
+        """Return a client for the member at index ``endpoint``, or for all members if that is None."""
+        all_urls = self._urls()
+        if endpoint is None:
+            first = self.number % len(all_urls)  # spreads the clients over the members
+            urls = (*all_urls[first:], *all_urls[:first])
+        else:
+            urls = (all_urls[endpoint % len(all_urls)],)
         return self._open(urls, request_timeout, login)
 
     def _open(
@@ -86,8 +90,9 @@ class RealClientContext:
 
 def longest_write_gap_ms(history: History, since: int = 0) -> float:
     """Return the longest time between two acknowledged writes after ``since`` (ns), or 0 without two."""
-    ends = sorted(
-        one.returned for one in history.operations
-        if one.outcome == "ok" and one.f in _WRITES and one.returned is not None and one.returned > since
-    )  # fmt: skip
-    return round(max((after - before for before, after in pairwise(ends)), default=0) / 1e6, 1)
+    writes = [call for call in history.operations if call.outcome == "ok" and call.f in _WRITES]
+    times = sorted(
+        write.returned for write in writes if write.returned is not None and write.returned > since
+    )
+    longest_ns = max((later - earlier for earlier, later in pairwise(times)), default=0)
+    return round(longest_ns / 1e6, 1)

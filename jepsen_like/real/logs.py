@@ -17,17 +17,19 @@ _STANDARD_FIELDS = ("level", "ts", "msg", "caller", "logger")
 
 def parse_log(text: bytes, began: int) -> list[LogLine]:
     """Return the log lines that have a timestamp. ``began`` is the start of the run, in ns since 1970."""
-    found: list[LogLine] = []
+    log_lines: list[LogLine] = []
     for line in text.splitlines():
         try:
             fields = msgspec.json.decode(line, type=dict[str, object])
             when = datetime.fromisoformat(str(fields["ts"]))
         except (msgspec.MsgspecError, KeyError, ValueError):
             continue  # another format, or a truncated line
-        rest = {name: value for name, value in fields.items() if name not in _STANDARD_FIELDS}
-        time = round(when.timestamp() * 1e9) - began
-        found.append((time, str(fields.get("level", "")), str(fields.get("msg", "")), rest))
-    return found
+        extra_fields = {name: value for name, value in fields.items() if name not in _STANDARD_FIELDS}
+        run_time_ns = round(when.timestamp() * 1e9) - began
+        log_lines.append(
+            (run_time_ns, str(fields.get("level", "")), str(fields.get("msg", "")), extra_fields)
+        )
+    return log_lines
 
 
 def member_events(logs: Mapping[str, Sequence[LogLine]]) -> Iterator[TimelineEvent]:

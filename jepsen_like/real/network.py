@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterable
+from itertools import product
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -19,7 +20,7 @@ from tercet.core.wire.peer import MAGIC, FrameDecoder, Hello, Purpose
 from tercet.sim.world.link import Link, LinkEnd
 
 from .disk import ProcessDisk
-from .tcp_relay import Relay, RelayConnection
+from .tcp_relay import Admission, Direction, Relay, RelayConnection
 
 __all__ = ["CLIENTS", "ProxyNetwork", "RealHost", "RunClock"]
 
@@ -35,18 +36,18 @@ class RunClock:
 
     def __init__(self, seed: int = 0) -> None:
         self.seed = seed
-        self._began = 0
+        self._began_ns = 0
         self.begin()
 
     def begin(self) -> int:
         """Reset the clock to 0, and return the system's monotonic time in ns."""
-        self._began = time.monotonic_ns()
-        return self._began
+        self._began_ns = time.monotonic_ns()
+        return self._began_ns
 
     @property
     def now(self) -> int:
         """The time since ``begin`` in ns."""
-        return time.monotonic_ns() - self._began
+        return time.monotonic_ns() - self._began_ns
 
 
 class RealHost:
@@ -90,7 +91,7 @@ class ProxyNetwork:
         self.hosts: dict[str, RealHost] = {CLIENTS: RealHost(CLIENTS, clock)}
         self._links: dict[tuple[str, str], Link] = {}
         self._relays: list[Relay] = []
-        self._names: dict[int, str] = {}  # member names by advertised peer port
+        self._names_by_peer_port: dict[int, str] = {}  # by the ports that members advertise
 
     def host(self, name: str) -> RealHost:
         """Return the host called ``name``, creating it if necessary."""
@@ -98,112 +99,132 @@ class ProxyNetwork:
 
     def links(self, sources: Iterable[str], targets: Iterable[str]) -> list[Link]:
         """Return every link from a host in ``sources`` to a different host in ``targets``."""
-        far = list(targets)
-        return [self._link(one, other) for one in sources for other in far if one != other]
+        return [self.link(source, target) for source, target in product(sources, targets) if source != target]
 
-    def _link(self, source: str, target: str) -> Link:
-        found = self._links.get((source, target))
-        if found is None:
-            ends = self.host(source), self.host(target)
-            found = self._links[source, target] = Link(self.clock, *ends)
-            found.latency = found.jitter = 0  # loopback already has real latency
-        return found
+    def link(self, source: str, target: str) -> Link:
+        """Return the link from one host to another, creating it if necessary."""
+        link = self._links.get((source, target))
+        if link is None:
+            link = Link(self.clock, self.host(source), self.host(target))
+            link.latency = link.jitter = 0  # loopback already has real latency
+            self._links[source, target] = link
+        return link
 
     # Relays.
 
     def peer_relay(self, name: str, port: int) -> Relay:
         """Create the relay that peers must dial instead of the member's peer port."""
-        relay = self._relay(name, port, self._sender)
-        self._names[relay.port] = name
+        relay = self._relay(name, port, self._sending_peer)
+        self._names_by_peer_port[relay.port] = name
         return relay
 
     def client_relay(self, name: str, port: int) -> Relay:
         """Create the relay that clients must dial instead of the member's client port."""
         return self._relay(name, port, lambda data: CLIENTS)
 
-    def _relay(self, target: str, port: int, sender: Callable[[bytes], str]) -> Relay:
+    def _relay(self, target: str, port: int, sender_of: Callable[[bytes], str]) -> Relay:
+        """Create a relay to a member's port. ``sender_of`` names the host that has sent a first chunk."""
         host = self.host(target)
-        relay = Relay(port, lambda: _LinkFilter(self, host, sender))
+        relay = Relay(port, lambda: _LinkFilter(self, host, sender_of))
         self._relays.append(relay)
         return relay
 
-    def _sender(self, data: bytes) -> str:
-        return self._names.get(_port_of_sender(data), "")
+    def _sending_peer(self, first_chunk: bytes) -> str:
+        """Return the name of the member that has opened a peer connection, or "" if it is unknown."""
+        return self._names_by_peer_port.get(_port_of_sender(first_chunk), "")
 
     # Connections.
 
     def reset_between(self, one: LinkEnd, other: LinkEnd) -> int:
         """Reset every connection between two hosts at both ends, and return their number."""
-        found = self._between(one, other)
-        for _, connection in found:
+        connections = self._connections(one, other) + self._connections(other, one)
+        for connection in connections:
             connection.reset()
-        return len(found)
+        return len(connections)
 
     def half_open_between(self, one: LinkEnd, other: LinkEnd) -> int:
-        """Make the connections between two hosts half-open by resetting ``one``'s end; return their
-        number.
-        """
-        found = self._between(one, other)
-        for link_filter, connection in found:
-            connection.make_half_open(client=link_filter.source == one.name)
-        return len(found)
+        """Reset only ``one``'s end of every connection between two hosts, and return their number."""
+        dialed = self._connections(one, other)
+        accepted = self._connections(other, one)
+        for connection in dialed:
+            connection.make_half_open(reset_client=True)
+        for connection in accepted:
+            connection.make_half_open(reset_client=False)
+        return len(dialed) + len(accepted)
 
-    def _between(self, one: LinkEnd, other: LinkEnd) -> list[tuple[_LinkFilter, RelayConnection]]:
-        connections = [connection for relay in self._relays for connection in relay.lines]
-        filtered = [
-            (connection.chunk_filter, connection)
-            for connection in connections
-            if isinstance(connection.chunk_filter, _LinkFilter)
-        ]
-        return [
-            found for found in filtered if {found[0].source, found[0].target.name} == {one.name, other.name}
-        ]
+    def _connections(self, client: LinkEnd, server: LinkEnd) -> list[RelayConnection]:
+        """Return the open connections that ``client`` has dialed to ``server``."""
+        connections = []
+        for relay in self._relays:
+            for connection in relay.connections:
+                link_filter = connection.chunk_filter
+                assert isinstance(link_filter, _LinkFilter)
+                if link_filter.client_name == client.name and link_filter.server.name == server.name:
+                    connections.append(connection)
+        return connections
 
 
 class _LinkFilter:
     """A ``ChunkFilter`` that applies the state of the links to the chunks of one connection."""
 
-    def __init__(self, network: ProxyNetwork, target: RealHost, sender: Callable[[bytes], str]) -> None:
-        self.source = ""  # unknown until the first chunk identifies it
-        self.target = target
+    def __init__(self, network: ProxyNetwork, server: RealHost, sender_of: Callable[[bytes], str]) -> None:
+        self.client_name = ""  # unknown until the first chunk identifies it
+        self.server = server
         self._network = network
-        self._sender = sender
-        self._links: tuple[Link, ...] = ()  # backward, forward
-        self._snapshot = 0  # snapshot chunks forwarded; 0: not a snapshot connection
+        self._sender_of = sender_of
+        self._links: dict[Direction, Link] = {}  # empty while the client is unknown
+        self._is_snapshot = False
+        self._snapshot_chunks = 0
 
-    async def __call__(self, data: bytes, forward: bool) -> bool:
+    async def delay_and_admit(self, data: bytes, direction: Direction) -> Admission:
+        """Hold a chunk back while its link is blocked, and then for the link's delay.
+
+        The connection is cut if the server refuses new connections, or if a snapshot exceeds the limit of a
+        ``cut-snapshot`` fault. A connection from an unknown host has no link, so it is never delayed.
+        """
         if not self._links:
-            if self.target.refuses:
-                return False
-            if not forward or not self._identify_sender(data):
-                return True
-        link = self._links[forward]
-        ends = (self._network.host(self.source), self.target)
-        while link.cut or link.clogged or ends[0].isolated or ends[1].isolated:  # noqa: ASYNC110 - no event
-            await trio.sleep(_POLL_SECONDS)
-        delay = link.arrival(len(data)) - self._network.clock.now
-        if delay > 0:
-            await trio.sleep(delay / 1e9)
-        if self._snapshot and forward:
-            self._snapshot += 1
-            return link.proxy is None or not 0 < link.proxy.snapshot_frames < self._snapshot - 1
-        return True
+            if self.server.refuses:
+                return Admission.CUT_CONNECTION
+            if direction is Direction.TO_SERVER:
+                self._identify_client(data)
+            if not self._links:
+                return Admission.FORWARD
+        link = self._links[direction]
+        await self._wait_for_delivery(link, len(data))
+        if self._is_snapshot and direction is Direction.TO_SERVER:
+            self._snapshot_chunks += 1
+            chunks_max = 0 if link.proxy is None else link.proxy.snapshot_frames  # 0: no limit
+            if chunks_max and self._snapshot_chunks > chunks_max:
+                return Admission.CUT_CONNECTION
+        return Admission.FORWARD
 
-    def _identify_sender(self, data: bytes) -> bool:
-        """Identify the sender from the first chunk. Return whether it is another known host."""
-        self.source = self._sender(data)
-        if self.source == self.target.name:
-            self.source = ""
-        if self.source:
-            ends = [self.source], [self.target.name]
-            self._links = (*self._network.links(*reversed(ends)), *self._network.links(*ends))
-            self._snapshot = int(_opens_snapshot(data))
-        return bool(self.source)
+    async def _wait_for_delivery(self, link: Link, size: int) -> None:
+        """Wait until the link carries traffic, and then until ``size`` bytes would have arrived."""
+        client = self._network.host(self.client_name)
+        while link.cut or link.clogged or client.isolated or self.server.isolated:  # noqa: ASYNC110 - no event
+            await trio.sleep(_POLL_SECONDS)
+        delay_ns = link.arrival(size) - self._network.clock.now
+        if delay_ns > 0:
+            await trio.sleep(delay_ns / 1e9)
+
+    def _identify_client(self, first_chunk: bytes) -> None:
+        """Assign the connection its links, if the chunk names a known host other than the server."""
+        sender = self._sender_of(first_chunk)
+        if not sender or sender == self.server.name:
+            return
+        self.client_name = sender
+        self._links = {
+            Direction.TO_CLIENT: self._network.link(self.server.name, sender),
+            Direction.TO_SERVER: self._network.link(sender, self.server.name),
+        }
+        self._is_snapshot = _opens_snapshot(first_chunk)
 
 
 def _hello(data: bytes) -> Hello | None:
-    """Parse the handshake of Tercet's peer protocol."""
-    frames = FrameDecoder().feed(data.removeprefix(MAGIC)) if data.startswith(MAGIC) else []
+    """Return the handshake of Tercet's peer protocol, or None if ``data`` does not start with one."""
+    if not data.startswith(MAGIC):
+        return None
+    frames = FrameDecoder().feed(data.removeprefix(MAGIC))
     return frames[0] if frames and isinstance(frames[0], Hello) else None
 
 
@@ -218,9 +239,9 @@ def _opens_snapshot(data: bytes) -> bool:
 def _port_of_sender(data: bytes) -> int:
     """Return the peer port that the sender advertises in a connection's first chunk, or 0."""
     hello = _hello(data)
-    header = _ETCD_SENDER.search(data)
     if hello is not None:
         return _port(hello.peer_urls[0]) if hello.peer_urls else 0
+    header = _ETCD_SENDER.search(data)
     return _port(header[1].decode()) if header else 0
 
 

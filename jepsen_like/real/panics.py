@@ -68,12 +68,12 @@ def _go_panic(lines: Sequence[str]) -> Panic | None:
 
 
 def _go_frames(lines: Sequence[str]) -> list[str]:
-    """Return the frames of the first goroutine."""
+    """Return the first goroutine's frames as "function (file:line)", except those of ``_GO_REPORTERS``."""
     frames = []
     has_stack = False
     for previous, line in pairwise(lines):
         if has_stack and not line:
-            break
+            break  # a blank line ends a goroutine's stack
         location = _GO_LOCATION.match(line)
         if location is None:
             continue
@@ -105,15 +105,19 @@ def _logged_failure(line: _LogLine) -> Panic | None:
 
 
 def _python_exception(lines: Sequence[str]) -> Panic | None:
-    """Return the last exception. That of a chain has ended the process, and that of a group is a leaf."""
+    """Return the last exception in Python tracebacks, or None.
+
+    In a chain of exceptions, the last one has ended the process. In an exception group, it is a leaf.
+    """
     exception = None
     frames: list[str] = []
     for line in lines:
         text = _GROUP_MARGIN.sub("", line)
         frame = _PYTHON_FRAME.fullmatch(text)
         if frame is not None:
-            frames.insert(0, f"{frame[3]} ({frame[1]}:{frame[2]})")
-        elif frames and not text.startswith(" "):
+            file, line_number, function = frame.groups()
+            frames.insert(0, f"{function} ({file}:{line_number})")  # Python prints the innermost one last
+        elif frames and not text.startswith(" "):  # the first line without indentation is the exception
             exception = Panic(text, frames)
             frames = []
     return exception

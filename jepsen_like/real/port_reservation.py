@@ -22,6 +22,7 @@ def hold_port(port: int = 0) -> socket.socket:
     """
     held = socket.socket()
     try:
+        # With SO_REUSEADDR, binding a given port would succeed although another reservation holds it.
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1 if port == 0 else 0)
         held.bind((HOST, port))
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

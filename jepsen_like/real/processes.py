@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -66,9 +67,22 @@ async def require_whole_api(client: RpcClient, workload: str, prefix: bytes = b"
             ) from error
 
 
+class _InitialCluster(NamedTuple):
+    """A member's ``--initial-cluster``, by name, and whether ``--initial-cluster-state`` is "existing"."""
+
+    names: Sequence[str]
+    existing: bool
+
+
+class _StoreHash(NamedTuple):
+    """A member's current revision, and its HashKV at that revision."""
+
+    revision: int
+    hash: int
+
+
 class ProcessCluster:
-    """Up to ``size`` members named n1, n2, and so on. Ports are reserved immediately; processes start on
-    demand.
+    """The processes of ``size`` members named n1, n2, and so on, and of any that ``add`` adds.
 
     It is a context manager that kills all processes at exit.
 
@@ -80,9 +94,10 @@ class ProcessCluster:
     def __init__(
         self, directory: Path, size: int, flags: Sequence[str] = (), program: Sequence[str] = ()
     ) -> None:
+        """Reserve the members' ports. No process runs until ``start`` is called."""
         self.directory = directory
         self.names: tuple[str, ...] = ()
-        self._held = ExitStack()
+        self._port_reservations = ExitStack()
         self.client_ports: dict[str, int] = {}
         #: The port on which each member listens for peers; ``advertised`` has the port that peers dial.
         self.peer_ports: dict[str, int] = {}
@@ -94,7 +109,7 @@ class ProcessCluster:
         self.program = tuple(program) or TERCET
         #: The latest process of each member that has been started.
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._initial_clusters: dict[str, tuple[Sequence[str], bool]] = {}  # initial cluster and its state
+        self._initial_clusters: dict[str, _InitialCluster] = {}
         self._log_offsets: dict[str, int] = {}  # at which the output of the latest process begins
 
     def __enter__(self) -> ProcessCluster:
@@ -106,11 +121,11 @@ class ProcessCluster:
             if process.poll() is None:
                 process.kill()
                 process.wait()
-        self._held.close()
+        self._port_reservations.close()
 
     def add(self, name: str) -> None:
         """Reserve the ports for another member without starting it."""
-        self.client_ports[name], self.peer_ports[name] = held_ports(2, self._held)
+        self.client_ports[name], self.peer_ports[name] = held_ports(2, self._port_reservations)
         self.advertised[name] = self.peer_ports[name]
         self.names = (*self.names, name)
 
@@ -134,12 +149,17 @@ class ProcessCluster:
 
         A member that already has data ignores the initial cluster. ``flags`` follow the common flags.
         """
-        self._initial_clusters[name] = cluster, existing
+        self._initial_clusters[name] = _InitialCluster(cluster, existing)
+        peer_urls = {member: self.peer_url(member) for member in cluster}
         identity = member_flags(
-            name, self.directory / name, self.url(name), self.peer_url(name),
-            {other: self.peer_url(other) for other in cluster}, TOKEN,
+            name,
+            self.directory / name,
+            self.url(name),
+            self.peer_url(name),
+            peer_urls,
+            TOKEN,
             listen_peer_url=f"http://{HOST}:{self.peer_ports[name]}",
-        )  # fmt: skip
+        )
         state = "existing" if existing else "new"
         argv = [*self.program, *identity, "--initial-cluster-state", state, *self._flags, *flags]
         log_path = self.log_path(name)
@@ -148,16 +168,16 @@ class ProcessCluster:
 
     def restart(self, name: str, flags: Sequence[str] = ()) -> None:
         """Restart a stopped member with its previous initial cluster and with ``flags``."""
-        cluster, existing = self._initial_clusters[name]
-        self.start(name, cluster, existing=existing, flags=flags)
+        initial = self._initial_clusters[name]
+        self.start(name, initial.names, existing=initial.existing, flags=flags)
 
     def pid(self, name: str) -> int:
         """Return the process ID of a started member."""
         return self.processes[name].pid
 
-    def kill(self, name: str, number: signal.Signals | None = None) -> None:
+    def kill(self, name: str, signal_number: signal.Signals | None = None) -> None:
         """Send a signal to a member. None means SIGKILL."""
-        self.processes[name].send_signal(number or signal.SIGKILL)
+        self.processes[name].send_signal(signal_number or signal.SIGKILL)
 
     def reap(self, name: str) -> None:
         """Block until a killed process has exited, which takes milliseconds."""
@@ -168,7 +188,7 @@ class ProcessCluster:
         shutil.rmtree(self.directory / name, ignore_errors=True)
 
     async def wait_exited(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> int:
-        """Wait for a process to exit, and return its exit status."""
+        """Return a process's exit status once it has exited. Raise ``ClusterFailed`` after ``seconds``."""
         process = self.processes[name]
         with trio.move_on_after(seconds):
             while process.poll() is None:  # noqa: ASYNC110 - a process has no event
@@ -179,7 +199,11 @@ class ProcessCluster:
         return status
 
     async def healthy(self, name: str, seconds: float = _TIMEOUT_SECONDS) -> None:
-        """Wait until a member serves linearizable reads."""
+        """Wait until a member serves linearizable reads.
+
+        Raises ``ClusterFailed``, with the member's panic or the end of its log, if it exits or ``seconds``
+        pass.
+        """
         reason = ""
         with trio.move_on_after(seconds):
             while True:
@@ -200,7 +224,10 @@ class ProcessCluster:
         return open_client(self.world, urls, request_timeout=request_timeout, login=LOGIN)
 
     async def leader(self) -> str:
-        """Return the name of a member that reports itself as the leader."""
+        """Wait for a member that reports itself as the leader, and return its name.
+
+        Raises ``ClusterFailed`` if none does in time.
+        """
         with trio.move_on_after(_TIMEOUT_SECONDS):
             while True:
                 for name in self.running():
@@ -216,50 +243,54 @@ class ProcessCluster:
 
     def running(self) -> list[str]:
         """Return the names of the running members, in order."""
-        found = self.processes
-        return [name for name in self.names if name in found and found[name].poll() is None]
+        return [name for name in self.names if name in self.processes and self.processes[name].poll() is None]
 
     async def wait_converged(self, names: Sequence[str] = (), seconds: float = 60.0) -> None:
         """Wait until the members ``names`` (default: all running members) have the same revision and hash.
 
         Raises:
-            ClusterFailed: They did not converge in time, or their hashes (HashKV) differed for some time at
-                the same revision.
+            Diverged: They did not converge in time, or their hashes (HashKV) differed for some time at the
+                same revision.
+            ClusterFailed: No member responded.
         """
         if len(names or self.running()) == 1:
             return  # nothing to compare
-        hashes: dict[str, tuple[int, int]] = {}
-        same = hashes
-        since = trio.current_time()
+        hashes: dict[str, _StoreHash] = {}
+        previous_hashes: dict[str, _StoreHash] = {}
+        unchanged_since = trio.current_time()
         with trio.move_on_after(seconds):
             while True:
                 hashes = {}
                 for name in names or self.running():
                     with suppress(TercetError):
                         hashes[name] = await self._hash(name)
-                if len(hashes) == len(names or self.running()):
-                    if len(dict.fromkeys(hashes.values())) == 1:
+                have_all_responded = len(hashes) == len(names or self.running())
+                if have_all_responded:
+                    if len(set(hashes.values())) == 1:
                         return
-                    behind = len({at for at, _ in hashes.values()}) > 1
-                    if behind or hashes != same:
-                        same = hashes
-                        since = trio.current_time()
-                    elif trio.current_time() - since > _DIFFER_SECONDS:
+                    is_any_behind = len({reported.revision for reported in hashes.values()}) > 1
+                    if is_any_behind or hashes != previous_hashes:
+                        previous_hashes = hashes
+                        unchanged_since = trio.current_time()
+                    elif trio.current_time() - unchanged_since > _DIFFER_SECONDS:
                         break
                 await trio.sleep(0.1)
-        found = ", ".join(f"{name} revision {at} hash {value:08x}" for name, (at, value) in hashes.items())
         keys = await differing_keys({name: self.client(name) for name in hashes})
-        if not found:
+        if not hashes:
             raise ClusterFailed("no member responded")
-        raise Diverged(f"data differ: {found}{keys}")
+        summary = ", ".join(
+            f"{name} revision {reported.revision} hash {reported.hash:08x}"
+            for name, reported in hashes.items()
+        )
+        raise Diverged(f"data differ: {summary}{keys}")
 
-    async def _hash(self, name: str) -> tuple[int, int]:
+    async def _hash(self, name: str) -> _StoreHash:
         async with self.client(name) as client:
             path = "/etcdserverpb.Maintenance/HashKV"
             parse = rpc.HashKVResponse.FromString
             request = rpc.HashKVRequest()
-            found = await with_login(client, lambda: client.call(path, request, parse, timeout=10))
-        return found.header.revision, found.hash
+            response = await with_login(client, lambda: client.call(path, request, parse, timeout=10))
+        return _StoreHash(response.header.revision, response.hash)
 
     def memory_bytes(self, name: str) -> int:
         """Return a member's anonymous resident memory, which excludes file pages that the kernel may drop."""
@@ -281,8 +312,10 @@ class ProcessCluster:
         """Return what has ended a member's latest process. None if it runs, or its output shows no cause."""
         if name not in self.processes or self.processes[name].poll() is None:
             return None
-        with self.log_path(name).open("rb") as log:
-            log.seek(max(self._log_offsets[name], self.log_path(name).stat().st_size - _LOG_BYTES))
+        path = self.log_path(name)
+        with path.open("rb") as log:
+            tail_offset = path.stat().st_size - _LOG_BYTES
+            log.seek(max(self._log_offsets[name], tail_offset))
             return find_panic(log.read().decode(errors="replace"))
 
     def tail(self, name: str) -> str:

@@ -66,9 +66,9 @@ __all__ = [
 #: The kinds in ``sim.faults.catalog.KINDS`` that can be injected into processes on one host. docs/faults.md
 #: explains why the others cannot.
 SUPPORTED_FAULTS: Final = tuple(name for name, kind in KINDS.items() if Trait.REAL in kind.traits)
-_ALWAYS: Final = "heavy-writes"  # keeps members busy while they are killed
+_BACKGROUND_WORKLOAD: Final = "heavy-writes"  # keeps members busy while they are killed
 #: ``MemberConfig`` fields for which every etcd has a flag. Feature workloads may need only these.
-_FLAGS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
+_ETCD_OPTIONS: Final = frozenset({"auto_compaction_retention", "auth_token_ttl"})
 _KILLS: Final = (1, 4)  # extra kills in a run with all faults enabled
 _DOWN_MS: Final = (100, 1000)
 _PAUSE_MS: Final = 200  # maximum pause of a client between operations; real time is costly
@@ -100,7 +100,7 @@ def parse_program(text: str) -> list[str]:
 def require_supported(plan: Plan) -> None:
     """Raise ``ValueError`` if the plan cannot run on real processes of ``plan.against``."""
     parse_program(plan.against)
-    if plan.faults != "none" and not _kinds(plan):
+    if plan.faults != "none" and not _supported_kinds(plan):
         raise ValueError(
             f"--faults {plan.faults}: real processes support {', '.join(SUPPORTED_FAULTS)}, all and none"
         )
@@ -111,7 +111,7 @@ def require_supported(plan: Plan) -> None:
             raise ValueError(f"--workload {name} runs only in the simulator: omit --against")
     options = workload_for(_supported_plan(plan)).options
     names = ",".join(plan.workloads)
-    if not options.keys() <= _FLAGS | {"machines"}:
+    if not options.keys() <= _ETCD_OPTIONS | {"machines"}:
         raise ValueError(f"--workload {names} needs member options that --against does not support")
     if not _supports_options(parse_program(plan.against), options):
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
@@ -129,17 +129,17 @@ def run_against(
         NeverStarted: The program did not start serving before any fault was injected.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "campaign.jsonl").open("wb") as lines:
+    with (directory / "campaign.jsonl").open("wb") as results_file:
         for plan in plans:
             outcome, record, logs = run_plan_on_processes(_supported_plan(plan), progress)
             if outcome.verdict != "valid":
                 save_run(directory / f"seed-{plan.seed}", outcome, record, logs=logs)
-            lines.write(msgspec.json.encode(outcome) + b"\n")
-            lines.flush()
+            results_file.write(msgspec.json.encode(outcome) + b"\n")
+            results_file.flush()
             yield outcome
 
 
-def _kinds(plan: Plan) -> tuple[str, ...]:
+def _supported_kinds(plan: Plan) -> tuple[str, ...]:
     kinds = parse_kinds(plan.faults, Environment.REAL_CAMPAIGN)
     return tuple(kind for kind in kinds if kind in SUPPORTED_FAULTS)  # a family may have other kinds too
 
@@ -147,53 +147,57 @@ def _kinds(plan: Plan) -> tuple[str, ...]:
 def _supported_plan(plan: Plan) -> Plan:
     """Return the fully specified plan, restricted to faults that real processes support."""
     schedule = _generate_schedule(plan) if plan.schedule is None else plan.schedule
-    workloads = plan.workloads or (_ALWAYS, _pick_feature(plan.seed, parse_program(plan.against)))
-    if plan.schedule is None and plan.faults == "all":
-        needed = faults_for(workloads, schedule, plan.seconds)
-        schedule = tuple(fault for fault in needed if fault.kind in SUPPORTED_FAULTS)
-    if plan.schedule is None:
-        schedule = without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
-    return resolve_plan(
-        msgspec.structs.replace(
-            plan,
-            workloads=with_main(workloads, "mix"),
-            pause_ms=plan.pause_ms or _PAUSE_MS,
-            schedule=schedule,
-            knobs=generate_flags(plan.seed, parse_program(plan.against))
-            if plan.knobs is None
-            else plan.knobs,
-        )
+    workloads = plan.workloads or (
+        _BACKGROUND_WORKLOAD,
+        _pick_feature(plan.seed, parse_program(plan.against)),
     )
+    if plan.schedule is None:  # a given schedule is played unchanged
+        if plan.faults == "all":
+            with_workload_faults = faults_for(workloads, schedule, plan.seconds)
+            schedule = tuple(fault for fault in with_workload_faults if fault.kind in SUPPORTED_FAULTS)
+        schedule = without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
+    knobs = plan.knobs
+    if knobs is None:
+        knobs = generate_flags(plan.seed, parse_program(plan.against))
+    restricted = msgspec.structs.replace(
+        plan,
+        workloads=with_main(workloads, "mix"),
+        pause_ms=plan.pause_ms or _PAUSE_MS,
+        schedule=schedule,
+        knobs=knobs,
+    )
+    return resolve_plan(restricted)
 
 
 def _generate_schedule(plan: Plan) -> Schedule:
     """Generate a schedule as for the simulator. With all faults, add kills, the most realistic fault here."""
-    kinds = _kinds(plan)
+    kinds = _supported_kinds(plan)
     nodes = member_names(plan.nodes)
-    drawn = generate_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
+    schedule = generate_schedule(plan.seed, nodes, plan.seconds, kinds) if kinds else ()
     if plan.faults != "all":
-        return drawn
+        return schedule
     rng = stream(plan.seed, "against/kills")
-    total = round(plan.seconds * 1000)
-    kills = (
-        Fault(rng.randrange(total), "kill", rng.randint(*_DOWN_MS), (rng.choice((LEADER, *nodes)),))
-        for _ in range(rng.randint(*_KILLS))
-    )
-    return tuple(sorted((*drawn, *kills)))
+    kills = []
+    for _ in range(rng.randint(*_KILLS)):
+        start_ms = rng.randrange(round(plan.seconds * 1000))
+        down_ms = rng.randint(*_DOWN_MS)
+        target = rng.choice((LEADER, *nodes))
+        kills.append(Fault(start_ms, "kill", down_ms, (target,)))
+    return tuple(sorted((*schedule, *kills)))
 
 
 def _pick_feature(seed: int, program: Sequence[str]) -> str:
     """Pick a feature workload that needs only flags that both etcd and this program have."""
-    undemanding = [
+    candidates = [
         name
-        for name, one in WORKLOADS.items()
-        if one.is_feature
-        and one.drawn
-        and one.options.keys() <= _FLAGS
-        and not one.faults
-        and _supports_options(program, one.options)
+        for name, workload in WORKLOADS.items()
+        if workload.is_feature
+        and workload.drawn
+        and workload.options.keys() <= _ETCD_OPTIONS
+        and not workload.faults
+        and _supports_options(program, workload.options)
     ]
-    return stream(seed, "against/features").choice(undemanding)
+    return stream(seed, "against/features").choice(candidates)
 
 
 def _supports_options(program: Sequence[str], options: Mapping[str, object]) -> bool:
@@ -201,7 +205,7 @@ def _supports_options(program: Sequence[str], options: Mapping[str, object]) -> 
     return all(flags_of_fields({field: value}, program) for field, value in options.items())
 
 
-def _flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
+def _member_flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
     """Return the plan's randomized flags and the flags that its workloads need."""
     return (*format_flags(plan.knobs or {}), *flags_of_fields(workload.options, parse_program(plan.against)))
 
@@ -209,27 +213,27 @@ def _flags(plan: Plan, workload: Clients) -> tuple[str, ...]:
 def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_progress) -> RealRun:
     """Run and check a fully specified plan. Raise ``NeverStarted`` if the members do not start."""
     workload = workload_for(plan)
-    started = time.monotonic()
-    used = time.process_time()
+    began_seconds = time.monotonic()
+    began_cpu_seconds = time.process_time()
     run = _Run(plan, workload, progress)
     with (
         tempfile.TemporaryDirectory(prefix="tercet-") as directory,
         ProcessCluster(
-            Path(directory), plan.nodes, _flags(plan, workload), parse_program(plan.against)
+            Path(directory), plan.nodes, _member_flags(plan, workload), parse_program(plan.against)
         ) as cluster,
     ):
         trio.run(run.main, cluster)
         if run.never_started is not None:
             raise run.never_started
         logs = {name: cluster.log(name) for name in cluster.names}
-    log_lines = {name: parse_log(text, run.began) for name, text in logs.items()}
+    log_lines = {name: parse_log(text, run.began_unix_ns) for name, text in logs.items()}
     events = [*run.nemesis.timeline.events, *member_events(log_lines), *run.world.panics]
     result = Result(
         seed=plan.seed,
         nodes=plan.nodes,
         digest="",
-        virtual_seconds=time.monotonic() - started,
-        cpu_seconds=time.process_time() - used,
+        virtual_seconds=time.monotonic() - began_seconds,
+        cpu_seconds=time.process_time() - began_cpu_seconds,
         operations=workload.operations,
         events=0,
         faults_fired=dict(sorted(run.nemesis.fired.items())),
@@ -242,7 +246,8 @@ def run_plan_on_processes(plan: Plan, progress: Callable[[str], None] = _ignore_
     )
     progress("checking the history")
     outcome, record = check_run(plan, workload, result)
-    outcome.version, outcome.write_gap_ms = run.members.version, longest_write_gap_ms(record.history)
+    outcome.version = run.members.version
+    outcome.write_gap_ms = longest_write_gap_ms(record.history)
     return RealRun(outcome, record, logs)
 
 
@@ -260,7 +265,7 @@ class _Run:
         self.progress = progress
         self.violations: list[Violation] = []
         self.never_started: NeverStarted | None = None
-        self.began = 0  # the start of the run, in ns since 1970
+        self.began_unix_ns = 0  # the start of the fault phase
 
     async def main(self, cluster: ProcessCluster) -> None:
         """Run the clients under faults, heal all faults, and check the final state."""
@@ -283,22 +288,28 @@ class _Run:
             nursery.cancel_scope.cancel()
 
     async def _probe_server(self, cluster: ProcessCluster) -> None:
-        """Probe the server's API. A server with only a subset of it may also write its own keys."""
+        """Raise ``NeverStarted`` if the server lacks an RPC that the workload needs.
+
+        A server with only Kubernetes' API subset may write its own keys. The history of such a workload is
+        therefore not closed, and starts at the current revision.
+        """
         async with cluster.client() as client:
             await require_whole_api(client, self.plan.main_workload)
             if is_limited(self.plan.main_workload):
-                start = (await client.get(b"\0")).header.revision
+                revision = (await client.get(b"\0")).header.revision
                 recorder = self.workload.recorder
-                recorder.header = msgspec.structs.replace(recorder.header, closed=False, start_revision=start)
+                recorder.header = msgspec.structs.replace(
+                    recorder.header, closed=False, start_revision=revision
+                )
 
     async def _run_faults(self) -> None:
         """Run the clients during the faults and until all faults are healed."""
         stop = trio.Event()
-        began = self.world.engine.begin()
-        self.began = time.time_ns()
+        began_ns = self.world.engine.begin()
+        self.began_unix_ns = time.time_ns()
         async with trio.open_nursery() as clients:
             for number in range(self.plan.clients):
-                clients.start_soon(self.workload.client, self._client_context(number, stop, began))
+                clients.start_soon(self.workload.client, self._client_context(number, stop, began_ns))
             self.progress(f"{len(self.plan.schedule or ())} faults in {self.plan.seconds:g} s")
             self.nemesis.play(self.plan.schedule or ())
             await trio.sleep(self.plan.seconds)
@@ -329,12 +340,13 @@ class _Run:
             self._check_exits()
             self.violations.append(Violation(Checker.LIVENESS, "availability", detail))
 
-    def _client_context(self, number: int, stop: trio.Event, began: int) -> RealClientContext:
+    def _client_context(self, number: int, stop: trio.Event, began_ns: int) -> RealClientContext:
         return RealClientContext(
-            lambda: self.members.endpoints, number, self.plan.clients, stop, began, self.nemesis
+            lambda: self.members.endpoints, number, self.plan.clients, stop, began_ns, self.nemesis
         )
 
     def _check_exits(self) -> None:
+        """Record a violation for each member that has exited unexpectedly."""
         for name in self.members.names:
             self.world.check_exit(name)
         self.violations += self.world.failures
@@ -355,11 +367,12 @@ class _Run:
                     nursery.start_soon(restart_if_it_exits, name)
 
     async def _settle(self) -> None:
-        """Wait for the operator to undo its changes."""
+        """Wait for the operator to undo its changes. After a timeout, record a violation and stop it."""
         with trio.move_on_after(_SETTLE_SECONDS):
             while self.operator.busy:  # noqa: ASYNC110 - jobs have no event
                 await trio.sleep(_POLL_SECONDS)
-        if busy := self.operator.busy:
+        busy_hosts = self.operator.busy
+        if busy_hosts:
             detail = f"not finished {_SETTLE_SECONDS:g} s after healing"
-            self.violations.append(Violation(Checker.LIVENESS, "operator completion", detail, busy[0]))
+            self.violations.append(Violation(Checker.LIVENESS, "operator completion", detail, busy_hosts[0]))
             self.operator.stop()

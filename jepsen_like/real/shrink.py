@@ -26,13 +26,13 @@ TRIES: Final = 3
 
 def shrink_on_processes(
     plan: Plan,
-    found: RunResult,
+    failure: RunResult,
     target: Path,
     *,
     plans: int,
     seconds: float,
     progress: Callable[[str], None],
-    carry_out: Callable[[Plan], RealRun] = run_plan_on_processes,
+    run_plan: Callable[[Plan], RealRun] = run_plan_on_processes,
 ) -> RealRun | None:
     """Shrink for about ``seconds`` or until Ctrl-C, and save the smallest equivalent failure in ``target``.
 
@@ -41,44 +41,46 @@ def shrink_on_processes(
     Returns:
         The saved run, or None if the failure was never reproduced.
     """
-    end = time.monotonic() + seconds
-    failures: list[RealRun] = []
+    deadline = time.monotonic() + seconds
+    failing_runs: list[RealRun] = []
 
     def fails(candidate: Plan) -> bool:
+        """Return whether one of ``TRIES`` runs reproduces the failure, and keep that run."""
         for _ in range(TRIES):
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 return False
             try:
-                result = carry_out(candidate)
+                run = run_plan(candidate)
             except NeverStarted as error:
-                progress(f"{_size(candidate)}: {str(error).partition(chr(10))[0]}")
+                first_line = str(error).partition("\n")[0]
+                progress(f"{_describe_size(candidate)}: {first_line}")
                 return False
-            if _same_failure(result.outcome, found):
-                failures.append(result)
-                progress(f"{_size(candidate)}: still fails")
+            if _same_failure(run.outcome, failure):
+                failing_runs.append(run)
+                progress(f"{_describe_size(candidate)}: still fails")
                 return True
-        progress(f"{_size(candidate)}: passed {TRIES} runs")
+        progress(f"{_describe_size(candidate)}: passed {TRIES} runs")
         return False
 
     try:
         shrink_plan(plan, fails, runs=plans)
     except* KeyboardInterrupt:
         pass  # keep the best result so far
-    if not failures:
+    if not failing_runs:
         return None
     # Of failures with equal sizes, the latest has the weakest faults.
-    smallest = min(reversed(failures), key=lambda run: run_size(run.outcome.plan, operations=0))
+    smallest = min(reversed(failing_runs), key=lambda run: run_size(run.outcome.plan, operations=0))
     save_run(target, smallest.outcome, smallest.record, logs=smallest.logs)
     return smallest
 
 
-def _size(plan: Plan) -> str:
+def _describe_size(plan: Plan) -> str:
     """Describe the dimensions of a plan that shrinking can reduce."""
     faults = ", ".join(fault.kind for fault in plan.schedule or ()) or "no fault"
     return f"{faults} in {plan.seconds:g} s, {plan.clients} clients, {len(plan.knobs or ())} flags"
 
 
-def _same_failure(one: RunResult, other: RunResult) -> bool:
+def _same_failure(run: RunResult, other: RunResult) -> bool:
     """Return whether the runs have a violation in common. Which one a real run shows first varies."""
     causes = {violation.cause() for violation in other.violations}
-    return any(violation.cause() in causes for violation in one.violations)
+    return any(violation.cause() in causes for violation in run.violations)

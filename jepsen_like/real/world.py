@@ -10,7 +10,7 @@ import shlex
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -51,7 +51,8 @@ class Scheduler(RunClock):
         self.at(self.now + delay, function, argument)
 
     async def _call(self, when: int, function: Callable[[Any], object], argument: Any) -> None:
-        await trio.sleep((when - self.now) / 1e9 if when > self.now else 0)
+        delay_ns = max(0, when - self.now)
+        await trio.sleep(delay_ns / 1e9)
         function(argument)
 
 
@@ -65,6 +66,7 @@ class Processes:
     """
 
     def __init__(self, processes: ProcessCluster, nursery: trio.Nursery, seed: int) -> None:
+        """Create the clock and the network. ``Members`` starts the relays and the processes."""
         self.engine = Scheduler(seed, nursery)
         self.network = ProxyNetwork(self.engine)
         #: Reports to the nemesis that a fault has taken effect: the member's name and the operation.
@@ -75,7 +77,7 @@ class Processes:
         self.failures: list[Violation] = []  # unexpected exits of members
         self.panics: list[PanicEvent] = []  # of those exits whose output shows a cause
         self.seed = seed
-        self._killed: dict[str, None] = {}
+        self._explained_exits: dict[str, None] = {}  # members that were killed, or whose exit is recorded
         self._programs: dict[str, trio.CancelScope] = {}
 
     @property
@@ -117,7 +119,7 @@ class Processes:
             return True
         if name not in self.processes.running():
             return False
-        self._killed[name] = None
+        self._explained_exits[name] = None
         self.processes.kill(name)
         self.processes.reap(name)
         self.host(name).paused = False
@@ -138,27 +140,27 @@ class Processes:
 
     def force_start(self, name: str, flags: Sequence[str] = ()) -> None:
         """Start a stopped member unconditionally."""
-        self._killed.pop(name, None)
+        self._explained_exits.pop(name, None)
         self.host(name).disk.failed = False
         self.processes.restart(name, flags)
 
     def check_exit(self, name: str) -> None:
         """Record a failure if a member has exited without being killed and without a disk fault."""
-        if name in self.processes.running() or name in self._killed or self.host(name).disk.failed:
+        if name in self.processes.running() or name in self._explained_exits or self.host(name).disk.failed:
             return
-        self._killed[name] = None
+        self._explained_exits[name] = None
         panic = self.processes.panic(name)
         if panic is None:
-            seconds = self.now
+            exited_at = self.now
             last_line = self.processes.tail(name).rpartition("\n")[2]
             detail = f"no panic or traceback; its last output is: {last_line[:500]}"
         else:
             # This check may come many seconds after the exit, but the panic was the last write to the log.
-            age = time.time() - self.processes.log_path(name).stat().st_mtime
-            seconds = max(0.0, self.now - age)
+            log_age_seconds = time.time() - self.processes.log_path(name).stat().st_mtime
+            exited_at = max(0.0, self.now - log_age_seconds)
             detail = ", at ".join([panic.message, *panic.frames[:1]])
-            self.panics.append(PanicEvent(at=seconds, host=name, text=str(panic)))
-        self.failures.append(Violation(Checker.CRASH, "unexpected exit", detail, name, seconds))
+            self.panics.append(PanicEvent(at=exited_at, host=name, text=str(panic)))
+        self.failures.append(Violation(Checker.CRASH, "unexpected exit", detail, name, exited_at))
 
     def report_full_disk(self, name: str) -> None:
         """Tell the nemesis that a member's disk has become full."""
@@ -177,11 +179,18 @@ class Processes:
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """A member's latest reported status. ``term`` is 0 unless it is the leader."""
+    """A member's latest reported status."""
 
-    persisted_index: int
-    term: int
-    when: float
+    persisted_index: int  # approximated by its applied index
+    term: int  # 0 unless it is the leader
+    received_at: float  # on Trio's clock
+
+
+class _PeerPorts(NamedTuple):
+    """The ports of a member's two peer relays. It advertises ``current``, and ``spare`` after a move."""
+
+    current: int
+    spare: int
 
 
 class Members:
@@ -192,6 +201,7 @@ class Members:
     """
 
     def __init__(self, world: Processes, nursery: trio.Nursery, retained: int) -> None:
+        """Start each member's relays and status polling in ``nursery``. ``start`` starts the processes."""
         self._world = world
         self._processes = world.processes
         self._nursery = nursery
@@ -204,10 +214,9 @@ class Members:
         #: ``MemberConfig`` fields that apply to one member from its next start.
         self.options_of: dict[str, Mapping[str, object]] = {}
         self._client_ports: dict[str, int] = {}
-        #: Each member's advertised peer port: the current one, and the one after its next move.
-        self._peer_ports: dict[str, tuple[int, int]] = {}
+        self._peer_ports: dict[str, _PeerPorts] = {}
         for name in self.names:
-            self._connect(name)
+            self._set_up_host(name)
 
     def reconfigure(self, name: str, **fields: object) -> None:
         """Change ``MemberConfig`` fields of a member from its next start."""
@@ -227,19 +236,22 @@ class Members:
                     f"injected. It must accept etcd's flags. {error}"
                 ) from error
 
-    def _connect(self, name: str) -> None:
+    def _set_up_host(self, name: str) -> None:
+        """Put relays in front of a member's ports, give its host a disk, and start polling its status."""
         network = self._world.network
-        port = self._processes.peer_ports[name]
-        current = network.peer_relay(name, port)
-        alternate = network.peer_relay(name, port)
-        clients = network.client_relay(name, self._processes.client_ports[name])
-        self._peer_ports[name] = current.port, alternate.port
-        self._processes.advertised[name], self._client_ports[name] = current.port, clients.port
+        peer_port = self._processes.peer_ports[name]
+        peer_relay = network.peer_relay(name, peer_port)
+        spare_peer_relay = network.peer_relay(name, peer_port)
+        client_relay = network.client_relay(name, self._processes.client_ports[name])
+        self._peer_ports[name] = _PeerPorts(current=peer_relay.port, spare=spare_peer_relay.port)
+        self._processes.advertised[name] = peer_relay.port
+        self._client_ports[name] = client_relay.port
         self._world.host(name).disk = ProcessDisk(
-            self._processes, name, lambda: self._world.report_full_disk(name)
+            self._processes, name, on_full=lambda: self._world.report_full_disk(name)
         )
-        for function in (current.run, alternate.run, clients.run, lambda: self._poll_status(name)):
-            self._nursery.start_soon(function)
+        for relay in (peer_relay, spare_peer_relay, client_relay):
+            self._nursery.start_soon(relay.run)
+        self._nursery.start_soon(self._poll_status, name)
 
     # Addresses.
 
@@ -259,16 +271,19 @@ class Members:
         """
         if name not in self._processes.names:
             self._processes.add(name)
-            self._connect(name)
-        return f"http://{HOST}:{self._peer_ports[name][moved]}"
+            self._set_up_host(name)
+        ports = self._peer_ports[name]
+        port = ports.spare if moved else ports.current
+        return f"http://{HOST}:{port}"
 
     def move(self, name: str) -> None:
         """Switch a member to its other peer URL after a MemberUpdate. Both URLs keep working."""
-        self._peer_ports[name] = self._peer_ports[name][::-1]
-        self._processes.advertised[name] = self._peer_ports[name][0]
+        ports = self._peer_ports[name]
+        self._peer_ports[name] = _PeerPorts(current=ports.spare, spare=ports.current)
+        self._processes.advertised[name] = ports.spare
 
     def host_at(self, url: str) -> str:
-        """Return the member that has or had this peer URL."""
+        """Return the member that has or had this peer URL, or the URL itself if there is none."""
         port = int(url.rpartition(":")[2])
         return next((name for name, ports in self._peer_ports.items() if port in ports), url)
 
@@ -283,7 +298,8 @@ class Members:
         self.names = (*self.names, name)
         self._world.retired.pop(name, None)
         self.states.pop(name, None)
-        self._processes.start(name, (*(other for other in peers if other != name), name), existing=True)
+        others = [peer for peer in peers if peer != name]
+        self._processes.start(name, (*others, name), existing=True)
         self._nursery.start_soon(self._restart_until_joined, name)
 
     async def _restart_until_joined(self, name: str) -> None:
@@ -300,11 +316,11 @@ class Members:
 
     def leader(self) -> str | None:
         """Return the member that recently reported leadership in the highest term, or None."""
-        late = trio.current_time() - _FRESH_SECONDS
-        found = [
-            (status.term, name) for name, status in self.states.items() if status.term and status.when > late
+        fresh_after = trio.current_time() - _FRESH_SECONDS
+        leaders = [
+            name for name, status in self.states.items() if status.term and status.received_at > fresh_after
         ]
-        return max(found)[1] if found else None
+        return max(leaders, key=lambda name: (self.states[name].term, name), default=None)
 
     def left_behind(self, name: str) -> bool:
         """Return whether the leader may have compacted log entries that the member lacks."""
@@ -318,19 +334,20 @@ class Members:
         """Poll a member's status until cancelled, bypassing its relay."""
         while True:
             if name in self._processes.running():
-                async with self._processes.client(name, 1.0) as client:
+                async with self._processes.client(name, request_timeout=1.0) as client:
                     await self._poll_while_reachable(name, client)
             await trio.sleep(_STATUS_SECONDS)
 
     async def _poll_while_reachable(self, name: str, client: RpcClient) -> None:
+        """Record a member's status at intervals, until it exits or a request fails."""
         while name in self._processes.running():
             try:
                 status = await client.status(timeout=1)
             except TercetError:
                 return
             self.version = status.version
-            leads = status.leader == status.header.member_id
-            term = status.raft_term if leads else 0
+            is_leader = status.leader == status.header.member_id
+            term = status.raft_term if is_leader else 0
             self.states[name] = MemberStatus(status.raft_applied_index, term, trio.current_time())
             self.nodes[name] = self._processes.pid(name)
             await trio.sleep(_STATUS_SECONDS)

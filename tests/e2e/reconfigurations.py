@@ -14,7 +14,7 @@ from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.real.port_reservation import HOST
 from tercet.jepsen_like.real.processes import ClusterFailed, ProcessCluster
-from tercet.jepsen_like.real.tcp_relay import ChunkFilter, Relay
+from tercet.jepsen_like.real.tcp_relay import Admission, Direction, Relay
 
 from .write_load import Load, Report
 
@@ -150,7 +150,7 @@ async def catch_up(directory: Path, *, megabytes: int = 100, cut: bool = True) -
         load = Load(fleet)
         async with trio.open_nursery() as nursery:
             cutter = _Cutter(megabytes * 300_000 if cut else 0)
-            relay = Relay(fleet.peer_ports[lagging], cutter.passage)
+            relay = Relay(fleet.peer_ports[lagging], lambda: _CuttingFilter(cutter))
             fleet.advertised[lagging] = relay.port
             nursery.start_soon(relay.run)
             await _start_all(fleet)
@@ -287,21 +287,25 @@ class _Cutter:
     """Cuts, once, the first ``Relay`` connection that has carried ``after_bytes`` in one direction."""
 
     def __init__(self, after_bytes: int) -> None:
-        self._after_bytes = after_bytes
+        self.after_bytes = after_bytes
         self.armed = False
         self.cuts = 0
 
-    def passage(self) -> ChunkFilter:
-        carried = {True: 0, False: 0}
 
-        async def passes(data: bytes, forward: bool) -> bool:
-            carried[forward] += len(data)
-            if self.armed and not self.cuts and 0 < self._after_bytes <= carried[forward]:
-                self.cuts += 1
-                return False
-            return True
+class _CuttingFilter:
+    """Counts the bytes of one connection for a ``_Cutter``."""
 
-        return passes
+    def __init__(self, cutter: _Cutter) -> None:
+        self._cutter = cutter
+        self._carried_bytes = dict.fromkeys(Direction, 0)
+
+    async def delay_and_admit(self, data: bytes, direction: Direction) -> Admission:
+        cutter = self._cutter
+        self._carried_bytes[direction] += len(data)
+        if cutter.armed and not cutter.cuts and 0 < cutter.after_bytes <= self._carried_bytes[direction]:
+            cutter.cuts += 1
+            return Admission.CUT_CONNECTION
+        return Admission.FORWARD
 
 
 class _LogLine(msgspec.Struct):

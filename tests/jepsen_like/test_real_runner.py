@@ -307,14 +307,14 @@ def test_shrinking_continues_if_a_candidate_fails_to_start(tmp_path: Path) -> No
     plan = Plan(seed=1, schedule=SCHEDULE, against="etcd", workloads=("register",), clients=1)
     failure = msgspec.structs.replace(calm, verdict="invalid", violations=DIVERGED, plan=plan)
 
-    def carry_out_if_large(candidate: Plan) -> RealRun:
+    def fail_if_large(candidate: Plan) -> RealRun:
         if len(candidate.schedule or ()) < 3:
             raise NeverStarted("n1 does not serve\nits log")
         return RealRun(msgspec.structs.replace(failure, plan=candidate), record, {})
 
     messages: list[str] = []
     short = shrink_on_processes(
-        plan, failure, tmp_path, plans=200, seconds=60, progress=messages.append, carry_out=carry_out_if_large
+        plan, failure, tmp_path, plans=200, seconds=60, progress=messages.append, run_plan=fail_if_large
     )
     assert short is not None
     assert len(short.outcome.plan.schedule or ()) == 3
@@ -327,23 +327,23 @@ def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
     failure = msgspec.structs.replace(calm, verdict="invalid", violations=DIVERGED, plan=plan)
     runs = count()
 
-    def carry_out_sometimes(candidate: Plan) -> RealRun:
+    def fail_sometimes(candidate: Plan) -> RealRun:
         fails = any(fault.kind == "kill" for fault in candidate.schedule or ()) and next(runs) % 2
         found = msgspec.structs.replace(failure if fails else calm, plan=candidate)
         return RealRun(found, record, {"n1": b"said"})
 
     messages: list[str] = []
     shrink = partial(shrink_on_processes, plan, failure, tmp_path, progress=messages.append)
-    short = shrink(plans=200, seconds=60, carry_out=carry_out_sometimes)
+    short = shrink(plans=200, seconds=60, run_plan=fail_sometimes)
     assert short is not None
     assert [fault.kind for fault in short.outcome.plan.schedule or ()] == ["kill"]
     assert load_run(tmp_path).outcome == short.outcome
     assert messages[0] == "no fault in 8 s, 1 clients, 0 flags: passed 3 runs"
     assert any(line.startswith("kill in ") and line.endswith("still fails") for line in messages)
     assert (tmp_path / "n1.log").read_bytes() == b"said"
-    assert shrink(plans=200, seconds=0, carry_out=carry_out_sometimes) is None
+    assert shrink(plans=200, seconds=0, run_plan=fail_sometimes) is None
     messages.clear()
-    shrink(plans=2, seconds=60, carry_out=carry_out_sometimes)
+    shrink(plans=2, seconds=60, run_plan=fail_sometimes)
     assert len(messages) == 2
 
 
