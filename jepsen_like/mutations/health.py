@@ -20,6 +20,7 @@ def _count_responding_voters(
     reports: Iterable[MemberReport],
     stopped: Collection[int] = (),
 ) -> Health:
+    """Count every voter that responds as up, whether or not it follows the leader."""
     responding = {report.member_id: report for report in reports if report.member_id in voters}
     leader = next((report.leader for report in responding.values() if report.leader), 0)
     problems = {voter: "" if voter in responding else "does not respond" for voter in voters}

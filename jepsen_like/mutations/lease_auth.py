@@ -21,6 +21,7 @@ _follow_role = LeaseExpirer._sync_role
 
 
 def _loaders_that_disable_auth(self: AuthStore) -> dict[str, Callable[[bytes, bytes], None]]:
+    """Return loaders that turn authentication off after each row that they load."""
     loaders = _loaders(self)
 
     def wrapped(load: Callable[[bytes, bytes], None]) -> Callable[[bytes, bytes], None]:

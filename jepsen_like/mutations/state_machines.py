@@ -81,7 +81,9 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
     for position, sequence in enumerate(calls.sequences):
         if session is not None and (key := session.row_by_sequence.get(sequence)) and key not in applied:
             session.result_rows = [row for row in session.result_rows if row[1] != key]
-            session.row_by_sequence = {one: row for one, row in session.row_by_sequence.items() if row != key}
+            session.row_by_sequence = {
+                number: row for number, row in session.row_by_sequence.items() if row != key
+            }
             del known[position]
     return known
 
@@ -90,6 +92,7 @@ async def _send_without_session(
     self: CommandSender, command: tuple[str, str], arguments: str, number: int, sequence: int,
     deadline: float, unknown_outcome: TercetError | None, options: Any,
 ) -> Any:  # fmt: skip
+    """Send the retry of a command with an unknown outcome without its session."""
     return await _send(
         self,
         command,
@@ -115,7 +118,8 @@ def _keep_replaced_timer(self: Transaction, name: str, *rest: Any) -> None:
 async def _fetch_from_now_after_reconnect(self: Subscription[Any]) -> None:
     connection = self._client.current_connection
     if vars(self).setdefault("connection", connection) is not connection:
-        vars(self)["connection"], self._after = connection, None
+        vars(self)["connection"] = connection
+        self._after = None
     await _fetch(self)
 
 

@@ -26,7 +26,9 @@ _open = Watch._open
 
 
 def _catch_up_with_replay(self: WatchHub, delivered: int) -> None:
-    watchers, self._watchers, self._index = self._watchers, {}, WatchIndex()
+    watchers = self._watchers
+    self._watchers = {}
+    self._index = WatchIndex()
     store = self.store()
     for watcher, stream in watchers.items():
         watcher.fall_behind(0)

@@ -47,6 +47,7 @@ class LocalCluster:
     """
 
     def __init__(self, members: int = 3, flags: Sequence[str] = (), program: Sequence[str] = ()) -> None:
+        """Raise ``ValueError`` for an invalid number of members. No process starts yet."""
         if not 1 <= members <= 9:
             raise ValueError(f"members must be between 1 and 9, got {members}")
         self.members = tuple(f"n{number + 1}" for number in range(members))

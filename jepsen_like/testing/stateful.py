@@ -94,6 +94,7 @@ class ClusterMachine(RuleBasedStateMachine):
     seed: ClassVar[int] = 0
 
     def __init__(self) -> None:
+        """Prepare the simulation of one example. It starts with the first call of ``run``."""
         super().__init__()
         _require_synchronous_rules(type(self))
         self.world = SimulatedWorld(
