@@ -26,27 +26,30 @@ def with_applied_changes(history: History, records: Iterable[Record], end: int) 
 
     Each watch covers consecutive revisions. Those that members applied only while starting are not recorded.
     """
-    runs: list[list[list[Record]]] = []
+    spans: list[dict[int, list[Record]]] = []  # each has the changes of consecutive revisions
+    previous_revision = None
     for revision, group in groupby(records, key=lambda record: record.mod_revision):
         changes = list(group)
-        if any(one.data is None for one in changes):
+        if any(change.data is None for change in changes):
             continue
-        if not runs or runs[-1][-1][0].mod_revision != revision - 1:
-            runs.append([])
-        runs[-1].append(changes)
-    return replace(history, watches=(*history.watches, *(_watch(run, end) for run in runs)))
+        if previous_revision != revision - 1:
+            spans.append({})
+        spans[-1][revision] = changes
+        previous_revision = revision
+    watches = [_watch(span, end) for span in spans]
+    return replace(history, watches=(*history.watches, *watches))
 
 
-def _watch(revisions: list[list[Record]], end: int) -> Watch:
-    batches = [
-        WatchBatch(end, changes[0].mod_revision, events)
-        for changes in revisions
-        if (events := tuple(_event(one) for one in changes if one.key.startswith(PREFIX.encode())))
-    ]
-    first = revisions[0][0].mod_revision
-    last = revisions[-1][0].mod_revision
-    batches.append(WatchBatch(end, last))  # the other revisions changed only the keys of feature workloads
-    return Watch(0, PREFIX, end, PREFIX_END, start_revision=first, batches=tuple(batches))
+def _watch(changes_by_revision: dict[int, list[Record]], end: int) -> Watch:
+    """Return a watch on the workload's keys that delivers consecutive revisions at the time ``end``."""
+    batches = []
+    for revision, changes in changes_by_revision.items():
+        events = tuple(_event(change) for change in changes if change.key.startswith(PREFIX.encode()))
+        if events:
+            batches.append(WatchBatch(end, revision, events))
+    # A progress notification: the other revisions changed only the keys of feature workloads.
+    batches.append(WatchBatch(end, max(changes_by_revision)))
+    return Watch(0, PREFIX, end, PREFIX_END, start_revision=min(changes_by_revision), batches=tuple(batches))
 
 
 def _event(record: Record) -> WatchEvent:

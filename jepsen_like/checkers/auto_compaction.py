@@ -20,7 +20,7 @@ __all__ = ["UNBOUNDED", "auto_compactions", "check_retention", "compactions_of",
 
 #: Placeholder for an unknown revision; no upper bound.
 UNBOUNDED: Final = 1 << 62
-_KINDS: Final = frozenset({"put", "get", "delete", "txn"})
+_KEY_VALUE_OPERATIONS: Final = frozenset({"put", "get", "delete", "txn"})
 _PREFIX: Final = "auto-compaction."
 _PUT = ".put"
 _GET = ".get"
@@ -35,16 +35,19 @@ def auto_compactions(history: History) -> list[tuple[int, int]]:
     header = history.header
     if not header.retention:
         return []
+    # A fast clock shortens the retention period, and a clock that may have jumped voids it.
     true_seconds = header.retention / (1 + header.fast_clocks) if header.fast_clocks < 1 else 0.0
     retention_ns = round(true_seconds * 1e9)
-    newest = UNBOUNDED
-    found = []
-    kinds = _KINDS if header.model == "etcd" else frozenset()
+    # Going back in time, each observation lowers the bound that applies until its retention period ends.
+    bound = UNBOUNDED
+    bounds = []
+    kinds = _KEY_VALUE_OPERATIONS if header.model == "etcd" else frozenset()
     observed = (_observed_revision(operation, kinds) for operation in history.operations)
     for invoked, revision in sorted(filter(None, observed), reverse=True):
-        found.append((invoked + retention_ns, newest))
-        newest = min(newest, revision)
-    return [(-1, newest), *reversed(found)]
+        bounds.append((invoked + retention_ns, bound))
+        bound = min(bound, revision)
+    bounds.append((-1, bound))  # applies from before the first operation
+    return bounds[::-1]
 
 
 def _observed_revision(operation: Operation, kinds: Container[str]) -> tuple[int, int] | None:
@@ -73,15 +76,19 @@ def highest_compacted(compactions: list[tuple[int, int]], time: int) -> int:
 def check_retention(history: History) -> Verdict:
     """Check that every compaction that the ``auto-compaction`` workload observed was allowed."""
     compactions = compactions_of(history)
-    operations = [one for one in history.operations if one.f.startswith(_PREFIX) and one.returned is not None]
+    operations = [
+        call for call in history.operations if call.f.startswith(_PREFIX) and call.returned is not None
+    ]
     for position, operation in enumerate(operations):
         revision = operation.value
         assert operation.returned is not None
         oldest = highest_compacted(compactions, operation.returned)
-        rejected = operation.f.endswith(_GET) and operation.error == rpc_errors.COMPACTED.message
-        if isinstance(revision, int) and (
-            (rejected and revision >= oldest) or (operation.f.endswith(_COMPACTED) and revision > oldest)
-        ):
+        if not isinstance(revision, int):
+            continue
+        is_rejected_read = operation.f.endswith(_GET) and operation.error == rpc_errors.COMPACTED.message
+        is_wrongly_rejected = is_rejected_read and revision >= oldest
+        is_compacted_too_far = operation.f.endswith(_COMPACTED) and revision > oldest
+        if is_wrongly_rejected or is_compacted_too_far:
             reason = f"revision {revision} was compacted, but revisions from {oldest} on must be retained"
             return Verdict(
                 verdict="invalid",

@@ -34,14 +34,14 @@ def choose(options: Iterable[T]) -> T:
 
 def explore(function: Callable[[], T]) -> Iterator[T]:
     """Yield the result of ``function`` for each sequence of results that ``choose`` can give it."""
-    pending: list[list[int]] = [[]]
-    prefix: list[int] = []
-    taken: list[int] = []
+    pending: list[list[int]] = [[]]  # the prefixes of the runs that are left
+    prefix: list[int] = []  # the choices that the current run must repeat
+    taken: list[int] = []  # the choices that it has made so far
 
     def pick(count: int) -> int:
         if len(taken) < len(prefix):
             taken.append(prefix[len(taken)])
-        else:
+        else:  # a new choice: take the first option now, and each other one in a later run
             pending.extend([*taken, other] for other in range(1, count))
             taken.append(0)
         return taken[-1]

@@ -42,7 +42,10 @@ def validate_operation(model: str | None, header: Header, operation: Operation) 
 
 
 def _model_name(model: str | None, header: Header) -> str:
-    """Return the model to use. Only a search model can replace the header's, and not "v2" or "user"."""
+    """Return the name of the model to use. Raise ``ValueError`` if it does not fit the history.
+
+    Only a model in ``MODELS`` can replace the header's, and nothing can replace "v2" or "user".
+    """
     name = model or header.model
     if name not in MODEL_NAMES:
         raise ValueError(f"unknown model {name!r}: need one of {', '.join(MODEL_NAMES)}")
@@ -59,15 +62,16 @@ def check_history(
     Raises:
         ValueError: The model is unknown or does not support an operation.
     """
-    if history.header.features:
-        inline = check_features(history)
-        retention = check_retention(history)
-        if inline.verdict != "invalid" and retention.verdict == "invalid":
-            inline = retention
-        rest = tuple(operation for operation in history.operations if not is_feature_operation(operation))
-        main = _check_main(msgspec.structs.replace(history, operations=rest), model, limits, core=core)
-        return main if main.verdict == "invalid" or inline.verdict == "valid" else inline
-    return _check_main(history, model, limits, core=core)
+    if not history.header.features:
+        return _check_main(history, model, limits, core=core)
+    features = check_features(history)
+    retention = check_retention(history)
+    main_operations = tuple(call for call in history.operations if not is_feature_operation(call))
+    main = _check_main(msgspec.structs.replace(history, operations=main_operations), model, limits, core=core)
+    for verdict in (main, features, retention):
+        if verdict.verdict == "invalid":
+            return verdict
+    return features if features.verdict == "unknown" else main
 
 
 def _check_main(history: History, model: str | None, limits: Limits | None, *, core: bool) -> Verdict:
@@ -81,25 +85,24 @@ def _check_main(history: History, model: str | None, limits: Limits | None, *, c
         return check_user_workload(history)
     if history.watches:
         raise ValueError(f"the {name} model does not support watches")
-    chosen = MODELS[name]
+    specification = MODELS[name]
     if history.header.initial is not None:
-        if not isinstance(chosen, Register | Counter):
+        if not isinstance(specification, Register | Counter):
             raise ValueError(f"the {name} model has no initial value")
-        chosen = type(chosen)(history.header.initial)
-    return check_linearizable(history.operations, chosen, limits, core=core)
+        specification = type(specification)(history.header.initial)
+    return check_linearizable(history.operations, specification, limits, core=core)
 
 
 def _check_etcd(history: History, limits: Limits | None) -> Verdict:
     """Check the key-value operations, then check watches, errors, hashes and leases against the result."""
-    found = examine(history, limits)
-    if found.verdict.verdict != "valid" or found.facts is None:
-        return found.verdict
-    others = (
-        check_watches(history, found),
-        check_errors(history),
-        check_hashes(history),
-        *([check_leases(history)] if any(o.f == "grant" for o in history.operations) else ()),
-    )
-    invalid = [verdict for verdict in others if verdict.verdict == "invalid"]
-    unknown = [verdict for verdict in others if verdict.verdict == "unknown"]
-    return (*invalid, *unknown, found.verdict)[0]
+    key_values = examine(history, limits)
+    if key_values.verdict.verdict != "valid" or key_values.evidence is None:
+        return key_values.verdict
+    others = [check_watches(history, key_values), check_errors(history), check_hashes(history)]
+    if any(operation.f == "grant" for operation in history.operations):
+        others.append(check_leases(history))
+    for status in ("invalid", "unknown"):
+        for verdict in others:
+            if verdict.verdict == status:
+                return verdict
+    return key_values.verdict

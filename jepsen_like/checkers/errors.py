@@ -9,7 +9,7 @@ say nothing about keys and are not checked.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final
 
@@ -37,7 +37,7 @@ KEY_ERRORS: Final = frozenset(
         rpc_errors.INVALID_SORT_OPTION, rpc_errors.REQUEST_TOO_LARGE,
     )
 )  # fmt: skip
-_KINDS: Final = frozenset({"put", "get", "delete", "txn"})
+_KEY_VALUE_OPERATIONS: Final = frozenset({"put", "get", "delete", "txn"})
 
 
 def check_errors(history: History) -> Verdict:
@@ -47,11 +47,15 @@ def check_errors(history: History) -> Verdict:
     for position, operation in enumerate(history.operations):
         if problem := checker.problem(operation):
             return Verdict(
-                verdict="invalid", checker="errors", core=(operation,), checked=position, total=total,
+                verdict="invalid",
+                checker="errors",
+                core=(operation,),
+                checked=position,
+                total=total,
                 property="justified result",
                 reason=f"the {operation.f} of process {operation.process} {problem}",
                 objects=_objects_of(operation),
-            )  # fmt: skip
+            )
     return Verdict(verdict="valid", checker="errors", checked=total, total=total)
 
 
@@ -63,86 +67,90 @@ def _objects_of(operation: Operation) -> tuple[ObjectId, ...]:
 
 
 class _ErrorChecker:
+    """Checks single operations. A problem is a phrase such as "was rejected without cause", or ""."""
+
     def __init__(self, history: History) -> None:
+        """Index the revisions that clients have seen, and the compactions, by time."""
         completed = [
-            (o.returned, o.result.revision)
-            for o in history.operations
-            if o.returned is not None and isinstance(o.result, Response) and o.result.revision
+            (call.returned, call.result.revision)
+            for call in history.operations
+            if call.returned is not None and isinstance(call.result, Response) and call.result.revision
         ]
         completed.sort()
-        self.seen_at = [time for time, _ in completed]
-        self.seen = list(accumulate((revision for _, revision in completed), max))
-        compactions = [o for o in history.operations if o.f == "compact"]
-        self.requested = compactions_of(history)
-        self.done = sorted((o.returned, o.at) for o in compactions if o.outcome == "ok" and o.returned)
+        self.return_times = [time for time, _ in completed]
+        self.highest_revisions = list(accumulate((revision for _, revision in completed), max))
+        compactions = [call for call in history.operations if call.f == "compact"]
+        self.requested_compactions = compactions_of(history)
+        self.acknowledged_compactions = sorted(
+            (call.returned, call.at) for call in compactions if call.outcome == "ok" and call.returned
+        )
 
     def highest_seen(self, time: int) -> int:
         """Return the highest revision that any client had seen before ``time``."""
-        position = bisect_left(self.seen_at, time)
-        return self.seen[position - 1] if position else 1
+        position = bisect_left(self.return_times, time)
+        return self.highest_revisions[position - 1] if position else 1
 
     def problem(self, operation: Operation) -> str:
-        """Return the anomaly in an operation's outcome as a predicate for its name, or "" if there is
-        none.
-        """
+        """Return what is wrong with an operation's outcome, or ""."""
         if operation.returned is None:
             return ""
         if operation.f == "compact":
             return self._check_compaction(operation)
-        if operation.f not in _KINDS:
+        if operation.f not in _KEY_VALUE_OPERATIONS:
             return ""
         if operation.outcome == "ok":
             return self._check_success(operation)
-        if operation.error in KEY_ERRORS:
-            return self._check_error(operation, tuple(_flatten(request_of(operation))))
+        if operation.error in KEY_ERRORS and not self._is_justified(operation):
+            return f"was rejected without cause: {operation.error}"
         return ""
 
     def _check_success(self, operation: Operation) -> str:
+        """Return the problem if a read succeeded at a future or compacted revision."""
         at = operation.at
         response = operation.result
         if not at or not isinstance(response, Response):
             return ""
         if at > response.revision:
             return f"read future revision {at} at current revision {response.revision}"
-        compacted = highest_compacted(self.done, operation.invoke)
+        compacted = highest_compacted(self.acknowledged_compactions, operation.invoke)
         if at < compacted and not operation.serializable:
             return f"read revision {at}, but the store had been compacted at {compacted}"
         return ""
 
-    def _check_error(self, operation: Operation, requested: Sequence[Request]) -> str:
+    def _is_justified(self, operation: Operation) -> bool:
+        """Return whether the operation, or any step of either branch, can have caused its error."""
         assert operation.returned is not None
-        error = operation.error
-        if error == _COMPACTED:
-            compacted = highest_compacted(self.requested, operation.returned)
-            if any(0 < one.at < compacted for one in requested):
-                return ""
-        elif error == _FUTURE:
-            known = 1 if operation.serializable else self.highest_seen(operation.invoke)
-            if any(one.at > known for one in requested):
-                return ""
-        elif error == _NO_KEY:
-            if any(one.keep for one in requested):
-                return ""
-        elif error == _NO_LEASE and any(one.lease for one in requested):
-            return ""
-        return f"was rejected without cause: {error}"
+        requests = list(_flatten(request_of(operation)))
+        if operation.error == _COMPACTED:
+            compacted = highest_compacted(self.requested_compactions, operation.returned)
+            return any(0 < request.at < compacted for request in requests)
+        if operation.error == _FUTURE:
+            # A serializable read may reach a member that has applied nothing yet.
+            reached = 1 if operation.serializable else self.highest_seen(operation.invoke)
+            return any(request.at > reached for request in requests)
+        if operation.error == _NO_KEY:
+            return any(request.keep for request in requests)
+        if operation.error == _NO_LEASE:
+            return any(request.lease for request in requests)
+        return False
 
     def _check_compaction(self, operation: Operation) -> str:
+        """Return the problem if a compaction succeeded that had to fail, or failed without cause."""
         at = operation.at
         returned = operation.returned
         assert returned is not None
-        earlier = [
+        others = [
             (time, revision)
-            for time, revision in self.requested
+            for time, revision in self.requested_compactions
             if (time, revision) != (operation.invoke, at)
         ]
         if operation.outcome == "ok":
             assert isinstance(operation.result, Response)
             if at > operation.result.revision:
                 return f"compacted future revision {at} at current revision {operation.result.revision}"
-            if at <= highest_compacted(self.done, operation.invoke):
+            if at <= highest_compacted(self.acknowledged_compactions, operation.invoke):
                 return f"succeeded at revision {at}, which was already compacted"
-        elif operation.error == _COMPACTED and at > highest_compacted(earlier, returned):
+        elif operation.error == _COMPACTED and at > highest_compacted(others, returned):
             return f"was rejected as already compacted at revision {at}, but no earlier compaction covers it"
         elif operation.error == _FUTURE and at <= self.highest_seen(operation.invoke):
             return f"was rejected as a future revision, but revision {at} existed"

@@ -9,7 +9,7 @@ operations is known. The checker verifies 4 rules:
    constrain later operations.
 3. A replay in revision order reproduces every response: values, create and mod revisions, versions, counts,
    comparison results and previous values.
-4. Revisions that no acknowledged write claims were created by indeterminate operations (``etcd_replay``).
+4. Gaps were created by indeterminate operations (``etcd_replay``).
 
 By rule 2, sorting by revision (writes first, reads by invocation time) respects real time. By rules 3 and 4,
 that order explains every response. The history is therefore strictly serializable across all keys, not only
@@ -34,7 +34,7 @@ __all__ = ["EtcdCheck", "check_etcd", "examine"]
 
 #: Step limit for the search that ignores what watches omit, which has little evidence to prune with.
 _UNGUIDED_STEPS = 100_000
-_UNPLACED = NON_KV_OPERATIONS | LEASE_ENDINGS
+_WITHOUT_REVISION = NON_KV_OPERATIONS | LEASE_ENDINGS
 _by_invoke = attrgetter("invoke")
 _by_return = attrgetter("returned")
 
@@ -48,7 +48,7 @@ class EtcdCheck(msgspec.Struct, frozen=True):
     """
 
     verdict: Verdict
-    facts: Evidence | None = None
+    evidence: Evidence | None = None
     gaps: dict[int, Operation | None] = {}
     doubted: tuple[Watch, ...] = ()
     watch_limit: str | None = None
@@ -68,135 +68,151 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     limits = limits or Limits()
     budget = Budget(limits)
     total = len(history.operations)
-    facts = collect(history)
-    if isinstance(facts, Contradiction):
-        return EtcdCheck(_invalid(facts, history, budget, None))
-    after = _real_time(history, facts)
-    if isinstance(after, Contradiction):
-        return EtcdCheck(_invalid(after, history, budget, facts), facts)
-    failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
-    done = replay(facts, after, history.header, budget, failed)
+    evidence = collect(history)
+    if isinstance(evidence, Contradiction):
+        return EtcdCheck(_invalid(evidence, history, budget, None))
+    seen_before = _check_real_time(history, evidence)
+    if isinstance(seen_before, Contradiction):
+        return EtcdCheck(_invalid(seen_before, history, budget, evidence), evidence)
+    failed = [call for call in history.operations if call.outcome == "fail"] if evidence.gaps else []
+    result = replay(evidence, seen_before, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()
-    watch_limit = done.limit
-    if facts.covering and (done.contradiction is not None or done.limit is not None):
-        if done.contradiction is not None and history.header.closed:
+    watch_limit = result.limit
+    if evidence.watch_coverage and (result.contradiction is not None or result.limit is not None):
+        # A watch may be wrong, which is for the watch checker to report. Retry without the watches' events.
+        if result.contradiction is not None and history.header.closed:
             doubted = history.watches
-        facts.forget_watch_constraints()  # a watch may be wrong; the watch checker reports that
+        evidence.forget_watch_constraints()
         budget = Budget(limits)
-        done = replay(facts, after, history.header, budget, failed)
-    if facts.watched and done.contradiction is not None:
-        facts.watched.clear()  # or a watch may have missed an event
+        result = replay(evidence, seen_before, history.header, budget, failed)
+    if evidence.watched_changes and result.contradiction is not None:
+        # A full watch may have missed an event. Retry without assuming that it reported every change.
+        evidence.watched_changes.clear()
         budget = Budget(msgspec.structs.replace(limits, steps=min(limits.steps, _UNGUIDED_STEPS)))
-        unguided = replay(facts, after, history.header, budget, failed)
+        unguided = replay(evidence, seen_before, history.header, budget, failed)
         if unguided.limit is None:
-            done = unguided
-            doubted = tuple(facts.listeners)
-    if done.contradiction is not None:
-        return EtcdCheck(_invalid(done.contradiction, history, budget, facts), facts)
-    if done.limit is not None:
+            result = unguided
+            doubted = tuple(evidence.full_watches)
+    if result.contradiction is not None:
+        return EtcdCheck(_invalid(result.contradiction, history, budget, evidence), evidence)
+    if result.limit is not None:
         verdict = Verdict(
-            verdict="unknown", checker="etcd", reason=done.limit, total=total, steps=budget.steps
+            verdict="unknown", checker="etcd", reason=result.limit, total=total, steps=budget.steps
         )
-        return EtcdCheck(verdict, facts)
+        return EtcdCheck(verdict, evidence)
     valid = Verdict(verdict="valid", checker="etcd", checked=total, total=total, steps=budget.steps)
-    if doubted or not done.order:  # a watch is wrong in every order, or there is only one order
+    if doubted or not result.order:  # a watch is wrong in every order, or there is only one order
         watch_limit = None
-    return EtcdCheck(valid, facts, done.order, doubted, watch_limit)
+    return EtcdCheck(valid, evidence, result.order, doubted, watch_limit)
 
 
-def _invalid(found: Contradiction, history: History, budget: Budget, facts: Evidence | None) -> Verdict:
+def _invalid(
+    contradiction: Contradiction, history: History, budget: Budget, evidence: Evidence | None
+) -> Verdict:
+    """Return the verdict for a contradiction. The operations at earlier revisions count as checked."""
     checked = 0
-    if facts is not None:
-        checked = sum(1 for revision in facts.written if revision < found.revision)
-        checked += sum(len(part) for revision, part in facts.reads.items() if revision < found.revision)
-    unique = {id(operation): operation for operation in found.operations}
+    if evidence is not None:
+        checked = sum(1 for revision in evidence.writes if revision < contradiction.revision)
+        checked += sum(
+            len(reads) for revision, reads in evidence.reads.items() if revision < contradiction.revision
+        )
+    unique = {id(operation): operation for operation in contradiction.operations}
     core = tuple(sorted(unique.values(), key=_by_invoke))
-    objects = [ObjectId.key(found.key)] if found.key else []
-    if found.revision:
-        objects.append(ObjectId.revision(found.revision))
+    objects = [ObjectId.key(contradiction.key)] if contradiction.key else []
+    if contradiction.revision:
+        objects.append(ObjectId.revision(contradiction.revision))
     return Verdict(
         verdict="invalid",
         checker="etcd",
         property="linearizability",
-        reason=found.reason,
+        reason=contradiction.reason,
         core=core,
         objects=tuple(objects),
-        expected=found.expected,
-        seen=found.seen,
+        expected=contradiction.expected,
+        seen=contradiction.seen,
         checked=checked,
         total=len(history.operations),
         steps=budget.steps,
     )
 
 
-def _real_time(history: History, facts: Evidence) -> dict[int, int] | Contradiction:
-    """Check rule 2. Return the highest revision seen before each indeterminate operation was invoked."""
+def _check_real_time(history: History, evidence: Evidence) -> dict[int, int] | Contradiction:
+    """Check the real-time order (rule 2) in one sweep over the invocations.
+
+    Returns:
+        The first violation, or else the highest revision seen before each indeterminate operation was
+        invoked, by its index in ``evidence.indeterminate``.
+    """
     operations = history.operations
-    completed = [o for o in operations if o.outcome == "ok" and o.f not in _UNPLACED]
-    returns = sorted(completed, key=_by_return)
-    unknown = {id(o): number for number, o in enumerate(facts.unknown)}
-    order = sorted(
-        (o for o in operations if o.outcome != "fail" and o.f not in NON_KV_OPERATIONS), key=_by_invoke
-    )
-    after: dict[int, int] = {}
-    high = facts.start
-    highest = None
-    position = 0
-    count = len(returns)
-    written = facts.written
-    next_return = returns[0].returned if returns else None
-    events = _watch_revisions(history)
-    for operation in order:
+    completed = [call for call in operations if call.outcome == "ok" and call.f not in _WITHOUT_REVISION]
+    completed.sort(key=_by_return)
+    invoked = [call for call in operations if call.outcome != "fail" and call.f not in NON_KV_OPERATIONS]
+    invoked.sort(key=_by_invoke)
+    indeterminate_numbers = {id(call): number for number, call in enumerate(evidence.indeterminate)}
+    seen_before: dict[int, int] = {}
+    highest = evidence.start  # the highest revision that any client has seen so far
+    witness: Operation | None = None  # the operation that returned it; None for a watch
+    position = 0  # in ``completed``
+    next_return = completed[0].returned if completed else None
+    deliveries = _watch_revisions(history)
+    for operation in invoked:
         invoke = operation.invoke
         while next_return is not None and next_return < invoke:
-            done = returns[position]
-            revision = revision_of(done)
-            if revision > high:
-                high = revision
-                highest = done
+            revision = revision_of(completed[position])
+            if revision > highest:
+                highest = revision
+                witness = completed[position]
             position += 1
-            next_return = returns[position].returned if position < count else None
-        while events and events[-1][0] < invoke:
-            revision = events.pop()[1]
-            if revision > high:
-                high = revision
-                highest = None
-        number = unknown.get(id(operation)) if unknown else None
-        if number is not None:
-            after[number] = high
+            next_return = completed[position].returned if position < len(completed) else None
+        while deliveries and deliveries[-1].time < invoke:
+            revision = deliveries.pop().revision
+            if revision > highest:
+                highest = revision
+                witness = None
+        if indeterminate_numbers and id(operation) in indeterminate_numbers:
+            seen_before[indeterminate_numbers[id(operation)]] = highest
             continue
         if operation.outcome == "info" or operation.serializable:
             continue
         response = operation.result
         assert isinstance(response, Response)
         revision = response.revision
-        if revision < high or (revision == high and written.get(revision) is operation):
-            return _real_time_violation(operation, revision, highest, high)
-    return after
+        # A read may return the highest revision again, but a write must create a new one.
+        if revision < highest or (revision == highest and evidence.writes.get(revision) is operation):
+            return _real_time_violation(operation, revision, witness, highest)
+    return seen_before
 
 
-def _watch_revisions(history: History) -> list[tuple[int, int]]:
-    """Return (time, revision) of the delivered watch events, latest first. Each was committed by then."""
-    delivered = (
-        (batch.time, batch.events[-1].kv.mod_revision)
+class _Delivery(msgspec.Struct, frozen=True, order=True, gc=False):
+    """A watch has delivered a revision at this time, so the revision was committed by then."""
+
+    time: int
+    revision: int
+
+
+def _watch_revisions(history: History) -> list[_Delivery]:
+    """Return the deliveries of all watch events, latest first."""
+    deliveries = (
+        _Delivery(batch.time, batch.events[-1].kv.mod_revision)
         for watch in history.watches
         for batch in watch.batches
         if batch.events
     )
-    return sorted(delivered, reverse=True)
+    return sorted(deliveries, reverse=True)
 
 
 def _real_time_violation(
-    operation: Operation, revision: int, earlier: Operation | None, high: int
+    operation: Operation, revision: int, earlier: Operation | None, highest: int
 ) -> Contradiction:
-    did = "saw" if operation.f == "get" else "returned"
-    before = "a watch" if earlier is None else f"the {earlier.f} of process {earlier.process}"
+    """Explain that ``revision`` is too low, because ``earlier`` (None: a watch) had seen ``highest``."""
+    verb = "saw" if operation.f == "get" else "returned"
+    witness = "a watch" if earlier is None else f"the {earlier.f} of process {earlier.process}"
     operations = (operation,) if earlier is None else (earlier, operation)
     return Contradiction(
-        f"the {operation.f} of process {operation.process} {did} revision {revision}, but {before} had "
-        f"seen revision {high} before it was invoked",
+        f"the {operation.f} of process {operation.process} {verb} revision {revision}, but {witness} had "
+        f"seen revision {highest} before it was invoked",
         operations,
-        min(revision, high),
-        expected=f"a revision above {high}" if revision == high else f"at least revision {high}",
+        min(revision, highest),
+        expected=f"a revision above {highest}" if revision == highest else f"at least revision {highest}",
         seen=f"revision {revision}",
     )

@@ -1,8 +1,8 @@
 """Collect the evidence in an etcd history: which operation created each revision, and each key's states.
 
 An acknowledged write returns its revision. A read returns the revision that it observed, and the mod revision
-of each key; watch events and previous values do the same. This determines most of the order. Revisions that
-no acknowledged write claims are *gaps*. A watch on all keys reports everything that happened in a gap. If it
+of each key; watch events and previous values do the same. This determines most of the order, except in
+gaps. A *full watch*, one on all keys without filters, reports everything that happened in a gap. If it
 reports nothing, a feature workload wrote outside the watched range.
 """
 
@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from operator import attrgetter
 
 import msgspec
 
 from ..history.etcd_model import LEASE_ENDINGS, Effects
-from ..history.etcd_ranges import Version, in_range
+from ..history.etcd_ranges import KeyState, in_range, state_of
 from ..history.format import History, Kv, Operation, Request, Response, Txn, View, Watch, WatchBatch
 
 __all__ = [
@@ -30,10 +30,10 @@ __all__ = [
     "is_write",
     "revision_of",
     "validate_etcd",
-]  # fmt: skip
+]
 
 
-_KINDS = frozenset({"put", "get", "delete", "txn", *LEASE_ENDINGS})
+_KV_OPERATIONS = frozenset({"put", "get", "delete", "txn", *LEASE_ENDINGS})
 _TARGETS = ("value", "version", "create", "mod")
 #: Operations that do not affect keys. Other checkers handle them.
 NON_KV_OPERATIONS = frozenset({"grant", "keepalive", "compact", "hash"})
@@ -53,47 +53,71 @@ class Contradiction(msgspec.Struct, frozen=True):
     seen: str = ""
 
 
-# (revision, create, mod, version) of a key. The last 3 are (0, 0, 0) if the key is absent, and _THERE if it
-# is only known to exist.
-Fact: TypeAlias = tuple[int, int, int, int]
-_EXISTS = (1 << 62, 0, -1)  # sorts after more specific facts
+class Fact(msgspec.Struct, frozen=True, order=True, gc=False):
+    """The observed state of a key at a revision. Facts sort by that revision."""
+
+    revision: int
+    create_revision: int
+    mod_revision: int
+    version: int
+
+    @classmethod
+    def absent(cls, revision: int) -> Fact:
+        return cls(revision, create_revision=0, mod_revision=0, version=0)
+
+    @classmethod
+    def only_exists(cls, revision: int) -> Fact:
+        """Return the fact that the key exists, in an unknown state. It sorts after more specific ones."""
+        return cls(revision, create_revision=1 << 62, mod_revision=0, version=-1)
+
+    @property
+    def is_absent(self) -> bool:
+        return self.version == 0
+
+    @property
+    def is_only_existence(self) -> bool:
+        return self.version < 0
+
+
+_by_revision = attrgetter("revision")
 
 
 class Evidence:
     """The operations with known revisions, and all observations.
 
     Attributes:
-        written: Revision -> the acknowledged write that created it.
+        start: The revision before the first operation.
+        last: The highest revision that must be explained.
+        writes: Revision -> the acknowledged write that created it.
         reads: Revision -> the completed operations whose responses must match the store at that revision.
-        evidence: Gap revision -> the observed changes (key -> value, or None for a deletion).
-        watched: Gap revision -> all its changes, if a watch on all keys covered it.
-        listeners: The watches on all keys.
-        by_key: Key -> its facts, sorted.
-        shown: Revision of a known write -> its keys as watches reported them. Filled only if there are gaps.
-        events: Revision -> the (type, key) of each event that watches reported. Filled like ``shown``.
-        covering: Each watch with the revisions that it covers. Filled like ``shown``.
+        indeterminate: The operations that may have created a gap. They include every end of a lease.
+        gaps: The gaps, ascending. The attributes below stay empty if the writes explain every revision.
+        observed_changes: Gap -> the observed changes (key -> value, or None for a deletion).
+        watched_changes: Gap -> all its changes, if a full watch covered it.
+        full_watches: The full watches.
+        facts_by_key: Key -> its facts, sorted.
+        write_revisions_by_key: Key -> the revisions of its acknowledged writes, ascending.
+        watched_states: Revision of an acknowledged write -> its keys as watches reported them.
+        watched_events: Revision -> the (type, key) of each event that watches reported.
+        watch_coverage: Each watch with the revisions that it covers.
     """
 
-    __slots__ = (
-        "by_key", "covering", "events", "evidence", "gaps", "known_by_key", "last", "listeners",
-        "reads", "shown", "start", "unknown", "watched", "written",
-    )  # fmt: skip
-
     def __init__(self, start: int) -> None:
+        """Start without any evidence. ``collect`` adds it."""
         self.start = start
         self.last = start
-        self.written: dict[int, Operation] = {}
+        self.writes: dict[int, Operation] = {}
         self.reads: dict[int, list[Operation]] = {}
-        self.unknown: list[Operation] = []
-        self.evidence: dict[int, dict[str, str | None]] = {}
-        self.watched: dict[int, dict[str, Version | None]] = {}
-        self.listeners: list[Watch] = []
-        self.by_key: dict[str, list[Fact]] = {}
-        self.known_by_key: dict[str, list[int]] = {}
+        self.indeterminate: list[Operation] = []
+        self.observed_changes: dict[int, dict[str, str | None]] = {}
+        self.watched_changes: dict[int, dict[str, KeyState | None]] = {}
+        self.full_watches: list[Watch] = []
+        self.facts_by_key: dict[str, list[Fact]] = {}
+        self.write_revisions_by_key: dict[str, list[int]] = {}
         self.gaps: list[int] = []
-        self.shown: dict[int, list[Kv]] = {}
-        self.events: dict[int, set[tuple[str, str]]] = {}
-        self.covering: list[tuple[Watch, range]] = []
+        self.watched_states: dict[int, list[Kv]] = {}
+        self.watched_events: dict[int, set[tuple[str, str]]] = {}
+        self.watch_coverage: list[tuple[Watch, range]] = []
 
     def contradicts_watches(self, revision: int, effects: Effects) -> bool:
         """Return whether a watch reported an event that these effects lack, or omitted one that they have.
@@ -101,37 +125,41 @@ class Evidence:
         This also applies to an acknowledged range deletion. It returns only a count, so its keys depend on
         the choices for earlier gaps.
         """
-        reported = self.events.get(revision, set())
-        changes = {("delete" if version is None else "put", key) for key, version in effects}
+        reported = self.watched_events.get(revision, set())
+        changes = {("delete" if state is None else "put", key) for key, state in effects}
         if not reported <= changes:
             return True
-        return any(
-            revision in covered and f not in watch.filters and in_range(key, watch.key, watch.range_end)
-            for f, key in changes - reported
-            for watch, covered in self.covering
-        )
+        for f, key in changes - reported:
+            for watch, covered in self.watch_coverage:
+                if (
+                    revision in covered
+                    and f not in watch.filters
+                    and in_range(key, watch.key, watch.range_end)
+                ):
+                    return True  # this watch would have reported the change
+        return False
 
     def forget_watch_constraints(self) -> None:
-        """Clear ``shown``, ``events`` and ``covering``."""
-        self.shown = {}
-        self.events = {}
-        self.covering = []
+        """Stop requiring the replay to agree with the events and key states that watches reported."""
+        self.watched_states = {}
+        self.watched_events = {}
+        self.watch_coverage = []
 
     def next_fact(self, key: str, revision: int) -> Fact | None:
         """Return the first fact about the key at or after a revision."""
-        facts = self.by_key.get(key)
+        facts = self.facts_by_key.get(key)
         if not facts:
             return None
-        position = bisect_left(facts, (revision,))
+        position = bisect_left(facts, revision, key=_by_revision)
         return facts[position] if position < len(facts) else None
 
     def known_writes(self, key: str, low: int, high: int) -> int:
         """Return the number of acknowledged writes to the key at revisions low..high."""
-        revisions = self.known_by_key.get(key, [])
+        revisions = self.write_revisions_by_key.get(key, [])
         return bisect_left(revisions, high + 1) - bisect_left(revisions, low)
 
     def gaps_between(self, low: int, high: int) -> int:
-        """Return the number of unclaimed revisions in low..high."""
+        """Return the number of gaps in low..high."""
         return bisect_left(self.gaps, high + 1) - bisect_left(self.gaps, low)
 
 
@@ -139,7 +167,7 @@ def validate_etcd(operation: Operation) -> None:
     """Raise ``ValueError`` for an operation that the etcd checkers would skip or misread."""
     if operation.f in NON_KV_OPERATIONS:
         return
-    if operation.f not in _KINDS:
+    if operation.f not in _KV_OPERATIONS:
         raise ValueError(f"an etcd store has no operation {operation.f!r}")
     if operation.f in LEASE_ENDINGS:
         return
@@ -151,8 +179,9 @@ def validate_etcd(operation: Operation) -> None:
 
 
 def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
+    """Raise ``ValueError`` for an unknown option or a mistyped operand, also in the steps of ``txn``."""
     view = request.view or View()
-    fields: list[tuple[str, str, tuple[str, ...]]] = [
+    fields: list[tuple[str, str, tuple[str, ...]]] = [  # name, value, allowed values
         ("operation", request.f, ("put", "get", "delete") if txn is None else ("txn",)),
         ("keep", request.keep, ("", "value", "lease", "both")),
         ("sort order", view.order, ("", "ascend", "descend")),
@@ -163,11 +192,12 @@ def _validate_request(request: Operation | Request, txn: Txn | None) -> None:
         fields.append(("relation", comparison.relation, ("=", "!=", "<", ">")))
         if isinstance(comparison.operand, str) != (comparison.target == "value"):
             raise ValueError(f"cannot compare {comparison.target} with {comparison.operand!r}")
-    for what, word, known in fields:
-        if word not in known:
-            raise ValueError(f"unexpected {what} {word!r}: need one of {known}")
-    for step in (*txn.then, *txn.otherwise) if txn else ():
-        _validate_request(step, step.txn)
+    for name, value, allowed in fields:
+        if value not in allowed:
+            raise ValueError(f"unexpected {name} {value!r}: need one of {allowed}")
+    if txn is not None:
+        for step in (*txn.then, *txn.otherwise):
+            _validate_request(step, step.txn)
 
 
 def revision_of(operation: Operation) -> int:
@@ -229,163 +259,176 @@ def executed_steps(txn: Txn, response: Response) -> Iterator[tuple[Request, Resp
 
 def collect(history: History) -> Evidence | Contradiction:
     """Index the operations by revision. Return a contradiction if two writes have the same revision."""
-    facts = Evidence(history.header.start_revision)
-    written = facts.written
-    reads = facts.reads
+    evidence = Evidence(history.header.start_revision)
+    writes = evidence.writes
+    reads = evidence.reads
     for operation in history.operations:
         if operation.f in NON_KV_OPERATIONS:
             continue
-        if operation.f not in _KINDS:
+        if operation.f not in _KV_OPERATIONS:
             raise ValueError(f"an etcd store has no operation {operation.f!r}")
         if operation.outcome != "ok":
             if operation.outcome == "info" and operation.f != "get":
-                facts.unknown.append(operation)
+                evidence.indeterminate.append(operation)
             continue
         if operation.f in LEASE_ENDINGS:  # only the replay knows whether the lease had keys
-            facts.unknown.append(operation)
+            evidence.indeterminate.append(operation)
             continue
         revision = revision_of(operation)
         if operation.f == "put" or (operation.f != "get" and is_write(operation)):
-            other = written.setdefault(revision, operation)
+            other = writes.setdefault(revision, operation)
             if other is not operation:
                 return Contradiction(f"two writes returned revision {revision}", (other, operation), revision)
         else:
             reads.setdefault(operation.at or revision, []).append(operation)
-        if revision > facts.last:
-            facts.last = revision
+        if revision > evidence.last:
+            evidence.last = revision
+    _extend_to_watches(evidence, history)
+    has_one_write_per_revision = len(writes) == evidence.last - evidence.start
+    if not has_one_write_per_revision or any(revision <= evidence.start for revision in writes):
+        _Observer(history, evidence).observe()
+    return evidence
+
+
+def _extend_to_watches(evidence: Evidence, history: History) -> None:
+    """Raise ``evidence.last`` to the revisions that only watch events or progress notifications show."""
     for watch in history.watches:
         for batch in watch.batches:
             for event in batch.events:
-                facts.last = max(facts.last, event.kv.mod_revision)
+                evidence.last = max(evidence.last, event.kv.mod_revision)
     if history.header.closed and not history.header.features:  # otherwise other writers explain any progress
         progress = max((covered_revisions(watch).stop - 1 for watch in history.watches), default=0)
-        unexplainable = facts.last + len(facts.unknown) + 1  # bounds the work for an absurd revision
-        facts.last = max(facts.last, min(progress, unexplainable))
-    if len(written) != facts.last - facts.start or any(r <= facts.start for r in written):
-        _Observer(history, facts).observe()
-    return facts
+        # No operation is left to create this revision. Stopping there bounds the work for an absurd one.
+        unexplainable = evidence.last + len(evidence.indeterminate) + 1
+        evidence.last = max(evidence.last, min(progress, unexplainable))
 
 
 class _Observer:
     """Collects the observations about gaps. A history without gaps does not need them."""
 
-    def __init__(self, history: History, facts: Evidence) -> None:
+    def __init__(self, history: History, evidence: Evidence) -> None:
         self.history = history
-        self.facts = facts
-        self.found: dict[str, set[Fact]] = {}
+        self.evidence = evidence
+        self.facts_by_key: dict[str, set[Fact]] = {}
 
     def observe(self) -> None:
-        facts = self.facts
-        facts.gaps = [r for r in range(facts.start + 1, facts.last + 1) if r not in facts.written]
-        for revision, operation in facts.written.items():
-            self._operation(operation, revision, wrote=True)
-        for revision, operations in facts.reads.items():
+        """Fill in the gaps of the evidence, and everything that responses and watches show about them."""
+        evidence = self.evidence
+        evidence.gaps = [
+            revision
+            for revision in range(evidence.start + 1, evidence.last + 1)
+            if revision not in evidence.writes
+        ]
+        for revision, operation in evidence.writes.items():
+            self._observe_operation(operation, revision, wrote=True)
+        for revision, operations in evidence.reads.items():
             for operation in operations:
-                self._operation(operation, revision, wrote=False)
+                self._observe_operation(operation, revision, wrote=False)
         for watch in self.history.watches:
-            self._watch(watch)
-        self._absent()
-        facts.by_key = {key: sorted(seen) for key, seen in self.found.items()}
-        for revisions in facts.known_by_key.values():
+            self._observe_watch(watch)
+        self._infer_absence()
+        evidence.facts_by_key = {key: sorted(facts) for key, facts in self.facts_by_key.items()}
+        for revisions in evidence.write_revisions_by_key.values():
             revisions.sort()
-        everything = _keys_put(self.history.operations)
+        all_keys = _keys_put(self.history.operations)
         for watch in self.history.watches:
-            if not watch.filters and all(in_range(key, watch.key, watch.range_end) for key in everything):
-                facts.listeners.append(watch)
+            if not watch.filters and all(in_range(key, watch.key, watch.range_end) for key in all_keys):
+                evidence.full_watches.append(watch)
                 self._record_full_watch(watch)
-        for revision, changes in facts.evidence.items():
-            if not changes.keys() <= facts.watched.get(revision, changes).keys():
-                del facts.watched[revision]  # the watch missed a change; the watch checker reports that
+        for revision, changes in evidence.observed_changes.items():
+            watched = evidence.watched_changes.get(revision)
+            if watched is not None and not changes.keys() <= watched.keys():
+                # The watch missed a change. The watch checker reports that.
+                del evidence.watched_changes[revision]
 
-    def _operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
+    def _observe_operation(self, operation: Operation, revision: int, *, wrote: bool) -> None:
+        """Record the response of a completed operation. Historical reads in a transaction are skipped."""
         response = operation.result
         assert isinstance(response, Response)
         if isinstance(operation.value, Txn):
             for step, part in executed_steps(operation.value, response):
                 if not step.at:
-                    self._step(step, part, revision, wrote=wrote)
+                    self._observe_step(step, part, revision, wrote=wrote)
         else:
             request = Request(operation.f, operation.key, range_end=operation.range_end, view=operation.view)
-            self._step(request, response, revision, wrote=wrote)
+            self._observe_step(request, response, revision, wrote=wrote)
 
-    def _step(self, request: Request, response: Response, revision: int, *, wrote: bool) -> None:
+    def _observe_step(self, request: Request, response: Response, revision: int, *, wrote: bool) -> None:
         """Record a step's response. ``wrote``: its operation created ``revision``, so keys may be older."""
         has_value = request.view is None or not request.view.keys_only
         for kv in response.kvs:
-            self._record(
-                kv, revision - 1 if wrote and kv.mod_revision < revision else revision, has_value=has_value
-            )
-        if request.f == "put" or (
-            request.f == "delete" and wrote and not request.range_end and response.count > 0
-        ):
-            self.facts.known_by_key.setdefault(request.key, []).append(revision)
+            is_previous_state = wrote and kv.mod_revision < revision
+            self._record(kv, revision - 1 if is_previous_state else revision, has_value=has_value)
+        deleted_its_key = request.f == "delete" and wrote and not request.range_end and response.count > 0
+        if request.f == "put" or deleted_its_key:
+            self.evidence.write_revisions_by_key.setdefault(request.key, []).append(revision)
         elif not wrote and not request.range_end and response.count == 0:
-            self.found.setdefault(request.key, set()).add((revision, 0, 0, 0))
+            self.facts_by_key.setdefault(request.key, set()).add(Fact.absent(revision))
 
     def _record(self, kv: Kv, revision: int, *, has_value: bool = True) -> None:
         """Record a key's state at a revision. If ``has_value`` is false, the response omits the value."""
-        self.found.setdefault(kv.key, set()).add((revision, kv.create_revision, kv.mod_revision, kv.version))
-        if has_value and kv.mod_revision not in self.facts.written:
-            self.facts.evidence.setdefault(kv.mod_revision, {})[kv.key] = kv.value
+        fact = Fact(revision, kv.create_revision, kv.mod_revision, kv.version)
+        self.facts_by_key.setdefault(kv.key, set()).add(fact)
+        if has_value and kv.mod_revision not in self.evidence.writes:
+            self.evidence.observed_changes.setdefault(kv.mod_revision, {})[kv.key] = kv.value
 
-    def _watch(self, watch: Watch) -> None:
-        self.facts.covering.append((watch, covered_revisions(watch)))
+    def _observe_watch(self, watch: Watch) -> None:
+        """Record the revisions that a watch covers, its events, and the key states in them."""
+        self.evidence.watch_coverage.append((watch, covered_revisions(watch)))
         for batch in watch.batches:
             for event in batch.events:
                 revision = event.kv.mod_revision
-                self.facts.events.setdefault(revision, set()).add((event.f, event.kv.key))
+                self.evidence.watched_events.setdefault(revision, set()).add((event.f, event.kv.key))
                 if event.f == "put":
                     self._record_event(event.kv, revision)
                 else:
-                    self.found.setdefault(event.kv.key, set()).add((revision, 0, 0, 0))
-                    if revision not in self.facts.written:
-                        self.facts.evidence.setdefault(revision, {})[event.kv.key] = None
+                    self.facts_by_key.setdefault(event.kv.key, set()).add(Fact.absent(revision))
+                    if revision not in self.evidence.writes:
+                        self.evidence.observed_changes.setdefault(revision, {})[event.kv.key] = None
                 if event.prev is not None:
                     self._record_event(event.prev, revision - 1)
 
     def _record_event(self, kv: Kv, revision: int) -> None:
         """Record a key's state that a watch reported."""
         self._record(kv, revision)
-        if kv.mod_revision in self.facts.written:
-            self.facts.shown.setdefault(kv.mod_revision, []).append(kv)
+        if kv.mod_revision in self.evidence.writes:
+            self.evidence.watched_states.setdefault(kv.mod_revision, []).append(kv)
 
-    def _absent(self) -> None:
-        """Record keys that a complete range omitted as absent, and keys deleted in a gap as present before
-        it.
-        """
-        for revision, operations in self.facts.reads.items():
+    def _infer_absence(self) -> None:
+        """Record that keys omitted from a complete range are absent, and that deleted keys existed before."""
+        for revision, operations in self.evidence.reads.items():
             for operation in operations:
                 response = operation.result
                 if operation.f != "get" or not operation.range_end or not isinstance(response, Response):
                     continue
                 if response.count != len(response.kvs):
                     continue
-                shown = {kv.key for kv in response.kvs}
-                for key, seen in self.found.items():
-                    if key not in shown and in_range(key, operation.key, operation.range_end):
-                        seen.add((revision, 0, 0, 0))
-        for revision, changes in self.facts.evidence.items():
+                returned_keys = {kv.key for kv in response.kvs}
+                for key, facts in self.facts_by_key.items():
+                    if key not in returned_keys and in_range(key, operation.key, operation.range_end):
+                        facts.add(Fact.absent(revision))
+        for revision, changes in self.evidence.observed_changes.items():
             for key, value in changes.items():
                 if value is None:
-                    self.found[key].add((revision - 1, *_EXISTS))
+                    self.facts_by_key[key].add(Fact.only_exists(revision - 1))
 
     def _record_full_watch(self, watch: Watch) -> None:
-        """Record all changes in the gaps that a watch on all keys covered."""
-        watched = self.facts.watched
-        gaps = self.facts.gaps
+        """Record all changes in the gaps that a full watch covered."""
+        watched = self.evidence.watched_changes
+        gaps = self.evidence.gaps
         first = watch.start_revision or watch.created_revision + 1
         reached = 0
         for batch in watch.batches:
             for event in batch.events:
                 reached = event.kv.mod_revision
-                if reached not in self.facts.written:
-                    kv = event.kv
-                    version = (kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
-                    watched.setdefault(reached, {})[kv.key] = None if event.f == "delete" else version
+                if reached not in self.evidence.writes:
+                    state = None if event.f == "delete" else state_of(event.kv)
+                    watched.setdefault(reached, {})[event.kv.key] = state
             if not batch.events:
                 reached = max(reached, batch.revision)
-        for revision in gaps[bisect_left(gaps, first) : bisect_left(gaps, reached + 1)]:
-            watched.setdefault(revision, {})
+        covered_gaps = gaps[bisect_left(gaps, first) : bisect_left(gaps, reached + 1)]
+        for revision in covered_gaps:
+            watched.setdefault(revision, {})  # without an event, it changed none of the history's keys
 
 
 def _keys_put(operations: Iterable[Operation]) -> set[str]:

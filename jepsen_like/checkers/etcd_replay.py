@@ -1,4 +1,4 @@
-"""Replay a history in revision order, with a backtracking search for the writers of unclaimed revisions.
+"""Replay a history in revision order, with a backtracking search for the writers of gaps.
 
 Acknowledged writes are applied at their revisions, and every response is compared with the replayed store. A
 gap revision must come from an indeterminate operation. Each such operation is used at most once, and only if
@@ -14,11 +14,13 @@ later, or never.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import chain
 
 import msgspec
 
 from ..history.etcd_model import Effects, execute
-from ..history.etcd_ranges import Store, Version, format_version
+from ..history.etcd_ranges import KeyState, Store, format_state
 from ..history.format import Header, Operation, Txn
 from .etcd_evidence import Contradiction, Evidence
 from .etcd_indeterminate import Candidate, WriteCandidates
@@ -40,115 +42,130 @@ class Replay(msgspec.Struct, frozen=True):
 
 
 def replay(
-    facts: Evidence, after: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
+    evidence: Evidence, seen_before: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
 ) -> Replay:
     """Replay the whole history.
 
     Args:
-        after: For each indeterminate operation (by index in ``facts.unknown``), the highest revision seen
-            before its invocation. It can only have created a later revision.
+        seen_before: For each indeterminate operation (by index in ``evidence.indeterminate``), the highest
+            revision seen before its invocation. It can only have created a later revision.
         header: Specifies which other writers exist.
         failed: Operations that reported a definite failure; used to name one that took effect anyway.
     """
-    return _Replayer(facts, after, header, budget, failed).run()
+    return _Replayer(evidence, seen_before, header, budget, failed).run()
 
 
+@dataclass(slots=True)
 class _Choice:
-    """A choice point at a gap: the remaining candidates and the position in the undo log."""
+    """A choice point at a gap."""
 
-    __slots__ = ("candidates", "chosen", "revision", "undo")
-
-    def __init__(self, revision: int, candidates: Iterator[Candidate], undo: int) -> None:
-        self.revision = revision
-        self.candidates = candidates
-        self.undo = undo
-        self.chosen: int | None = None
+    revision: int
+    candidates: Iterator[Candidate]  # those that have not been tried
+    undo_length: int  # the length of the undo log before the gap
+    chosen: int | None = None  # the ``Candidate.number`` that is applied
 
 
 class _Replayer:
+    """The state of one replay. See ``replay`` for the arguments."""
+
     def __init__(
-        self, facts: Evidence, after: dict[int, int], header: Header, budget: Budget, failed: list[Operation]
+        self,
+        evidence: Evidence,
+        seen_before: dict[int, int],
+        header: Header,
+        budget: Budget,
+        failed: list[Operation],
     ) -> None:
-        self.facts = facts
+        self.evidence = evidence
         self.budget = budget
         self.failed = failed
         self.store: Store = {}
-        self.undo: list[tuple[int, str, Version | None]] = []  # revision, key, previous version
+        self.undo_log: list[tuple[int, str, KeyState | None]] = []  # revision, key, previous state
         self.choices: list[_Choice] = []
         self.used: dict[int, int] = {}  # indeterminate operation -> revision
-        self.deepest: Contradiction | None = None
-        self.writers = WriteCandidates(facts, after, header, self.store, self.used)
+        self.furthest_contradiction: Contradiction | None = None
+        self.candidates = WriteCandidates(evidence, seen_before, header, self.store, self.used)
 
     def run(self) -> Replay:
-        revision = self.facts.start + 1
-        failed_at = self._reads(self.facts.start)
-        if failed_at is not None:
-            return Replay(failed_at)
-        while True:
+        """Alternate between replaying and backtracking. A failure reports the attempt that got furthest."""
+        contradiction = self._check_reads(self.evidence.start)
+        if contradiction is not None:
+            return Replay(contradiction)
+        revision: int | None = self.evidence.start + 1
+        while revision is not None:
             contradiction = self._forward(revision)
             if contradiction is None:
-                made = {
-                    c.revision: None if c.chosen is None else self.facts.unknown[c.chosen]
-                    for c in self.choices
-                }
-                return Replay(order=made)
-            if self.deepest is None or contradiction.revision > self.deepest.revision:
-                self.deepest = contradiction
-            if (limit := self.budget.exceeded()) is not None:
+                return Replay(order=self._chosen_writers())
+            if not self._is_superseded(contradiction.revision):
+                self.furthest_contradiction = contradiction
+            limit = self.budget.exceeded()
+            if limit is not None:
                 return Replay(limit=limit)
-            back = self._backtrack(contradiction.revision)
-            if back is None:
-                return Replay(self.deepest)
-            revision = back
+            revision = self._backtrack(contradiction.revision)
+        return Replay(self.furthest_contradiction)
+
+    def _chosen_writers(self) -> dict[int, Operation | None]:
+        """Return the current choices as a ``Replay.order``."""
+        operations = self.evidence.indeterminate
+        return {
+            choice.revision: None if choice.chosen is None else operations[choice.chosen]
+            for choice in self.choices
+        }
 
     def _forward(self, revision: int) -> Contradiction | None:
         """Replay from a revision to the end, choosing at gaps. Return the first contradiction, or None."""
-        facts = self.facts
+        evidence = self.evidence
         store = self.store
-        undo = self.undo
-        written = facts.written
-        reads = facts.reads
-        for current in range(revision, facts.last + 1):
-            operation = written.get(current)
+        undo_log = self.undo_log
+        writes = evidence.writes
+        reads = evidence.reads
+        for current in range(revision, evidence.last + 1):
+            operation = writes.get(current)
             if operation is None:
-                if not self._open(current):
+                if not self._choose_writer(current):
                     return self._unexplained_gap(current)
             elif operation.f == "put" and not (operation.prev_kv or operation.keep):
+                # A fast path for a plain put, whose response has nothing to compare.
                 key = operation.key
-                value = operation.value
-                before = store.get(key)
-                undo.append((current, key, before))
-                created, version = (current, 1) if before is None else (before[1], before[3] + 1)
-                store[key] = (value, created, current, version, operation.lease)  # type: ignore[assignment]
+                value: str = operation.value  # type: ignore[assignment]
+                old = store.get(key)
+                undo_log.append((current, key, old))
+                created = current if old is None else old.create_revision
+                version = 1 if old is None else old.version + 1
+                store[key] = KeyState(value, created, current, version, operation.lease)
             else:
                 effects, mismatch = execute(operation, store, current - 1, self._store_at)
                 if mismatch:
                     return self._mismatch(operation, current, mismatch)
-                if facts.covering and facts.contradicts_watches(current, effects):
+                if evidence.watch_coverage and evidence.contradicts_watches(current, effects):
                     return self._mismatch(operation, current, "a watch reported other changes")
                 self._apply(current, effects)
-            if current in facts.shown and (contradiction := self._check_watch_events(current)) is not None:
-                return contradiction
+            if current in evidence.watched_states:
+                contradiction = self._check_watch_events(current)
+                if contradiction is not None:
+                    return contradiction
             if current in reads:
-                contradiction = self._reads(current)
+                contradiction = self._check_reads(current)
                 if contradiction is not None:
                     return contradiction
         return None
 
     def _check_watch_events(self, revision: int) -> Contradiction | None:
         """Compare the create revisions and versions in watch events, which constrain earlier gaps."""
-        for kv in self.facts.shown[revision]:
-            now = self.store.get(kv.key)
-            if now is None or (now[1], now[3]) != (kv.create_revision, kv.version):
+        for kv in self.evidence.watched_states[revision]:
+            state = self.store.get(kv.key)
+            if state is None or state.create_revision != kv.create_revision or state.version != kv.version:
                 reason = f"a watch reported a different state of {kv.key!r} at revision {revision}"
-                return Contradiction(reason, (self.facts.written[revision],), revision, kv.key)
+                return Contradiction(reason, (self.evidence.writes[revision],), revision, kv.key)
         return None
 
-    def _reads(self, revision: int) -> Contradiction | None:
-        for operation in self.facts.reads.get(revision, ()):
+    def _check_reads(self, revision: int) -> Contradiction | None:
+        """Compare the reads of a revision with the store, and return the first mismatch, or None."""
+        for operation in self.evidence.reads.get(revision, ()):
             effects, mismatch = execute(operation, self.store, revision, self._store_at)
             if effects and not mismatch:
-                mismatch = f"it should have changed {effects[0][0]!r}"
+                first_key, _ = effects[0]
+                mismatch = f"it should have changed {first_key!r}"
             if mismatch:
                 return self._mismatch(operation, revision, mismatch)
         return None
@@ -156,59 +173,63 @@ class _Replayer:
     def _store_at(self, revision: int) -> Store:
         """Return the store at an older revision."""
         store = dict(self.store)
-        for changed, key, before in reversed(self.undo):
-            if changed <= revision:
+        for changed_at, key, old in reversed(self.undo_log):
+            if changed_at <= revision:
                 break
-            if before is None:
+            if old is None:
                 store.pop(key, None)
             else:
-                store[key] = before
+                store[key] = old
         return store
 
     def _apply(self, revision: int, effects: Effects) -> None:
-        for key, version in effects:
-            self.undo.append((revision, key, self.store.get(key)))
-            if version is None:
+        for key, state in effects:
+            self.undo_log.append((revision, key, self.store.get(key)))
+            if state is None:
                 self.store.pop(key, None)
             else:
-                self.store[key] = version
+                self.store[key] = state
 
     def _backtrack(self, failed_at: int) -> int | None:
         """Backtrack to the last choice with an alternative. Return the revision to resume at, or None."""
         while self.choices:
             choice = self.choices[-1]
             self.budget.steps += failed_at - choice.revision + 1
-            while len(self.undo) > choice.undo:
-                _, key, version = self.undo.pop()
-                if version is None:
-                    self.store.pop(key, None)
-                else:
-                    self.store[key] = version
-            if choice.chosen is not None:
-                del self.used[choice.chosen]
-                choice.chosen = None
-            if self._take(choice):
-                contradiction = self._reads(choice.revision)
-                if contradiction is None:
-                    return choice.revision + 1
-                if self.budget.exceeded() is not None:
-                    return choice.revision + 1  # the caller checks the limits and stops
-                continue
-            self.choices.pop()
+            self._undo(choice)
+            if not self._apply_next_candidate(choice):
+                self.choices.pop()
+            elif self._check_reads(choice.revision) is None:
+                return choice.revision + 1
+            elif self.budget.exceeded() is not None:
+                return choice.revision + 1  # the caller checks the limits and stops
         return None
 
-    def _open(self, revision: int) -> bool:
-        choice = _Choice(revision, self.writers.for_revision(revision), len(self.undo))
+    def _undo(self, choice: _Choice) -> None:
+        """Restore the store to its state before a gap, and release the operation that was chosen there."""
+        while len(self.undo_log) > choice.undo_length:
+            _, key, old = self.undo_log.pop()
+            if old is None:
+                self.store.pop(key, None)
+            else:
+                self.store[key] = old
+        if choice.chosen is not None:
+            del self.used[choice.chosen]
+            choice.chosen = None
+
+    def _choose_writer(self, revision: int) -> bool:
+        """Add a choice point for a gap, and apply its first candidate. Return False if it has none."""
+        choice = _Choice(revision, self.candidates.for_revision(revision), len(self.undo_log))
         self.choices.append(choice)
-        if self._take(choice):
+        if self._apply_next_candidate(choice):
             return True
         self.choices.pop()
         return False
 
-    def _take(self, choice: _Choice) -> bool:
+    def _apply_next_candidate(self, choice: _Choice) -> bool:
+        """Apply the next candidate that agrees with the watches. Return False if none is left."""
         for number, effects in choice.candidates:
             self.budget.steps += 1
-            if self.facts.contradicts_watches(choice.revision, effects):
+            if self.evidence.contradicts_watches(choice.revision, effects):
                 continue
             self._apply(choice.revision, effects)
             choice.chosen = number
@@ -221,15 +242,17 @@ class _Replayer:
 
     def _is_superseded(self, revision: int) -> bool:
         """Return whether an earlier attempt got further, so that the costly message will not be needed."""
-        return self.deepest is not None and revision <= self.deepest.revision
+        return self.furthest_contradiction is not None and revision <= self.furthest_contradiction.revision
 
     def _mismatch(self, operation: Operation, revision: int, mismatch: str) -> Contradiction:
+        """Explain a wrong response with the writes of the key's actual state and of the returned ones."""
         if self._is_superseded(revision):
             return Contradiction(mismatch, (), revision)
         culprits = [operation]
-        version = self.store.get(operation.key)
-        for seen in (version[2] if version else 0, *_revisions_shown(operation)[:3]):
-            other = self.facts.written.get(seen)
+        state = self.store.get(operation.key)
+        actual_revision = state.mod_revision if state else 0
+        for write_revision in (actual_revision, *_revisions_shown(operation)[:3]):
+            other = self.evidence.writes.get(write_revision)
             if other is not None and other not in culprits:
                 culprits.append(other)
         return Contradiction(
@@ -240,38 +263,39 @@ class _Replayer:
         )
 
     def _unexplained_gap(self, revision: int) -> Contradiction:
+        """Explain a gap without a candidate, with an observed change and the operations that tried it."""
         if self._is_superseded(revision):
             return Contradiction("unexplained gap", (), revision)
-        evidence = self.facts.evidence.get(revision)
-        if not evidence:
+        observed = self.evidence.observed_changes.get(revision)
+        if not observed:
             return Contradiction(
-                f"no operation can have created revision {revision}", self._around(revision), revision
+                f"no operation can have created revision {revision}",
+                self._operations_around(revision),
+                revision,
             )
-        key, value = next(iter(sorted(evidence.items())))
-        did = f"deleted {key!r}" if value is None else f"put {value!r} into {key!r}"
-        operations = (*self.failed, *self.facts.unknown, *self.facts.written.values())
-        writers = tuple(o for o in operations if _may_have_put(o, key, value))[:2]
+        key = min(observed)
+        value = observed[key]
+        change = f"deleted {key!r}" if value is None else f"put {value!r} into {key!r}"
+        operations = (*self.failed, *self.evidence.indeterminate, *self.evidence.writes.values())
+        writers = tuple(call for call in operations if _may_have_put(call, key, value))[:2]
         why = "no operation can have done that"
         if writers and writers[0].outcome == "fail":
             why = "the operation that tried it reported a definite failure"
-        now = format_version(self.store.get(key))
+        previous_state = format_state(self.store.get(key))
         return Contradiction(
-            f"revision {revision} {did}, but {why} (previous state: {now})",
-            (*writers, *self._around(revision)),
+            f"revision {revision} {change}, but {why} (previous state: {previous_state})",
+            (*writers, *self._operations_around(revision)),
             revision,
             key,
         )
 
-    def _around(self, revision: int) -> tuple[Operation, ...]:
+    def _operations_around(self, revision: int) -> tuple[Operation, ...]:
         """Return the operations that reveal a gap: the adjacent writes and a read that observed it."""
-        found = [self.facts.written.get(revision - 1), self.facts.written.get(revision + 1)]
-        readers = [
-            o
-            for operations in self.facts.reads.values()
-            for o in operations
-            if revision in _revisions_shown(o)
-        ]
-        return tuple(o for o in (*found, *readers[:1]) if o is not None)
+        writes = self.evidence.writes
+        adjacent = [writes[other] for other in (revision - 1, revision + 1) if other in writes]
+        reads = chain.from_iterable(self.evidence.reads.values())
+        readers = [read for read in reads if revision in _revisions_shown(read)]
+        return (*adjacent, *readers[:1])
 
 
 def _may_have_put(operation: Operation, key: str, value: str | None) -> bool:
@@ -282,5 +306,6 @@ def _may_have_put(operation: Operation, key: str, value: str | None) -> bool:
 
 
 def _revisions_shown(operation: Operation) -> list[int]:
+    """Return the mod revisions of the keys in an operation's response."""
     kvs = getattr(operation.result, "kvs", ())
     return [kv.mod_revision for kv in kvs]

@@ -38,7 +38,7 @@ from ..history.format import Operation
 from .models import Model
 from .refutation import refute
 from .verdict import Budget, Status
-from .wgl import Transitions
+from .wgl import ILLEGAL, Transitions
 
 __all__ = ["Finding", "search_greedily"]
 
@@ -73,7 +73,7 @@ class Finding:
 
 
 class _Position(NamedTuple):
-    """A state and the open operations. Their numbers are indexes of ``_Searcher.known``."""
+    """A state and the open operations. Their numbers are indexes of ``_Searcher.completed``."""
 
     state: int
     invoked: int  # how many operations were invoked before the first return of a pending one
@@ -86,9 +86,11 @@ class _Position(NamedTuple):
 
 
 class _Configuration(NamedTuple):
+    """A node of the search tree: a position, and how the search has reached it."""
+
     position: _Position
     used: int  # a bit for each linearized indeterminate operation
-    guesses: int  # how many indeterminate operations were linearized since the last known one
+    guesses: int  # how many indeterminate operations were linearized since the last completed one
     # Pending operations that fit until an indeterminate one took their place. With revisions, they never fit
     # again, but the search learns that only when it reaches their return.
     displaced: tuple[int, ...]
@@ -98,6 +100,14 @@ class _Configuration(NamedTuple):
 
 #: The number of explained operations less any cost, and the ``guesses`` of the successors.
 _Level: TypeAlias = tuple[int, int]
+
+
+class _Progress(NamedTuple):
+    """How far a configuration has got. The greatest one is used to explain a failure."""
+
+    deadline: float  # the first return that it does not explain
+    negated_displaced: int
+    explained_less_guesses: int
 
 
 class _Agenda:
@@ -115,6 +125,7 @@ class _Agenda:
         self._levels[level].append(successors)
 
     def _schedule(self, level: _Level) -> None:
+        """Put a level in the heap. It is cheaper the more it explains, and the less it has been tried."""
         explained, guesses = level
         attempts = self._attempts[level]
         cost = attempts + _ATTEMPT_COST * guesses * (attempts + 1)
@@ -131,7 +142,7 @@ class _Agenda:
             else:
                 self._attempts[level] += 1
                 if successor.guesses:
-                    waiting.rotate()
+                    waiting.rotate()  # the configurations of a level take turns at guessing
             if waiting:
                 self._schedule(level)
             else:
@@ -160,22 +171,23 @@ class _Searcher:
     def __init__(
         self, operations: Sequence[Operation], model: Model, budget: Budget, readers: Mapping[int, int]
     ) -> None:
+        """Number the successful operations and the indeterminate writes in the order of invocation."""
         self.operations = operations
         self.budget = budget
         self.readers = readers
         self.table = Transitions(model, operations)
         by_invocation = sorted(range(len(operations)), key=lambda index: operations[index].invoke)
         # The indexes of the successful operations, and of the indeterminate writes.
-        self.known = [index for index in by_invocation if operations[index].returned is not None]
-        self.unknown = [
+        self.completed = [index for index in by_invocation if operations[index].returned is not None]
+        self.indeterminate = [
             index
             for index in by_invocation
-            if operations[index].returned is None and not self.table.looks[index]
+            if operations[index].returned is None and not self.table.is_read_only[index]
         ]
         # The times and the kinds of the successful operations.
-        self.invokes = [operations[index].invoke for index in self.known]
-        self.returns = [operations[index].returned or 0 for index in self.known]
-        self.kinds = [self.table.kinds[index] for index in self.known]
+        self.invokes = [operations[index].invoke for index in self.completed]
+        self.returns = [operations[index].returned or 0 for index in self.completed]
+        self.kinds = [self.table.kinds[index] for index in self.completed]
         # For each position, the values of ``used`` with which the search has reached it.
         self.seen: dict[_Position, list[int]] = {}
         # The position after an operation, by its index. Configurations that differ only in ``used`` share it.
@@ -184,27 +196,30 @@ class _Searcher:
         self.changes: dict[_Position, list[int]] = {}
 
     def run(self) -> Finding:
+        """Expand configurations, best first, until one has no pending operation or none is left."""
         agenda = _Agenda()
-        furthest = _Configuration(self._absorb(0, 0, (), ()), 0, 0, (), None, None)
-        furthest_rank = (-inf, 0, 0)
+        initial = self._absorb(state=0, invoked=0, pending=(), absorbed=())
+        furthest = _Configuration(initial, used=0, guesses=0, displaced=(), parent=None, change=None)
+        best_progress = _Progress(-inf, 0, 0)
         refutation: Iterator[bool] | None = None
-        refute_at = 0  # the step at which the refutation has its next turn
+        refute_at = 0  # the step at which the refutation continues
         current: _Configuration | None = furthest
         while current is not None:
             position = current.position
             if not position.pending:
                 return Finding("valid")
             explained = position.explained
-            rank = (self._deadline(position.pending), -len(current.displaced), explained - current.guesses)
-            if rank[0] > furthest_rank[0]:
+            deadline = self._deadline(position.pending)
+            progress = _Progress(deadline, -len(current.displaced), explained - current.guesses)
+            if deadline > best_progress.deadline:  # the return that the refutation is about has been passed
                 refutation = None
                 refute_at = self.budget.steps + _STALL_STEPS
-            if rank > furthest_rank:
+            if progress > best_progress:
                 furthest = current
-                furthest_rank = rank
+                best_progress = progress
             if self.budget.steps >= refute_at:
                 refutation = refutation or self._refutation(furthest)
-                if self._is_refuted(refutation):
+                if self._continue_refutation(refutation):
                     break
                 refute_at = self.budget.steps + _STALL_STEPS
             limit = self.budget.exceeded()
@@ -212,9 +227,9 @@ class _Searcher:
                 return Finding("unknown", limit, *self._explain(furthest))
             if current.displaced:
                 explained -= _DISPLACED_COST
-            agenda.add((explained, 0), self._known_successors(current))
-            if self.unknown:
-                agenda.add((explained, current.guesses + 1), self._unknown_successors(current))
+            agenda.add((explained, 0), self._completed_successors(current))
+            if self.indeterminate:
+                agenda.add((explained, current.guesses + 1), self._indeterminate_successors(current))
             current = agenda.take()
         return Finding("invalid", "", *self._explain(furthest))
 
@@ -229,8 +244,8 @@ class _Searcher:
 
         return refute(self.operations, step, suspects, blocked.returned, self.budget)
 
-    def _is_refuted(self, refutation: Iterator[bool]) -> bool:
-        """Give a refutation one turn."""
+    def _continue_refutation(self, refutation: Iterator[bool]) -> bool:
+        """Run a refutation for ``_REFUTATION_STEPS`` more steps. Return whether it has succeeded."""
         pause_at = self.budget.steps + _REFUTATION_STEPS
         for is_refuted in refutation:
             if is_refuted or self.budget.steps > pause_at:
@@ -238,7 +253,7 @@ class _Searcher:
         return False
 
     def _step(self, kind: int, state: int) -> int:
-        """Return the state after an operation, or -1 if it does not fit."""
+        """Return the state after an operation, or ``ILLEGAL`` if it does not fit."""
         after = self.table.rows[kind].get(state)
         if after is None:
             self.budget.steps += _RUN_STEPS
@@ -247,27 +262,28 @@ class _Searcher:
         return after
 
     def _deadline(self, pending: Sequence[int]) -> float:
+        """Return the first return of the pending operations. The next change must be invoked by then."""
         return min(map(self.returns.__getitem__, pending), default=inf)
 
     def _absorb(self, state: int, invoked: int, pending: Sequence[int], absorbed: Sequence[int]) -> _Position:
         """Absorb all operations that can be linearized next and leave ``state`` unchanged."""
-        left: list[int] = []
+        still_pending: list[int] = []
         revocable = list(absorbed)
         deadline = inf
         # In the order of invocation, an operation follows all those that returned before it was invoked.
         waiting = deque(pending)
-        while waiting or (invoked < len(self.known) and self.invokes[invoked] <= deadline):
+        while waiting or (invoked < len(self.completed) and self.invokes[invoked] <= deadline):
             if waiting:
                 number = waiting.popleft()
             else:
                 number = invoked
                 invoked += 1
             if self._step(self.kinds[number], state) != state:
-                left.append(number)
+                still_pending.append(number)
                 deadline = min(deadline, self.returns[number])
-            elif not self.table.looks[self.known[number]]:
+            elif not self.table.is_read_only[self.completed[number]]:
                 revocable.append(number)
-        return _Position(state, invoked, tuple(left), tuple(sorted(revocable)))
+        return _Position(state, invoked, tuple(still_pending), tuple(sorted(revocable)))
 
     def _move(self, position: _Position, index: int) -> _Position:
         """Return the position after an operation that changes the state."""
@@ -279,11 +295,15 @@ class _Searcher:
         if operation.returned is not None:
             # If the operation was absorbed, this takes back those that were invoked after its return.
             invoked = min(invoked, bisect_right(self.invokes, operation.returned))
-        pending = [number for number in position.pending if number < invoked and self.known[number] != index]
+        pending = [
+            number for number in position.pending if number < invoked and self.completed[number] != index
+        ]
         absorbed = [
             number
             for number in position.absorbed
-            if number < invoked and self.known[number] != index and self.returns[number] >= operation.invoke
+            if number < invoked
+            and self.completed[number] != index
+            and self.returns[number] >= operation.invoke
         ]
         state = self._step(self.table.kinds[index], position.state)
         after = self._absorb(state, invoked, pending, absorbed)
@@ -291,14 +311,14 @@ class _Searcher:
         self.budget.states += 1
         return after
 
-    def _is_new(self, position: _Position, used: int) -> bool:
-        """Cache a configuration and return True, unless a cached one dominates it."""
-        before = self.seen.setdefault(position, [])
-        self.budget.steps += 1 + len(before) // 8
-        for spent in before:
-            if spent & ~used == 0:
+    def _visit(self, position: _Position, used: int) -> bool:
+        """Cache a configuration and return True, unless it was reached with a subset of ``used`` before."""
+        earlier_visits = self.seen.setdefault(position, [])
+        self.budget.steps += 1 + len(earlier_visits) // 8
+        for earlier_used in earlier_visits:
+            if earlier_used & ~used == 0:
                 return False
-        before.append(used)
+        earlier_visits.append(used)
         self.budget.states += 1
         return True
 
@@ -309,71 +329,76 @@ class _Searcher:
             return
         indexes = []
         for number in (*sorted(position.pending, key=self.returns.__getitem__), *position.absorbed):
-            if self._step(self.kinds[number], position.state) not in (-1, position.state):
-                indexes.append(self.known[number])
-                yield self.known[number]
+            if self._step(self.kinds[number], position.state) not in (ILLEGAL, position.state):
+                indexes.append(self.completed[number])
+                yield self.completed[number]
         self.changes[position] = indexes
 
-    def _known_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+    def _completed_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+        """Yield the new configurations after one successful operation that changes the state."""
         for index in self._changes(current.position):
             position = self._move(current.position, index)
-            if self._is_new(position, current.used):
+            if self._visit(position, current.used):
                 displaced = tuple(number for number in current.displaced if number in position.pending)
                 yield _Configuration(position, current.used, 0, displaced, current, self.operations[index])
 
-    def _unknown_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+    def _indeterminate_successors(self, current: _Configuration) -> Iterator[_Configuration]:
+        """Yield the new configurations after one unused indeterminate write, the most likely first."""
         state = current.position.state
         deadline = self._deadline(current.position.pending)
         earliest: dict[int, int] = {}  # by kind: the earliest unused operation represents the equal ones
-        for number, index in enumerate(self.unknown):
+        for number, index in enumerate(self.indeterminate):
             if self.operations[index].invoke > deadline:
                 break
             if not current.used >> number & 1:
                 earliest.setdefault(self.table.kinds[index], number)
-        self.budget.steps += len(self.unknown) // 8
-        useful = [number for kind, number in earliest.items() if self._step(kind, state) not in (-1, state)]
+        self.budget.steps += len(self.indeterminate) // 8
+        useful = [
+            number for kind, number in earliest.items() if self._step(kind, state) not in (ILLEGAL, state)
+        ]
         for number in self._most_likely_first(useful, current):
-            index = self.unknown[number]
+            index = self.indeterminate[number]
             position = self._move(current.position, index)
             used = current.used | 1 << number
-            if self._is_new(position, used):
+            if self._visit(position, used):
                 displaced = self._displaced(current, position)
                 guesses = current.guesses + 1
                 yield _Configuration(position, used, guesses, displaced, current, self.operations[index])
 
     def _displaced(self, current: _Configuration, after: _Position) -> tuple[int, ...]:
-        """Return the displaced operations after an indeterminate one."""
+        """Return the operations that fit before an indeterminate write, but do not fit ``after`` it."""
         fitted = set(self._changes(current.position))
         return tuple(
             number
             for number in after.pending
-            if (number in current.displaced or self.known[number] in fitted)
-            and self._step(self.kinds[number], after.state) < 0
+            if (number in current.displaced or self.completed[number] in fitted)
+            and self._step(self.kinds[number], after.state) == ILLEGAL
         )
 
     def _most_likely_first(self, numbers: list[int], current: _Configuration) -> list[int]:
-        """Sort indeterminate operations, given as indexes of ``unknown``, the most likely first."""
+        """Sort indeterminate operations, given as indexes of ``indeterminate``, the most likely first."""
         position = current.position
         confirmed: list[int] = []  # the reader fits right after the operation
-        read: list[int] = []
-        unread: list[int] = []
+        read: list[int] = []  # it has a reader, which does not fit yet
+        unread: list[int] = []  # it has no reader
         for number in reversed(numbers):
-            index = self.unknown[number]
+            index = self.indeterminate[number]
             after = self._step(self.table.kinds[index], position.state)
             if index not in self.readers:
                 unread.append(number)
-            elif self._step(self.table.kinds[self.readers[index]], after) >= 0:
+            elif self._step(self.table.kinds[self.readers[index]], after) != ILLEGAL:
                 confirmed.append(number)
             else:
                 read.append(number)
-        read.sort(key=lambda number: self.operations[self.readers[self.unknown[number]]].returned or 0)
+        read.sort(key=lambda number: self.operations[self.readers[self.indeterminate[number]]].returned or 0)
         # A store with several keys returns a value long after its write. In a register, a value that cannot
         # be read now belongs to a later revision. Alternate, so that either needs at most two attempts.
         alternating = [number for pair in zip_longest(read, unread) for number in pair if number is not None]
         ordered = confirmed + alternating
-        is_gap = not current.displaced and next(self._changes(position), None) is None
-        if is_gap and current.guesses < _LOOKAHEAD_GUESSES:
-            ordered.sort(key=lambda number: -self._move(position, self.unknown[number]).explained)
+        # No successful operation can come next, so prefer the write that explains the most.
+        is_stuck = not current.displaced and next(self._changes(position), None) is None
+        if is_stuck and current.guesses < _LOOKAHEAD_GUESSES:
+            ordered.sort(key=lambda number: -self._move(position, self.indeterminate[number]).explained)
         return ordered
 
     def _explain(self, furthest: _Configuration) -> tuple[Operation, tuple[Operation, ...]]:
@@ -383,14 +408,14 @@ class _Searcher:
             path.append(path[-1].parent)
         path.reverse()
         blocked, *others = sorted(furthest.position.pending, key=self.returns.__getitem__)
-        context = [self.operations[self.known[blocked]], *self._conflicts(blocked, path)]
+        context = [self.operations[self.completed[blocked]], *self._conflicts(blocked, path)]
         # After a duplicate revision, the first operation to return may be a later write.
         missed = 0
         for number in others:
             conflicts = self._conflicts(number, path[-len(others) - 2 :])
             if conflicts and missed < _MISSED_SHOWN:
                 missed += 1
-                context += [self.operations[self.known[number]], *conflicts[:2]]
+                context += [self.operations[self.completed[number]], *conflicts[:2]]
         context += [step.change for step in path[-_CHANGES_SHOWN:] if step.change is not None]
         return context[0], tuple(dict.fromkeys(context))
 
@@ -401,7 +426,7 @@ class _Searcher:
         among those that need a later state.
         """
         for last in reversed(range(len(path) - 1)):
-            if self._step(self.kinds[number], path[last].position.state) >= 0:
+            if self._step(self.kinds[number], path[last].position.state) != ILLEGAL:
                 break
         else:
             return []
@@ -409,5 +434,5 @@ class _Searcher:
         conflicts = [path[last + 1].change, path[last].change]
         later = [other for other in position.pending if other not in path[-1].position.pending]
         if later:
-            conflicts.append(self.operations[self.known[min(later, key=self.returns.__getitem__)]])
+            conflicts.append(self.operations[self.completed[min(later, key=self.returns.__getitem__)]])
         return [operation for operation in conflicts if operation is not None]

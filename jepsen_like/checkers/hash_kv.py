@@ -15,21 +15,27 @@ __all__ = ["check_hashes"]
 
 def check_hashes(history: History) -> Verdict:
     """Compare all hashes in a history, including those of one member at different times."""
-    seen: dict[tuple[int, object], Operation] = {}
-    requests = [o for o in history.operations if o.f == "hash" and isinstance(o.result, tuple)]
+    seen: dict[tuple[int, object], Operation] = {}  # the first request, by revision and compaction revision
+    requests = [call for call in history.operations if call.f == "hash" and isinstance(call.result, tuple)]
     for position, operation in enumerate(requests):
         assert isinstance(operation.result, tuple)
-        found, compacted = operation.result[:2]
+        hash_value, compacted = operation.result[:2]
         other = seen.setdefault((operation.at, compacted), operation)
         assert isinstance(other.result, tuple)
-        if other.result[0] != found:
+        other_hash = other.result[0]
+        if other_hash != hash_value:
             reason = (
-                f"hash mismatch at revision {operation.at}: {operation.member} has {found}, "
-                f"{other.member} has {other.result[0]}, both compacted at {compacted}"
+                f"hash mismatch at revision {operation.at}: {operation.member} has {hash_value}, "
+                f"{other.member} has {other_hash}, both compacted at {compacted}"
             )
             return Verdict(
-                verdict="invalid", checker="hashes", reason=reason, core=(other, operation),
-                property="equal hashes", checked=position, total=len(requests),
+                verdict="invalid",
+                checker="hashes",
+                reason=reason,
+                core=(other, operation),
+                property="equal hashes",
+                checked=position,
+                total=len(requests),
                 objects=(ObjectId.revision(operation.at), ObjectId.component(Component.COMPACTION)),
-            )  # fmt: skip
+            )
     return Verdict(verdict="valid", checker="hashes", checked=len(requests), total=len(requests))

@@ -22,21 +22,26 @@ def check_features(history: History) -> Verdict:
         filter(is_feature_operation, history.operations), key=lambda operation: operation.invoke
     )
     total = len(operations)
-    checked = dict.fromkeys(history.header.features, 0)
+    check_counts = dict.fromkeys(history.header.features, 0)
     for position, operation in enumerate(operations):
-        kind = operation.f.partition(".")[0]
+        feature = operation.f.partition(".")[0]
         if operation.outcome == "ok" and operation.error:
-            named = operation.value if isinstance(operation.value, tuple) else ()
-            core = [call for call in operations if call.invoke in named]
+            invocation_times = operation.value if isinstance(operation.value, tuple) else ()
+            core = [call for call in operations if call.invoke in invocation_times]
             return Verdict(
-                verdict="invalid", checker=kind, reason=operation.error, core=(*core, operation),
+                verdict="invalid",
+                checker=feature,
+                reason=operation.error,
+                core=(*core, operation),
                 property=operation.key,
-                time=operation.invoke, checked=position, total=total,
-            )  # fmt: skip
-        if operation.f == f"{kind}.checked" and isinstance(operation.value, int):
-            checked[kind] = checked.get(kind, 0) + operation.value
-    idle = [kind for kind, count in checked.items() if not count]
-    if idle:
-        reason = f"the run was too short to check these features: {', '.join(idle)}"
+                time=operation.invoke,
+                checked=position,
+                total=total,
+            )
+        if operation.f == f"{feature}.checked" and isinstance(operation.value, int):
+            check_counts[feature] = check_counts.get(feature, 0) + operation.value
+    unchecked = [feature for feature, count in check_counts.items() if not count]
+    if unchecked:
+        reason = f"the run was too short to check these features: {', '.join(unchecked)}"
         return Verdict(verdict="unknown", checker="features", reason=reason, total=total)
     return Verdict(verdict="valid", checker="features", checked=total, total=total)

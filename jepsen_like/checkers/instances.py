@@ -85,6 +85,7 @@ def _compile(value: Any, visited: set[int]) -> Callable[[], Any]:
 
 
 def _with_copied_items(container: Any, items: dict[Any, Any], visited: set[int]) -> Callable[[], Any]:
+    """Return a copier that copies a container shallowly, and then replaces its mutable items by copies."""
     mutable = [(key, _compile(item, visited)) for key, item in items.items() if not _is_immutable(item)]
 
     def copy_container() -> object:
@@ -109,7 +110,7 @@ class _Fingerprinter(pickle.Pickler):
             return NotImplemented
         if value not in self.named:
             self.named.append(value)
-        return id, (id(value),)
+        return id, (id(value),)  # pickle needs a callable and its arguments, but nothing is ever unpickled
 
 
 def fingerprint(value: object) -> Hashable:
@@ -123,4 +124,6 @@ def fingerprint(value: object) -> Hashable:
         pickler.dump(value)
     except Exception:
         return object()
-    return blake2b(file.getvalue(), digest_size=16).digest(), *pickler.named  # keeps each ``id`` in use
+    digest = blake2b(file.getvalue(), digest_size=16).digest()
+    # The key refers to the classes and functions, so that no other object can get their ``id``.
+    return digest, *pickler.named

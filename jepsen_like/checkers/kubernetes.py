@@ -20,46 +20,60 @@ __all__ = ["normalize_to_etcd"]
 
 def normalize_to_etcd(history: History) -> History:
     """Return the history with zero versions filled in and the optional fields of deletions cleared."""
+    put_revisions = _put_revisions(history)
+
+    def with_version(kv: Kv) -> Kv:
+        if kv.version or not kv.create_revision:
+            return kv
+        revisions = put_revisions[kv.key]
+        puts = bisect_right(revisions, kv.mod_revision) - bisect_left(revisions, kv.create_revision)
+        return replace(kv, version=puts)
+
+    def normalize_response(response: Response) -> Response:
+        kvs = tuple(map(with_version, response.kvs))
+        return replace(response, kvs=kvs, responses=tuple(map(normalize_response, response.responses)))
+
+    def normalize_operation(operation: Operation) -> Operation:
+        if not isinstance(operation.result, Response):
+            return operation
+        return replace(operation, result=normalize_response(operation.result))
+
+    def normalize_event(event: WatchEvent) -> WatchEvent:
+        if event.f == "delete":
+            kv = Kv(event.kv.key, "", create_revision=0, mod_revision=event.kv.mod_revision, version=0)
+        else:
+            kv = with_version(event.kv)
+        return replace(event, kv=kv, prev=None if event.prev is None else with_version(event.prev))
+
+    def normalize_watch(watch: Watch) -> Watch:
+        batches = (
+            replace(batch, events=tuple(map(normalize_event, batch.events))) for batch in watch.batches
+        )
+        return replace(watch, batches=tuple(batches))
+
+    return replace(
+        history,
+        operations=tuple(map(normalize_operation, history.operations)),
+        watches=tuple(map(normalize_watch, history.watches)),
+    )
+
+
+def _put_revisions(history: History) -> dict[str, list[int]]:
+    """Return the revisions at which each key is known to have been put, ascending."""
     revisions: defaultdict[str, set[int]] = defaultdict(set)
     for kv in _observed(history):
-        revisions[kv.key] |= {kv.create_revision, kv.mod_revision} if kv.create_revision else set()
+        if kv.create_revision:
+            revisions[kv.key] |= {kv.create_revision, kv.mod_revision}
     for operation in history.operations:
         for key in _keys_put(operation):
             assert isinstance(operation.result, Response)
             revisions[key].add(operation.result.revision)
-    puts = {key: sorted(found) for key, found in revisions.items()}
-
-    def count(kv: Kv) -> Kv:
-        if kv.version or not kv.create_revision:
-            return kv
-        found = puts[kv.key]
-        number = bisect_right(found, kv.mod_revision) - bisect_left(found, kv.create_revision)
-        return replace(kv, version=number)
-
-    def response(one: Response) -> Response:
-        return replace(one, kvs=tuple(map(count, one.kvs)), responses=tuple(map(response, one.responses)))
-
-    def event(one: WatchEvent) -> WatchEvent:
-        kv = Kv(one.kv.key, "", 0, one.kv.mod_revision, 0) if one.f == "delete" else count(one.kv)
-        return replace(one, kv=kv, prev=None if one.prev is None else count(one.prev))
-
-    def watch(one: Watch) -> Watch:
-        batches = (replace(batch, events=tuple(map(event, batch.events))) for batch in one.batches)
-        return replace(one, batches=tuple(batches))
-
-    return replace(
-        history,
-        operations=tuple(
-            replace(one, result=response(one.result)) if isinstance(one.result, Response) else one
-            for one in history.operations
-        ),
-        watches=tuple(map(watch, history.watches)),
-    )
+    return {key: sorted(of_key) for key, of_key in revisions.items()}
 
 
 def _observed(history: History) -> Iterator[Kv]:
     """Yield every key state that a response or a watch event contains."""
-    responses = [one.result for one in history.operations if isinstance(one.result, Response)]
+    responses = [call.result for call in history.operations if isinstance(call.result, Response)]
     while responses:
         response = responses.pop()
         yield from response.kvs

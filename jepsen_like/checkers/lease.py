@@ -19,7 +19,7 @@ import msgspec
 
 from tercet.sim.objects import ObjectId
 
-from ..history.format import Header, History, Operation
+from ..history.format import Header, History, Operation, Watch, WatchBatch, WatchEvent
 from .verdict import Verdict
 
 __all__ = ["check_leases"]
@@ -35,7 +35,7 @@ class _Lease(msgspec.Struct):
     grant: Operation
     renewals: list[Operation]  # acknowledged, so the lease was alive
     attempts: list[Operation]  # any that may have reached a leader
-    revoked: int | None = None
+    revoked_at: int | None = None  # the invocation of the first revoke, whatever its outcome
     key: str = ""
 
 
@@ -59,13 +59,14 @@ def check_leases(history: History, *, bound_seconds: float = 3.0) -> Verdict:
 
 
 def _leases(history: History) -> dict[int, _Lease]:
-    found: dict[int, _Lease] = {}
-    for operation in sorted(history.operations, key=lambda o: o.invoke):
+    """Return each lease whose grant was acknowledged, by ID. The grant counts as its first renewal."""
+    leases: dict[int, _Lease] = {}
+    for operation in sorted(history.operations, key=lambda call: call.invoke):
         if operation.f == "grant" and operation.outcome == "ok" and isinstance(operation.result, tuple):
             lease_id, ttl = operation.result
             assert isinstance(lease_id, int) and isinstance(ttl, int)
-            found[lease_id] = _Lease(lease_id, ttl, operation, [operation], [operation])
-        lease = found.get(operation.lease)
+            leases[lease_id] = _Lease(lease_id, ttl, operation, renewals=[operation], attempts=[operation])
+        lease = leases.get(operation.lease)
         if lease is None:
             continue
         if operation.f == "put":
@@ -75,65 +76,73 @@ def _leases(history: History) -> dict[int, _Lease]:
                 lease.renewals.append(operation)
             if operation.outcome != "fail":
                 lease.attempts.append(operation)
-        elif operation.f == "revoke" and lease.revoked is None:
-            lease.revoked = operation.invoke
-    return found
+        elif operation.f == "revoke" and lease.revoked_at is None:
+            lease.revoked_at = operation.invoke
+    return leases
 
 
-def _early_expiries(history: History, leases: dict[int, _Lease], slack: float) -> Iterator[Verdict]:
+def _early_expiries(history: History, leases: dict[int, _Lease], fast_clocks: float) -> Iterator[Verdict]:
     """Yield a verdict for each deletion that a watch has delivered too early, at the time of the delivery."""
     by_key = {lease.key: lease for lease in leases.values() if lease.key}
+    for watch, batch, event in _deletions(history):
+        lease = by_key.get(event.kv.key)
+        if lease is None or (lease.revoked_at is not None and lease.revoked_at < batch.time):
+            continue
+        for renewal in lease.renewals:
+            assert renewal.returned is not None
+            expires_at = renewal.invoke + int(lease.ttl * _SECOND * (1 - fast_clocks))
+            if renewal.returned < batch.time < expires_at:
+                early = (expires_at - batch.time) / _SECOND
+                deletion = msgspec.structs.replace(batch, events=(event,))
+                yield Verdict(
+                    verdict="invalid",
+                    checker="lease",
+                    property="no early expiry",
+                    reason=f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
+                    f"{lease.ttl} s could expire",
+                    core=(lease.grant,) if renewal is lease.grant else (lease.grant, renewal),
+                    watch=msgspec.structs.replace(watch, batches=(deletion,)),
+                    time=batch.time,
+                    objects=(ObjectId.lease(lease.id), ObjectId.key(lease.key)),
+                    expected=f"the key exists until {expires_at / _SECOND:.3f}, after the "
+                    f"{renewal.f} at {renewal.invoke / _SECOND:.3f}",
+                    seen=f"a watch delivered its deletion at {batch.time / _SECOND:.3f}",
+                )
+
+
+def _deletions(history: History) -> Iterator[tuple[Watch, WatchBatch, WatchEvent]]:
+    """Yield each delete event with the watch and the batch that delivered it."""
     for watch in history.watches:
         for batch in watch.batches:
             for event in batch.events:
-                lease = by_key.get(event.kv.key)
-                if event.f != "delete" or lease is None:
-                    continue
-                if lease.revoked is not None and lease.revoked < batch.time:
-                    continue
-                for renewal in lease.renewals:
-                    assert renewal.returned is not None
-                    expires_at = renewal.invoke + int(lease.ttl * _SECOND * (1 - slack))
-                    if renewal.returned < batch.time < expires_at:
-                        early = (expires_at - batch.time) / _SECOND
-                        deletion = msgspec.structs.replace(batch, events=(event,))
-                        yield Verdict(
-                            verdict="invalid",
-                            checker="lease",
-                            property="no early expiry",
-                            reason=f"the key {event.kv.key!r} was deleted {early:.3f} s before its lease of "
-                            f"{lease.ttl} s could expire",
-                            core=(lease.grant,) if renewal is lease.grant else (lease.grant, renewal),
-                            watch=msgspec.structs.replace(watch, batches=(deletion,)),
-                            time=batch.time,
-                            objects=(ObjectId.lease(lease.id), ObjectId.key(lease.key)),
-                            expected=f"the key exists until {expires_at / _SECOND:.3f}, after the "
-                            f"{renewal.f} at {renewal.invoke / _SECOND:.3f}",
-                            seen=f"a watch delivered its deletion at {batch.time / _SECOND:.3f}",
-                        )
+                if event.f == "delete":
+                    yield watch, batch, event
 
 
-def _expiry_deadline(header: Header, last: int, wait: int) -> int:
-    """Return the time at which leaders have counted ``wait`` ns since ``last``, allowing for each
-    handover.
+def _expiry_deadline(header: Header, renewed_at: int, wait_ns: int) -> int:
+    """Return the latest time at which leaders have counted ``wait_ns`` since a renewal.
+
+    Without checkpoints, the count may restart until the cluster is healed. With them, each leader loses at
+    most ``header.handover_seconds`` of the time that it has counted.
     """
-    cost = int(header.handover_seconds * _SECOND)
-    begin = last
-    left = wait
+    if not header.handover_seconds:
+        return max(header.healed, renewed_at) + wait_ns
+    handover_ns = int(header.handover_seconds * _SECOND)
+    counting_since = renewed_at
+    remaining_ns = wait_ns
     for elected_at in header.elections:
-        if elected_at > begin:
-            counted = max(0, elected_at - begin - cost)
-            if counted >= left:
+        if elected_at > counting_since:
+            counted_ns = max(0, elected_at - counting_since - handover_ns)
+            if counted_ns >= remaining_ns:
                 break
-            left -= counted
-            begin = elected_at
-    return begin + cost + left
+            remaining_ns -= counted_ns
+            counting_since = elected_at
+    return counting_since + handover_ns + remaining_ns
 
 
 def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: float) -> Iterator[Verdict]:
     """Yield a verdict for each key that a read has returned too late, at the time of the response."""
-    healed = history.header.healed
-    if not healed:
+    if not history.header.healed:
         return
     for read in history.operations:
         if read.f != "get" or read.outcome != "ok" or read.serializable or read.at:
@@ -142,14 +151,11 @@ def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: f
             lease = leases.get(kv.lease)  # a later put may have detached the key
             if lease is None:
                 continue
-            last = max((o.returned or o.invoke) for o in lease.attempts)
-            wait = int((lease.ttl + bound_seconds) * _SECOND)
-            header = history.header
-            end = (
-                _expiry_deadline(header, last, wait) if header.handover_seconds else max(healed, last) + wait
-            )
-            if read.invoke > end:
-                late = (read.invoke - end) / _SECOND
+            renewed_at = max((attempt.returned or attempt.invoke) for attempt in lease.attempts)
+            wait_ns = int((lease.ttl + bound_seconds) * _SECOND)
+            deadline = _expiry_deadline(history.header, renewed_at, wait_ns)
+            if read.invoke > deadline:
+                late = (read.invoke - deadline) / _SECOND
                 last_renewal = lease.attempts[1:][-1:]  # the first attempt is the grant
                 yield Verdict(
                     verdict="invalid",
@@ -161,6 +167,6 @@ def _late_expiries(history: History, leases: dict[int, _Lease], bound_seconds: f
                     time=read.returned or read.invoke,
                     objects=(ObjectId.lease(lease.id), ObjectId.key(kv.key)),
                     expected=f"the lease expires {lease.ttl} s after its last renewal at "
-                    f"{last / _SECOND:.3f}, and by {end / _SECOND:.3f} with all allowances",
+                    f"{renewed_at / _SECOND:.3f}, and by {deadline / _SECOND:.3f} with all allowances",
                     seen=f"a read at {read.invoke / _SECOND:.3f} returned its key",
                 )

@@ -27,7 +27,7 @@ from .models import Counter, Model
 from .pruning import prune
 from .verdict import Budget, Limits, Verdict
 from .wgl import Search, partitions, search
-from .zones import decide
+from .zones import Decision, decide
 
 __all__ = ["check_linearizable", "shrink"]
 
@@ -51,32 +51,36 @@ def check_linearizable(
         ValueError: The model does not support an operation.
     """
     limits = limits or Limits()
-    everything = list(operations)
-    for operation in everything:
+    all_operations = list(operations)
+    for operation in all_operations:
         model.validate(operation)
     budget = Budget(limits)
-    total = len(everything)
+    total = len(all_operations)
     undecided: dict[str, list[Operation]] = {}
-    for key, part in sorted(partitions(everything).items()):
-        decision = decide(part, model)
+    for key, partition in sorted(partitions(all_operations).items()):
+        decision = decide(partition, model)
         if decision.verdict == "invalid":
-            failing, valid_until = _first_contradiction(part, model) if core else (decision.core, None)
-            return _invalid(everything, model, failing, _last_return(failing), valid_until)
+            failing = decision.core
+            valid_until = None
+            if core:
+                failing, valid_until = _first_contradiction(partition, model)
+            return _invalid(all_operations, model, failing, _last_return(failing), valid_until)
         if decision.verdict == "unknown":
-            undecided[key] = part
-    key, found = _search_in_rounds(undecided, model, budget)
-    if found.verdict == "invalid":
-        assert found.frontier is not None
-        frontier = found.frontier
+            undecided[key] = partition
+    key, result = _search_in_rounds(undecided, model, budget)
+    if result.verdict == "invalid":
+        assert result.frontier is not None
+        frontier = result.frontier
         if isinstance(model, Counter):  # its pruning looks ahead, so the search stops before the wrong read
             frontier = _first_invalid_return(undecided[key], model, limits)
         cut = _cut(undecided[key], frontier, model)
-        culprit = next(one for one in reversed(cut) if one.returned == frontier)
-        verdict = _invalid(everything, model, shrink(cut, model, limits) if core else cut, culprit, frontier)
-    elif found.verdict == "unknown":
-        checked = _returned_before(everything, found.frontier)
+        culprit = next(call for call in reversed(cut) if call.returned == frontier)
+        failing = tuple(shrink(cut, model, limits) if core else cut)
+        verdict = _invalid(all_operations, model, failing, culprit, frontier)
+    elif result.verdict == "unknown":
+        checked = _returned_before(all_operations, result.frontier)
         verdict = Verdict(
-            verdict="unknown", checker=model.name, reason=found.reason, key=key, checked=checked, total=total
+            verdict="unknown", checker=model.name, reason=result.reason, key=key, checked=checked, total=total
         )
     else:
         verdict = Verdict(verdict="valid", checker=model.name, checked=total, total=total)
@@ -84,104 +88,126 @@ def check_linearizable(
 
 
 def _search_in_rounds(parts: dict[str, list[Operation]], model: Model, budget: Budget) -> tuple[str, Search]:
-    """Return the key and the result of an invalid partition, or else of an unknown one, if there is any."""
+    """Return the key and the result of an invalid partition, or else of an unknown one.
+
+    If all partitions are valid, the key is "".
+    """
     pending = {key: prune(part, model) for key, part in parts.items()}
-    result = ("", Search("valid"))
-    share = _FIRST_ROUND_STEPS
+    worst = ("", Search("valid"))
+    round_steps = _FIRST_ROUND_STEPS
     while pending:
-        for key in list(pending):
-            budget.pause_at = budget.steps + share if len(pending) > 1 else inf
+        for key, (operations, pruned_model) in list(pending.items()):
+            budget.pause_at = budget.steps + round_steps if len(pending) > 1 else inf
             budget.states = 0  # the previous search has released its memory
-            found = search(*pending[key], budget)
-            if found.verdict == "invalid":
-                return key, found
-            if found.verdict == "valid":
+            result = search(operations, pruned_model, budget)
+            if result.verdict == "invalid":
+                return key, result
+            if result.verdict == "valid":
                 del pending[key]
                 continue
             budget.pause_at = inf
-            if budget.states > budget.limits.states:
-                result = key, found
+            if budget.states > budget.limits.states:  # give up on this partition; another may be invalid
+                worst = key, result
                 del pending[key]
             elif (limit := budget.exceeded()) is not None:
-                return key, msgspec.structs.replace(found, reason=limit)
-        share *= _ROUND_FACTOR
-    return result
+                return key, msgspec.structs.replace(result, reason=limit)
+        round_steps *= _ROUND_FACTOR
+    return worst
+
+
+def _return_times(operations: Iterable[Operation]) -> list[int]:
+    return sorted({operation.returned for operation in operations if operation.returned is not None})
 
 
 def _first_invalid_return(part: list[Operation], model: Model, limits: Limits) -> int:
     """Return the end of the shortest prefix of an invalid partition that is shown invalid within limits."""
-    returns = sorted({one.returned for one in part if one.returned is not None})
+    returns = _return_times(part)
     budget = Budget(limits)
 
     def is_invalid(time: int) -> bool:
         budget.states = 0
         return search(*prune(_cut(part, time, model), model), budget).verdict == "invalid"
 
-    return returns[bisect_left(returns, True, hi=len(returns) - 1, key=is_invalid)]
+    # The whole partition is known to be invalid, so the last return needs no search.
+    first = bisect_left(returns, True, hi=len(returns) - 1, key=is_invalid)
+    return returns[first]
 
 
-def _first_contradiction(part: list[Operation], model: Model) -> tuple[Sequence[Operation], int | None]:
-    """Return the core of the shortest prefix that ``decide`` rejects, and its end if shorter ones pass."""
-    returns = sorted({one.returned for one in part if one.returned is not None})
-    first = bisect_left(
-        returns, True, key=lambda time: decide(_cut(part, time, model), model).verdict == "invalid"
-    )
+def _first_contradiction(part: list[Operation], model: Model) -> tuple[tuple[Operation, ...], int | None]:
+    """Find the shortest prefix of an invalid partition that ``decide`` rejects.
+
+    Returns:
+        Its core, and the time at which it ends. The time is None unless the shorter prefix is proved valid.
+    """
+
+    def decide_until(time: int) -> Decision:
+        return decide(_cut(part, time, model), model)
+
+    def identity(operation: Operation) -> tuple[object, ...]:
+        return operation.process, operation.invoke, operation.f, operation.value
+
+    returns = _return_times(part)
+    first = bisect_left(returns, True, key=lambda time: decide_until(time).verdict == "invalid")
     end = returns[first]
-    is_first = decide(_cut(part, end - 1, model), model).verdict == "valid"
+    is_valid_before = decide_until(end - 1).verdict == "valid"
     # The cut has made the writes that were in flight indeterminate. Show them as they were recorded.
-    recorded = {(one.process, one.invoke, one.f, one.value): one for one in part if one.invoke <= end}
-    core = [
-        recorded[one.process, one.invoke, one.f, one.value] if one.returned is None else one
-        for one in decide(_cut(part, end, model), model).core
-    ]
-    return core, end if is_first else None
+    recorded = {identity(call): call for call in part if call.invoke <= end}
+    core = tuple(
+        recorded[identity(call)] if call.returned is None else call for call in decide_until(end).core
+    )
+    return core, end if is_valid_before else None
 
 
 def _last_return(core: Sequence[Operation]) -> Operation:
     """Return the operation that completes the contradiction: the last read, or else the last to return."""
-    return max(core, key=lambda one: (one.returned is not None, one.f in ("read", "get"), one.returned or 0))
+    return max(
+        core, key=lambda call: (call.returned is not None, call.f in ("read", "get"), call.returned or 0)
+    )
 
 
 def _invalid(
-    everything: list[Operation],
+    all_operations: list[Operation],
     model: Model,
     core: Sequence[Operation],
     culprit: Operation,
     valid_until: int | None,
 ) -> Verdict:
-    output = f" -> {culprit.result!r}" if model.observes(culprit) else ""
+    """Return a verdict that blames ``culprit``. The history is valid before ``valid_until``, if not None."""
+    output = f" -> {culprit.result!r}" if model.is_read_only(culprit) else ""
     argument = "" if culprit.value is None else f" {culprit.value!r}"
     where = f" on key {culprit.key!r}" if culprit.key else ""
-    what = f"{culprit.f}{argument}{output}{where} of process {culprit.process}"
+    description = f"{culprit.f}{argument}{output}{where} of process {culprit.process}"
     return Verdict(
         verdict="invalid",
         checker=model.name,
         property="linearizability",
-        reason=f"cannot linearize the {what} that returned at {culprit.returned}",
+        reason=f"cannot linearize the {description} that returned at {culprit.returned}",
         key=culprit.key,
         objects=(ObjectId.key(culprit.key),) if culprit.key else (),
         core=tuple(core),
-        checked=_returned_before(everything, valid_until),
-        total=len(everything),
+        checked=_returned_before(all_operations, valid_until),
+        total=len(all_operations),
     )
 
 
 def _returned_before(operations: Iterable[Operation], time: int | None) -> int:
+    """Return how many operations returned before ``time``, or 0 if that is None."""
     if time is None:
         return 0
-    return sum(1 for o in operations if o.returned is not None and o.returned < time)
+    return sum(1 for call in operations if call.returned is not None and call.returned < time)
 
 
 def _cut(part: Sequence[Operation], frontier: int, model: Model) -> list[Operation]:
-    """Return the history through the return at ``frontier``. Writes that return later become
-    indeterminate.
+    """Return the history through the return at ``frontier``.
+
+    Of the operations in flight at that time, reads are dropped and writes become indeterminate.
     """
     cut: list[Operation] = []
     for operation in part:
         if operation.invoke > frontier:
             continue
         if operation.returned is None or operation.returned > frontier:
-            if not model.observes(operation):
+            if not model.is_read_only(operation):
                 cut.append(_as_indeterminate(operation))
         else:
             cut.append(operation)
@@ -204,30 +230,30 @@ def shrink(failing: Sequence[Operation], model: Model, limits: Limits | None = N
         budget.states = 0
         return budget.exceeded() is None and search(*prune(candidate, model), budget).verdict == "invalid"
 
-    current = _without(list(failing), model, still_invalid)
+    current = _drop_operations(list(failing), model, still_invalid)
     while budget.exceeded() is None:
-        smaller = _loosened(current, model, still_invalid)
-        smaller = _without(smaller, model, still_invalid)
+        smaller = _drop_returns(current, model, still_invalid)
+        smaller = _drop_operations(smaller, model, still_invalid)
         if smaller == current:
             break
         current = smaller
-    return sorted(current, key=lambda o: o.invoke)
+    return sorted(current, key=lambda operation: operation.invoke)
 
 
-def _without(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
+def _drop_operations(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
     """Drop as many reads and unobserved writes as possible."""
 
     def attempt(rest: list[Operation], removed: list[Operation]) -> list[Operation] | None:
-        removable = all(model.observes(o) or model.unseen(o, rest) for o in removed)
+        removable = all(model.is_read_only(call) or model.is_unobserved(call, rest) for call in removed)
         return rest if removable and still_invalid(rest) else None
 
     return ddmin(current, attempt)
 
 
-def _loosened(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
+def _drop_returns(current: list[Operation], model: Model, still_invalid: _Test) -> list[Operation]:
     """Make every write indeterminate whose return is not needed for the contradiction."""
     for position, operation in enumerate(current):
-        if operation.returned is None or model.observes(operation):
+        if operation.returned is None or model.is_read_only(operation):
             continue
         trial = list(current)
         trial[position] = _as_indeterminate(operation)

@@ -61,10 +61,10 @@ class Model(Protocol):
     def step(self, state: State, operation: Operation) -> State | Impossible:
         """Return the state after a validated operation, or IMPOSSIBLE if its result contradicts ``state``."""
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         """Return whether the operation is read-only in every state, so that dropping it weakens a history."""
 
-    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+    def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
         """Return whether none of ``others`` can observe this write, so that dropping it keeps them valid."""
 
 
@@ -107,17 +107,19 @@ class Register:
     def step(self, state: State, operation: Operation) -> State | Impossible:
         if operation.f == "write":
             return register_state(operation.value)
-        return (
-            state if operation.outcome == "info" or register_state(operation.result) == state else IMPOSSIBLE
-        )
+        if operation.outcome == "info" or register_state(operation.result) == state:
+            return state
+        return IMPOSSIBLE
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         return operation.f == "read"
 
-    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
-        return operation.f == "write" and not any(self._looks_for(other, operation.value) for other in others)
+    def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
+        return operation.f == "write" and not any(
+            self._may_observe(other, operation.value) for other in others
+        )
 
-    def _looks_for(self, other: Operation, value: Value) -> bool:
+    def _may_observe(self, other: Operation, value: Value) -> bool:
         return other.f == "read" and register_state(other.result) == register_state(value)
 
 
@@ -144,12 +146,12 @@ class CasRegister(Register):
             return state if state != expected else IMPOSSIBLE
         return new if state == expected else IMPOSSIBLE
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         return operation.f == "read" or (operation.f == "cas" and operation.result is False)
 
-    def _looks_for(self, other: Operation, value: Value) -> bool:
+    def _may_observe(self, other: Operation, value: Value) -> bool:
         if other.f != "cas":
-            return super()._looks_for(other, value)
+            return super()._may_observe(other, value)
         # A failed cas would observe the value that the dropped write overwrote.
         return other.result is False or cas_pair(other)[0] == register_state(value)
 
@@ -183,10 +185,10 @@ class KeyValue:
             return state if operation.outcome == "info" or (operation.result or "") == state else IMPOSSIBLE
         return operation.value if operation.f == "put" else f"{state}{operation.value}"
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         return operation.f == "get"
 
-    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+    def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
         results = (str(other.result or "") for other in others if other.f == "get" and other.outcome == "ok")
         if operation.f == "put":
             return not any(result.startswith(str(operation.value)) for result in results)
@@ -222,10 +224,10 @@ class Counter:
             return state + operation.value
         return state if operation.outcome == "info" or (operation.result or 0) == state else IMPOSSIBLE
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         return operation.f == "read"
 
-    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+    def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
         return False
 
 

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from msgspec.structs import replace
 
-from ..history.format import Operation, Term
+from ..history.format import Operation, Scalar, Term
 from .models import (
     IMPOSSIBLE,
     Counter,
@@ -37,62 +37,79 @@ def prune(operations: Sequence[Operation], model: Model) -> tuple[Sequence[Opera
         return _prune_register(operations), model
     if isinstance(model, KeyValue):
         return _prune_strings(operations)
-    if isinstance(model, Counter) and all(cast("int", one.value or 0) >= 0 for one in operations):
+    if isinstance(model, Counter) and all(cast("int", operation.value or 0) >= 0 for operation in operations):
         return operations, _GrowingCounter(operations, model)
     return operations, model
 
 
 def _prune_register(operations: Sequence[Operation]) -> list[Operation]:
-    observed = {register_state(one.result) for one in operations if one.f == "read" and one.outcome == "ok"}
-    swaps = [one for one in operations if one.f == "cas"]
-    if any(one.outcome == "ok" and one.result is False for one in swaps):
+    """Merge the values that nothing observes, and drop their indeterminate writes unless a cas has failed."""
+    reads = [call for call in operations if call.f == "read" and call.outcome == "ok"]
+    observed = {register_state(read.result) for read in reads}
+    swaps = [call for call in operations if call.f == "cas"]
+    if any(swap.outcome == "ok" and swap.result is False for swap in swaps):
         # Any write can be the reason why a cas failed. Unobserved ones are interchangeable, though, and the
         # search tries only the earliest of equal indeterminate operations.
-        observed.update(cas_pair(one)[0] for one in swaps)
-        return [one if _written(one) in observed else _anonymous(one) for one in operations]
-    observed.update(cas_pair(one)[0] for one in swaps if one.outcome == "ok")
-    expected_by: dict[State, list[State]] = {}
-    for expected, new in (cas_pair(one) for one in swaps if one.outcome == "info"):
-        expected_by.setdefault(new, []).append(expected)
+        observed.update(_expected(swap) for swap in swaps)
+        kept = operations
+    else:
+        observed.update(_expected(swap) for swap in swaps if swap.outcome == "ok")
+        _add_indirectly_observed(observed, [swap for swap in swaps if swap.outcome == "info"])
+        kept = [call for call in operations if call.outcome == "ok" or _written(call) in observed]
+    return [call if _written(call) in observed else _with_unobserved_value(call) for call in kept]
+
+
+def _add_indirectly_observed(observed: set[State], indeterminate_swaps: list[Operation]) -> None:
+    """Add the expected value of each cas whose new value is observed, because it may have taken effect."""
+    expected_by_new: dict[State, list[State]] = {}
+    for swap in indeterminate_swaps:
+        expected, new = cas_pair(swap)
+        expected_by_new.setdefault(new, []).append(expected)
     pending = list(observed)
-    while pending:  # an indeterminate cas whose value was observed may have observed its expected value
-        more = expected_by.pop(pending.pop(), [])
-        observed.update(more)
-        pending += more
-    return [
-        one if _written(one) in observed else _anonymous(one)
-        for one in operations
-        if one.outcome == "ok" or _written(one) in observed
-    ]
+    while pending:
+        expected_values = expected_by_new.pop(pending.pop(), [])
+        observed.update(expected_values)
+        pending += expected_values
+
+
+def _expected(swap: Operation) -> Scalar:
+    expected, _ = cas_pair(swap)
+    return expected
 
 
 def _written(operation: Operation) -> State:
+    """Return the value that a write or a cas writes."""
     return cas_pair(operation)[1] if operation.f == "cas" else register_state(operation.value)
 
 
-def _anonymous(operation: Operation) -> Operation:
+def _with_unobserved_value(operation: Operation) -> Operation:
     if operation.f == "cas":
-        return replace(operation, value=(cas_pair(operation)[0], _UNOBSERVED))
+        return replace(operation, value=(_expected(operation), _UNOBSERVED))
     return replace(operation, value=_UNOBSERVED) if operation.f == "write" else operation
 
 
 def _prune_strings(operations: Sequence[Operation]) -> tuple[list[Operation], Model]:
+    """Drop indeterminate gets, and the indeterminate writes whose values no get has returned."""
     model = _ObservedStrings(operations)
     text = "\n".join(model.results)
 
-    def matters(write: Operation) -> bool:
+    def may_be_observed(write: Operation) -> bool:
         return model.is_prefix(str(write.value)) if write.f == "put" else str(write.value) in text
 
-    return [one for one in operations if one.outcome == "ok" or (one.f != "get" and matters(one))], model
+    return [
+        call for call in operations if call.outcome == "ok" or (call.f != "get" and may_be_observed(call))
+    ], model
 
 
 class _ObservedStrings(KeyValue):
     """Merges the strings that no get result starts with. Only a put leads from them to an observed one."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        self.results = sorted({str(o.result or "") for o in operations if o.f == "get" and o.outcome == "ok"})
+        gets = [call for call in operations if call.f == "get" and call.outcome == "ok"]
+        self.results = sorted({str(get.result or "") for get in gets})
 
     def is_prefix(self, text: str) -> bool:
+        """Return whether the result of any get starts with ``text``."""
         position = bisect_left(self.results, text)
         return position < len(self.results) and self.results[position].startswith(text)
 
@@ -111,8 +128,8 @@ class _GrowingCounter(Counter):
 
     def __init__(self, operations: Sequence[Operation], model: Counter) -> None:
         super().__init__(cast("int", model.initial()))
-        reads = (one for one in operations if one.f == "read" and one.outcome == "ok")
-        self._results = sorted(cast("int", one.result or 0) for one in reads)
+        reads = (call for call in operations if call.f == "read" and call.outcome == "ok")
+        self._results = sorted(cast("int", call.result or 0) for call in reads)
 
     def initial(self) -> State:
         return self._initial, 0
@@ -122,4 +139,6 @@ class _GrowingCounter(Counter):
         if operation.f == "read":
             return (value, reads + 1) if (operation.result or 0) == value else IMPOSSIBLE
         value += cast("int", operation.value)
-        return IMPOSSIBLE if reads < len(self._results) and value > self._results[reads] else (value, reads)
+        if reads < len(self._results) and value > self._results[reads]:
+            return IMPOSSIBLE
+        return value, reads

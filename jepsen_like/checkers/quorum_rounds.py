@@ -35,28 +35,29 @@ def find_unconfirmed_response(
         rounds: (requested, confirmed) in ns.
         calls: The operations of feature workloads that need a round, such as "leases.renew".
     """
-    checked = {*calls, *(_ETCD if history.header.model == "etcd" else ())}
+    needing_round = {*calls, *(_ETCD if history.header.model == "etcd" else ())}
     ordered = sorted(rounds)
-    # position k: the earliest confirmation of round k or a later one
-    confirmed = list(accumulate((end for _, end in reversed(ordered)), min))[::-1]
-    for one in history.operations:
-        if one.f not in checked or one.outcome != "ok" or one.serializable or one.returned is None:
+    # At index k: the earliest confirmation of round k or a later one.
+    earliest_confirmation = list(accumulate((confirmed for _, confirmed in reversed(ordered)), min))
+    earliest_confirmation.reverse()
+    for call in history.operations:
+        if call.f not in needing_round or call.outcome != "ok" or call.serializable or call.returned is None:
             continue
-        first = bisect_left(ordered, (one.invoke, 0))
-        if first == len(ordered) or confirmed[first] > one.returned:
+        first_round = bisect_left(ordered, (call.invoke, 0))  # requested after the invocation
+        if first_round == len(ordered) or earliest_confirmation[first_round] > call.returned:
             detail = (
-                f"the {one.f} of process {one.process} at {one.invoke / 1e9:.3f} s got a response, but no "
+                f"the {call.f} of process {call.process} at {call.invoke / 1e9:.3f} s got a response, but no "
                 "ReadIndex round began after it"
             )
             objects = [ObjectId.component(Component.READS)]
-            if one.lease:
-                objects.insert(0, ObjectId.lease(one.lease))
-            elif one.key:
-                objects.insert(0, ObjectId.key(one.key, one.range_end))
-            elif isinstance(one.value, int):  # a feature workload's renewal
-                objects.insert(0, ObjectId.lease(one.value))
+            if call.lease:
+                objects.insert(0, ObjectId.lease(call.lease))
+            elif call.key:
+                objects.insert(0, ObjectId.key(call.key, call.range_end))
+            elif isinstance(call.value, int):  # a feature workload's renewal
+                objects.insert(0, ObjectId.lease(call.value))
             rule = "confirmed leadership"
             return Violation(
-                Checker.DRIVER, rule, detail, one.member, one.returned / 1e9, objects=tuple(objects)
+                Checker.DRIVER, rule, detail, call.member, call.returned / 1e9, objects=tuple(objects)
             )
     return None

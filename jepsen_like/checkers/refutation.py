@@ -23,6 +23,7 @@ from typing import TypeAlias
 
 from ..history.format import Operation
 from .verdict import Budget
+from .wgl import ILLEGAL
 
 __all__ = ["refute"]
 
@@ -34,7 +35,7 @@ _Key: TypeAlias = tuple[int, int]
 class _Node:
     """All orders that have the same key. The numbers of operations count their invocations."""
 
-    done: int  # a bit for each successful operation that one of the orders has linearized
+    linearized: int  # a bit for each successful operation that one of the orders has linearized
     guesses: int  # the fewest indeterminate operations in one of the orders
     tried: int = 0  # the operations below this number have been tried in the state
     edges: list[tuple[int, _Key]] = field(default_factory=list)  # those that lead to another node
@@ -52,7 +53,7 @@ def refute(
     Args:
         operations: One partition, without failed operations.
         step: Receives the index of an operation and the number of a state, which is 0 at first. Returns the
-            next state, or -1 if the operation does not fit.
+            next state, or ``ILLEGAL`` if the operation does not fit.
         suspects: Successful operations. Each can double the work.
         until: The time of the last return to consider.
         budget: Is charged for the work. The caller enforces its limits.
@@ -70,33 +71,37 @@ class _Refuter:
         suspects: Collection[Operation],
         budget: Budget,
     ) -> None:
+        """Start before the first invocation, in the initial state. See ``refute`` for the arguments."""
         self.step = step
         self.budget = budget
         # The operations and their indexes, in the order of invocation.
         self.indexes = sorted(range(len(operations)), key=lambda index: operations[index].invoke)
         self.operations = [operations[index] for index in self.indexes]
         # The bit in a key, by the number of a suspected operation.
-        self.bits = {self.operations.index(suspect): 1 << bit for bit, suspect in enumerate(suspects)}
-        self.nodes: dict[_Key, _Node] = {(0, 0): _Node(0, 0)}
+        self.suspect_bits = {self.operations.index(suspect): 1 << bit for bit, suspect in enumerate(suspects)}
+        self.nodes: dict[_Key, _Node] = {(0, 0): _Node(linearized=0, guesses=0)}
         self.invoked = 0  # how many operations have been invoked
         self.indeterminate = 0  # how many of them are indeterminate
         self.open: dict[int, None] = {}  # those that have not returned, ascending
 
     def run(self, until: int) -> Iterator[bool]:
+        """Advance from return to return up to the time ``until``, and yield as ``refute`` does."""
         returns = sorted(
             (operation.returned, number)
             for number, operation in enumerate(self.operations)
             if operation.returned is not None and operation.returned <= until
         )
         for time, number in returns:
-            if self._invoke_through(time):
-                yield from self._close()
+            has_new_operations = self._invoke_through(time)
+            if has_new_operations:
+                yield from self._apply_open_operations()
             del self.open[number]
-            bit = self.bits.get(number, 0)
+            # Keep only the orders that have linearized the operation by its return.
+            bit = self.suspect_bits.get(number, 0)
             self.nodes = {
-                key: node
-                for key, node in self.nodes.items()
-                if node.done >> number & 1 and key[1] & bit == bit
+                (state, suspects): node
+                for (state, suspects), node in self.nodes.items()
+                if node.linearized >> number & 1 and suspects & bit == bit
             }
             if not self.nodes:
                 yield True
@@ -114,24 +119,24 @@ class _Refuter:
 
     def _try_new_operations(self, key: _Key, node: _Node) -> bool:
         """Add the edges of the operations that the node has not tried. Return whether one of them fits."""
-        state, linearized = key
+        state, suspects = key
         fits = False
         for number in reversed(self.open):
             if number < node.tried:
                 break
-            is_known = self.operations[number].returned is not None
+            is_completed = self.operations[number].returned is not None
             after = self.step(self.indexes[number], state)
-            target = (after, linearized | self.bits.get(number, 0))
+            target = (after, suspects | self.suspect_bits.get(number, 0))
             # Any new indeterminate operation can allow an edge for which none was left.
-            fits = fits or after >= 0 or not is_known
-            if after >= 0 and target != key:
+            fits = fits or after != ILLEGAL or not is_completed
+            if after != ILLEGAL and target != key:
                 node.edges.append((number, target))
-            elif after >= 0 and is_known:
-                node.done |= 1 << number
+            elif after != ILLEGAL and is_completed:
+                node.linearized |= 1 << number
         node.tried = self.invoked
         return fits
 
-    def _close(self) -> Iterator[bool]:
+    def _apply_open_operations(self) -> Iterator[bool]:
         """Apply the open operations until no node changes."""
         waiting: deque[_Key] = deque()
         for key, node in self.nodes.items():
@@ -146,29 +151,32 @@ class _Refuter:
             self._try_new_operations(key, node)
             self.budget.steps += 1 + len(node.edges) // 4
             for number, target in node.edges:
-                if number in self.open and self._merge(node, number, target) and target not in queued:
+                if number not in self.open:
+                    continue
+                has_changed = self._merge(node, number, target)
+                if has_changed and target not in queued:
                     queued.add(target)
                     waiting.append(target)
             yield False
 
     def _merge(self, source: _Node, number: int, key: _Key) -> bool:
         """Add the orders of ``source``, followed by an operation, to a node. Return whether it changes."""
-        done = source.done
+        linearized = source.linearized
         guesses = source.guesses
         if self.operations[number].returned is not None:
-            done |= 1 << number
+            linearized |= 1 << number
         elif guesses < self.indeterminate:
             guesses += 1
         else:
-            return False
+            return False  # every order has used all indeterminate operations that were invoked so far
         node = self.nodes.get(key)
         if node is None:
-            self.nodes[key] = _Node(done, guesses)
+            self.nodes[key] = _Node(linearized, guesses)
             self.budget.states += 1
             return True
-        done |= node.done
-        if done == node.done and guesses >= node.guesses:
+        linearized |= node.linearized
+        if linearized == node.linearized and guesses >= node.guesses:
             return False
-        node.done = done
+        node.linearized = linearized
         node.guesses = min(node.guesses, guesses)
         return True

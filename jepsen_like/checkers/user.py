@@ -25,7 +25,7 @@ def check_user_workload(history: History) -> Verdict:
                 total=total,
             )
     if not any(operation.f == "check" and operation.outcome == "ok" for operation in operations):
-        errors = [one.error for one in operations if one.f == "check" and one.error]
+        errors = [call.error for call in operations if call.f == "check" and call.error]
         reason = ": ".join(["check(db) did not complete", *errors])
         return Verdict(verdict="unknown", checker="user", reason=reason, total=total)
     return Verdict(verdict="valid", checker="user", checked=total, total=total)

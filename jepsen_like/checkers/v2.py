@@ -11,7 +11,7 @@ The history records true time. Fast or jumping clocks weaken the guarantees as d
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,8 +23,14 @@ from .verdict import Verdict
 __all__ = ["check_v2", "validate_v2"]
 
 _SECOND = 1_000_000_000
-#: The reason, the operations that show it, and the key.
-_Violation: TypeAlias = tuple[str, tuple[Operation, ...], str]
+
+
+class _Violation(NamedTuple):
+    """A broken guarantee, the operations that show it, and the key that it concerns."""
+
+    reason: str
+    core: tuple[Operation, ...]
+    key: str
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -52,14 +58,18 @@ def check_v2(history: History, *, bound_seconds: float = 4.0) -> Verdict:
         bound_seconds: How long a key may outlive its TTL in a healed cluster: failure detection plus an
             election.
     """
-    calls = [one for one in history.operations if one.outcome == "ok" and isinstance(one.result, Response)]
-    calls.sort(key=lambda one: one.invoke)
+    calls = [
+        call for call in history.operations if call.outcome == "ok" and isinstance(call.result, Response)
+    ]
+    calls.sort(key=lambda call: call.invoke)
     changes = _changes(calls)
-    lost = [one for one in history.operations if one.f == "delete" and one.outcome == "info"]
+    indeterminate_deletes = [
+        call for call in history.operations if call.f == "delete" and call.outcome == "info"
+    ]
     total = len(history.operations)
     for name, violations in (
         ("linearizability", _index_regressions(calls)),
-        ("linearizability", _wrong_reads(calls, changes, lost)),
+        ("linearizability", _wrong_reads(calls, changes, indeterminate_deletes)),
         ("reliable watch", _watch_violations(history.watches, changes)),
         ("time to live", _ttl_violations(history, calls, bound_seconds)),
     ):
@@ -84,18 +94,18 @@ def _response(operation: Operation) -> Response:
 
 def _changes(calls: Iterable[Operation]) -> dict[str, dict[int, _Change]]:
     """Return the changes of acknowledged writes, by key and index."""
-    found: dict[str, dict[int, _Change]] = {}
+    changes: dict[str, dict[int, _Change]] = {}
     for call in calls:
         if call.f != "get":
             (kv,) = _response(call).kvs
             value = None if call.f == "delete" else kv.value
-            found.setdefault(kv.key, {})[kv.mod_revision] = _Change(kv.mod_revision, value, call)
-    return found
+            changes.setdefault(kv.key, {})[kv.mod_revision] = _Change(kv.mod_revision, value, call)
+    return changes
 
 
 def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
     """Yield the responses whose index is lower than one returned before their invocation."""
-    completed = sorted(calls, key=lambda one: one.returned or 0)
+    completed = sorted(calls, key=lambda call: call.returned or 0)
     newest: Operation | None = None
     position = 0
     for call in calls:
@@ -103,9 +113,13 @@ def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
             if newest is None or _response(completed[position]).revision > _response(newest).revision:
                 newest = completed[position]
             position += 1
-        index = _response(call).revision - (call.f != "get")  # a write must create a new index
-        if newest is not None and index < _response(newest).revision:
-            yield (
+        if newest is None:
+            continue
+        lowest_allowed = _response(newest).revision
+        if call.f != "get":
+            lowest_allowed += 1  # a write must create a new index
+        if _response(call).revision < lowest_allowed:
+            yield _Violation(
                 f"a {call.f} of {call.key!r} returned index {_response(call).revision}, but index "
                 f"{_response(newest).revision} had been returned before it was invoked",
                 (newest, call),
@@ -114,33 +128,36 @@ def _index_regressions(calls: list[Operation]) -> Iterator[_Violation]:
 
 
 def _wrong_reads(
-    calls: list[Operation], changes: dict[str, dict[int, _Change]], lost: list[Operation]
+    calls: list[Operation], changes: dict[str, dict[int, _Change]], indeterminate_deletes: list[Operation]
 ) -> Iterator[_Violation]:
     """Yield the reads that do not see the last change up to their index.
 
-    A key may be absent at any time if it has a TTL or an indeterminate deletion (``lost``).
+    A key may be absent at any time if it has a TTL or an indeterminate deletion.
     """
     for call in calls:
         if call.f != "get":
             continue
         response = _response(call)
-        known = changes.get(call.key, {})
+        key_changes = changes.get(call.key, {})
         seen: Kv | None = response.kvs[0] if response.kvs else None
-        if seen is not None and seen.mod_revision in known:
-            change = known[seen.mod_revision]
+        if seen is not None and seen.mod_revision in key_changes:
+            change = key_changes[seen.mod_revision]
             if change.value != seen.value:
                 reason = f"{call.key!r} had {seen.value!r} at index {change.index}, not {change.value!r}"
-                yield reason, (change.source, call), call.key
-        if seen is None and (
-            any(change.source.lease for change in known.values())
-            or any(one.key == call.key and one.invoke < (call.returned or 0) for one in lost)
-        ):
-            continue
-        since = seen.mod_revision if seen is not None else _last_deletion(known, response.revision)
-        for change in known.values():
-            if since < change.index <= response.revision and change.value is not None:
+                yield _Violation(reason, (change.source, call), call.key)
+        if seen is None:
+            has_ttl = any(change.source.lease for change in key_changes.values())
+            may_be_deleted = any(
+                delete.key == call.key and delete.invoke < (call.returned or 0)
+                for delete in indeterminate_deletes
+            )
+            if has_ttl or may_be_deleted:
+                continue
+        seen_index = seen.mod_revision if seen is not None else _last_deletion(key_changes, response.revision)
+        for change in key_changes.values():
+            if seen_index < change.index <= response.revision and change.value is not None:
                 what = "as absent" if seen is None else f"with index {seen.mod_revision}"
-                yield (
+                yield _Violation(
                     f"a read at index {response.revision} saw {call.key!r} {what} and missed its change at "
                     f"index {change.index}",
                     (change.source, call),
@@ -148,8 +165,10 @@ def _wrong_reads(
                 )
 
 
-def _last_deletion(known: dict[int, _Change], index: int) -> int:
-    return max((one.index for one in known.values() if one.value is None and one.index <= index), default=0)
+def _last_deletion(key_changes: dict[int, _Change], index: int) -> int:
+    """Return the index of a key's last known deletion up to ``index``, or 0."""
+    deletions = [change.index for change in key_changes.values() if change.value is None]
+    return max((deletion for deletion in deletions if deletion <= index), default=0)
 
 
 def _watch_violations(
@@ -157,54 +176,71 @@ def _watch_violations(
 ) -> Iterator[_Violation]:
     """Yield the changes that a watch skipped, repeated or reordered."""
     for watch in watches:
-        delivered: dict[int, Kv] = {}
-        last = (watch.start_revision or watch.created_revision + 1) - 1
-        first = last + 1
+        delivered: set[int] = set()
+        first = watch.start_revision or watch.created_revision + 1
+        last = first - 1
         for batch in watch.batches:
             for event in batch.events:
-                if event.kv.mod_revision <= last:
-                    yield f"a watch received index {event.kv.mod_revision} after {last}", (), event.kv.key
-                last = event.kv.mod_revision
-                delivered[last] = event.kv
-        for key, known in changes.items():
-            for change in known.values() if key.startswith(f"{watch.key}/") else ():
-                if first <= change.index <= last and delivered.get(change.index) is None:
-                    yield (
-                        f"a watch from index {first} to {last} missed the change of {key!r} at "
-                        f"{change.index}",
-                        (change.source,),
-                        key,
-                    )
+                index = event.kv.mod_revision
+                if index <= last:
+                    yield _Violation(f"a watch received index {index} after {last}", (), event.kv.key)
+                last = index
+                delivered.add(index)
+        for key, key_changes in changes.items():
+            if not key.startswith(f"{watch.key}/"):
+                continue
+            for index, change in key_changes.items():
+                if first <= index <= last and index not in delivered:
+                    reason = f"a watch from index {first} to {last} missed the change of {key!r} at {index}"
+                    yield _Violation(reason, (change.source,), key)
 
 
 def _ttl_violations(history: History, calls: list[Operation], bound_seconds: float) -> Iterator[_Violation]:
     """Yield the keys that expired before their TTL or too long after it."""
     header = history.header
     if header.fast_clocks >= 1:
-        return
-    attempts: dict[str, list[Operation]] = {}  # attempts to set a TTL that may have succeeded
-    for one in history.operations:
-        if one.lease and one.outcome != "fail":
-            attempts.setdefault(one.key, []).append(one)
+        return  # clocks may have jumped
+    # By key, the attempts to set a TTL that may have succeeded. Their ``lease`` is the TTL in seconds.
+    attempts: dict[str, list[Operation]] = {}
+    for operation in history.operations:
+        if operation.lease and operation.outcome != "fail":
+            attempts.setdefault(operation.key, []).append(operation)
     for call in calls:
-        given = attempts.get(call.key)
-        if call.f != "get" or not given:
+        if call.f != "get" or call.key not in attempts:
             continue
-        assert call.returned is not None
         if _response(call).kvs:
-            end = max(
-                max(header.healed, one.returned or one.invoke) + int((one.lease + bound_seconds) * _SECOND)
-                for one in given
-            )
-            if header.healed and call.invoke > end:
-                late = (call.invoke - end) / _SECOND
-                reason = f"{call.key!r} still existed {late:.3f} s after its TTL and the bound had passed"
-                yield reason, (*given, call), call.key
-            continue
-        before = [one for one in given if one.returned is not None and one.returned < call.invoke]
-        if before:  # an indeterminate write may have set a shorter TTL
-            last = [before[-1], *(one for one in given if one.returned is None)]
-            expires_at = min(one.invoke + int(one.lease * _SECOND * (1 - header.fast_clocks)) for one in last)
-            if call.returned < expires_at:
-                early = (expires_at - call.returned) / _SECOND
-                yield f"{call.key!r} expired {early:.3f} s before its TTL", (before[-1], call), call.key
+            yield from _late_expiry(call, attempts[call.key], header.healed, bound_seconds)
+        else:
+            yield from _early_expiry(call, attempts[call.key], header.fast_clocks)
+
+
+def _late_expiry(
+    read: Operation, attempts: list[Operation], healed: int, bound_seconds: float
+) -> Iterator[_Violation]:
+    """Yield a violation if a read found its key although every TTL that it may have had is long over."""
+    if not healed:
+        return
+    deadline = 0
+    for attempt in attempts:
+        start = max(healed, attempt.returned or attempt.invoke)
+        deadline = max(deadline, start + int((attempt.lease + bound_seconds) * _SECOND))
+    if read.invoke > deadline:
+        late = (read.invoke - deadline) / _SECOND
+        reason = f"{read.key!r} still existed {late:.3f} s after its TTL and the bound had passed"
+        yield _Violation(reason, (*attempts, read), read.key)
+
+
+def _early_expiry(read: Operation, attempts: list[Operation], fast_clocks: float) -> Iterator[_Violation]:
+    """Yield a violation if a read missed its key although the last acknowledged TTL cannot be over."""
+    assert read.returned is not None
+    acknowledged = [call for call in attempts if call.returned is not None and call.returned < read.invoke]
+    if not acknowledged:
+        return
+    latest = acknowledged[-1]
+    indeterminate = [call for call in attempts if call.returned is None]  # may have set a shorter TTL
+    expires_at = min(
+        call.invoke + int(call.lease * _SECOND * (1 - fast_clocks)) for call in (latest, *indeterminate)
+    )
+    if read.returned < expires_at:
+        early = (expires_at - read.returned) / _SECOND
+        yield _Violation(f"{read.key!r} expired {early:.3f} s before its TTL", (latest, read), read.key)

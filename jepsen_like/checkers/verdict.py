@@ -48,11 +48,12 @@ class Budget:
         self.states = 0
         self.pause_at = inf  # the step at which a search must stop, so that another one gets its turn
         self._clock = limits.clock
-        timed = limits.clock is not None and limits.seconds is not None
-        self._deadline = limits.clock() + limits.seconds if timed else None  # type: ignore[misc, operator]
+        self._deadline: float | None = None
+        if limits.clock is not None and limits.seconds is not None:
+            self._deadline = limits.clock() + limits.seconds
 
     def exceeded(self) -> str | None:
-        """Return a message for the limit that was reached, or None."""
+        """Return a message for the limit that was reached, "paused" after ``pause_at``, or else None."""
         if self.steps > self.limits.steps:
             return f"stopped at the limit of {self.limits.steps} steps"
         if self.states > self.limits.states:
@@ -91,7 +92,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 def worst(verdicts: Iterable[Status]) -> Status:
     """Return invalid if any verdict is invalid, else unknown if any is unknown, else valid."""
-    found = list(verdicts)
-    if "invalid" in found:
+    statuses = list(verdicts)
+    if "invalid" in statuses:
         return "invalid"
-    return "unknown" if "unknown" in found else "valid"
+    return "unknown" if "unknown" in statuses else "valid"

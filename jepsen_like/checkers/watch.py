@@ -10,7 +10,7 @@
 
 The checker also verifies prev_kv, is_create and filters.
 
-The reference is a replay of the acknowledged writes and of the search's choices for unclaimed revisions.
+The reference is a replay of the acknowledged writes and of the search's choices for gaps.
 Where indeterminate writes are indistinguishable, watch events decide the choice, because they are evidence in
 ``etcd_evidence``. Where there was no event, its absence counts against the choice, not against the watch,
 unless no other choice remains. If the search reached a limit before it found choices that agree with the
@@ -20,9 +20,9 @@ watches, a disagreement makes the verdict unknown.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
@@ -31,8 +31,8 @@ from tercet.sim.ddmin import ddmin
 from tercet.sim.objects import ObjectId
 
 from ..history.etcd_model import execute
-from ..history.etcd_ranges import Store, Version, format_version, in_range
-from ..history.format import History, Kv, Operation, Watch, WatchBatch, WatchEvent
+from ..history.etcd_ranges import KeyState, Store, format_state, in_range, state_of
+from ..history.format import History, Operation, Watch, WatchBatch, WatchEvent
 from .auto_compaction import compactions_of, highest_compacted
 from .etcd import EtcdCheck
 from .etcd_evidence import covered_revision, covered_revisions
@@ -50,27 +50,28 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 
     revision: int
     key: str
-    before: Version | None
-    after: Version | None
+    before: KeyState | None
+    after: KeyState | None
     operation: Operation | None = None
     guessed: bool = False
 
 
-def changes(found: EtcdCheck) -> list[Change]:
+def changes(check: EtcdCheck) -> list[Change]:
     """Return all changes in revision order, as established by a valid check."""
-    facts = found.facts
-    assert facts is not None, "a valid check keeps its facts"
+    evidence = check.evidence
+    assert evidence is not None, "a valid check has evidence"
     store: Store = {}
     log: list[Change] = []
-    for revision in range(facts.start + 1, facts.last + 1):
-        operation = facts.written.get(revision) or found.gaps.get(revision)
+    for revision in range(evidence.start + 1, evidence.last + 1):
+        operation = evidence.writes.get(revision) or check.gaps.get(revision)
         if operation is None:
             continue
         effects, _ = execute(operation, store, revision - 1)
-        seen = facts.evidence.get(revision, {})
-        certain = revision in facts.written or any(value is not None for value in seen.values())
+        observed = evidence.observed_changes.get(revision, {})
+        # Values are unique, so an observed put identifies its writer. An observed deletion does not.
+        is_writer_known = revision in evidence.writes or any(value is not None for value in observed.values())
         for key, after in effects:
-            guessed = not certain and key not in seen
+            guessed = not is_writer_known and key not in observed
             log.append(Change(revision, key, store.get(key), after, operation, guessed))
             if after is None:
                 del store[key]
@@ -79,53 +80,32 @@ def changes(found: EtcdCheck) -> list[Change]:
     return log
 
 
-def check_watches(history: History, found: EtcdCheck) -> Verdict:
+def check_watches(history: History, check: EtcdCheck) -> Verdict:
     """Check every watch of a history whose operations were found valid."""
-    log = changes(found)
+    log = changes(check)
     compactions = compactions_of(history)
-    # No choice explains the missing events of the doubted watches, so guessed changes count against them too.
-    chosen = [msgspec.structs.replace(change, guessed=False) for change in log if found.doubted]
-    compared = [(watch, log) for watch in history.watches] + [(watch, chosen) for watch in found.doubted]
-    # If the store has other writers, a watch may report changes that no recorded operation made.
-    closed = history.header.closed
+    reference = _Reference(log, compactions, is_complete=history.header.closed)
+    comparisons = [(watch, reference) for watch in history.watches]
+    if check.doubted:
+        # No choice explains the missing events of these watches, so guessed changes count against them too.
+        certain_log = [msgspec.structs.replace(change, guessed=False) for change in log]
+        comparisons += [(watch, reference._replace(log=certain_log)) for watch in check.doubted]
     is_undecided = False
-    if found.watch_limit is not None:
-        is_undecided = any(any(_violations(watch, log, compactions, closed=closed)) for watch, _ in compared)
-        # Without a reference, only the guarantees remain that hold in every order.
-        compared = [(watch, []) for watch in history.watches]
-        closed = False
-    for watch, expected in compared:
-        violation = next(_violations(watch, expected, compactions, closed=closed), None)
+    if check.watch_limit is not None:
+        is_undecided = any(any(_violations(watch, reference)) for watch, _ in comparisons)
+        # Without the right order, only the guarantees remain that hold in every order.
+        empty = _Reference([], compactions, is_complete=False)
+        comparisons = [(watch, empty) for watch in history.watches]
+    total = len(history.watches)
+    for watch, expected in comparisons:
+        violation = next(_violations(watch, expected), None)
         if violation is not None:
-            change = violation.change
-            time = _first_wrong_batch(watch, expected, compactions, closed=closed)
-            check = partial(_violations, log=expected, compactions=compactions, closed=closed)
-            evidence = _evidence(watch, violation, check, time)
-            shown = {event.kv.mod_revision for batch in evidence.batches for event in batch.events}
-            writes = {one.revision: one.operation for one in expected if one.revision in shown}
-            core = (
-                tuple(filter(None, writes.values()))
-                if change is None or not change.operation
-                else (change.operation,)
-            )
-            return Verdict(
-                verdict="invalid",
-                checker="watch",
-                property=violation.guarantee,
-                reason=f"the watch of process {watch.process} on {watch.key!r} is wrong: {violation.text}",
-                core=core,
-                watch=evidence,
-                time=time,
-                objects=violation.objects,
-                expected=violation.expected,
-                seen=violation.seen,
-                total=len(history.watches),
-                checked=history.watches.index(watch),
-            )
+            verdict = _invalid(watch, violation, expected)
+            return msgspec.structs.replace(verdict, checked=history.watches.index(watch), total=total)
     if is_undecided:
-        reason = f"the search found no order of the writes that agrees with the watches: {found.watch_limit}"
-        return Verdict(verdict="unknown", checker="watch", reason=reason, total=len(history.watches))
-    return Verdict(verdict="valid", checker="watch", checked=len(history.watches), total=len(history.watches))
+        reason = f"the search found no order of the writes that agrees with the watches: {check.watch_limit}"
+        return Verdict(verdict="unknown", checker="watch", reason=reason, total=total)
+    return Verdict(verdict="valid", checker="watch", checked=total, total=total)
 
 
 def without_progress(history: History) -> History:
@@ -135,6 +115,14 @@ def without_progress(history: History) -> History:
         for watch in history.watches
     )
     return msgspec.structs.replace(history, watches=tuple(delivered))
+
+
+class _Reference(NamedTuple):
+    """The truth that a watch is compared with."""
+
+    log: list[Change]
+    compactions: list[tuple[int, int]]  # see ``compactions_of``
+    is_complete: bool  # if not, other writers may have made changes that the log lacks
 
 
 class _Violation(NamedTuple):
@@ -154,60 +142,84 @@ class _Violation(NamedTuple):
         return (revision,) if self.key is None else (ObjectId.key(self.key), revision)
 
 
-def _violations(
-    watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
-) -> Iterator[_Violation]:
+def _violations(watch: Watch, reference: _Reference) -> Iterator[_Violation]:
+    """Yield every guarantee that a watch breaks, starting with those that need no reference."""
     if watch.undelivered:
         text = f"revision {watch.undelivered} was never delivered, even after all faults had healed"
         yield _Violation("reliable", text, watch.undelivered)
-    yield from _order(watch)
-    yield from _bookmarks(watch)
+    yield from _order_violations(watch)
+    yield from _bookmark_violations(watch)
     yield from _progress_regressions(watch)
-    yield from _against_the_log(watch, log, compactions, closed=closed)
+    expected = _expected_changes(watch, reference.log)
+    yield from _wrong_events(watch, expected, reference)
+    yield from _missing_events(watch, expected)
 
 
-def _single_events(batch: WatchBatch) -> list[tuple[WatchEvent, ...]]:
-    return [(event,) for event in batch.events] or [()]
-
-
-def _evidence(
-    watch: Watch, violation: _Violation, check: Callable[[Watch], Iterator[_Violation]], time: int
-) -> Watch:
-    """Return the watch with only the events that show this violation, and the response at ``time``."""
-    items = [(batch, events) for batch in watch.batches for events in _single_events(batch)]
-    first_wrong = [position for position, (batch, _) in enumerate(items) if batch.time == time][:1]
-
-    def with_only(positions: list[int]) -> Watch:
-        groups = groupby(
-            (items[position] for position in sorted({*positions, *first_wrong})), lambda item: item[0]
-        )
-        batches = (
-            msgspec.structs.replace(batch, events=tuple(event for _, events in group for event in events))
-            for batch, group in groups
-        )
-        return msgspec.structs.replace(watch, batches=tuple(batches))
-
-    return with_only(
-        ddmin(range(len(items)), lambda rest, _: rest if violation in check(with_only(rest)) else None)
+def _invalid(watch: Watch, violation: _Violation, reference: _Reference) -> Verdict:
+    """Return the verdict for a violation, with only the events and the writes that show it."""
+    time = _first_wrong_batch(watch, reference)
+    minimal = _minimal_watch(watch, violation, reference, time)
+    if violation.change is not None and violation.change.operation is not None:
+        core = [violation.change.operation]
+    else:
+        revisions = {event.kv.mod_revision for batch in minimal.batches for event in batch.events}
+        writers = {
+            change.revision: change.operation for change in reference.log if change.revision in revisions
+        }
+        core = [writer for writer in writers.values() if writer is not None]
+    return Verdict(
+        verdict="invalid",
+        checker="watch",
+        property=violation.guarantee,
+        reason=f"the watch of process {watch.process} on {watch.key!r} is wrong: {violation.text}",
+        core=tuple(core),
+        watch=minimal,
+        time=time,
+        objects=violation.objects,
+        expected=violation.expected,
+        seen=violation.seen,
     )
 
 
-def _first_wrong_batch(
-    watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
-) -> int:
+def _single_events(batch: WatchBatch) -> list[tuple[WatchEvent, ...]]:
+    """Split a batch into parts of one event each. A progress notification is one part without events."""
+    return [(event,) for event in batch.events] or [()]
+
+
+def _minimal_watch(watch: Watch, violation: _Violation, reference: _Reference, time: int) -> Watch:
+    """Return the watch with only the events that show this violation, and the response at ``time``."""
+    parts = [(batch, events) for batch in watch.batches for events in _single_events(batch)]
+    always_kept = [position for position, (batch, _) in enumerate(parts) if batch.time == time][:1]
+
+    def with_only(positions: list[int]) -> Watch:
+        kept = [parts[position] for position in sorted({*positions, *always_kept})]
+        batches = []
+        for batch, batch_parts in groupby(kept, key=itemgetter(0)):
+            events = tuple(event for _, part_events in batch_parts for event in part_events)
+            batches.append(msgspec.structs.replace(batch, events=events))
+        return msgspec.structs.replace(watch, batches=tuple(batches))
+
+    def attempt(rest: list[int], removed: list[int]) -> list[int] | None:
+        return rest if violation in _violations(with_only(rest), reference) else None
+
+    return with_only(ddmin(range(len(parts)), attempt))
+
+
+def _first_wrong_batch(watch: Watch, reference: _Reference) -> int:
     """Return the time of the batch that makes the watch invalid, or 0 if it only stops delivering."""
 
     def is_invalid(last: int) -> bool:
         prefix = msgspec.structs.replace(watch, batches=watch.batches[: last + 1], undelivered=0)
-        return any(_violations(prefix, log, compactions, closed=closed))
+        return any(_violations(prefix, reference))
 
     position = bisect_left(range(len(watch.batches)), True, key=is_invalid)
     return watch.batches[position].time if position < len(watch.batches) else 0
 
 
-def _order(watch: Watch) -> Iterator[_Violation]:
-    last = 0
-    finished = 0
+def _order_violations(watch: Watch) -> Iterator[_Violation]:
+    """Yield the events that are repeated, out of order, or apart from the rest of their revision."""
+    highest = 0
+    highest_in_earlier_batches = 0
     delivered: set[tuple[int, str]] = set()
     for batch in watch.batches:
         for event in batch.events:
@@ -218,15 +230,18 @@ def _order(watch: Watch) -> Iterator[_Violation]:
                     "unique", f"{key!r} at revision {revision} was delivered twice", revision, key
                 )
             delivered.add((revision, key))
-            if revision < last:
-                yield _Violation("ordered", f"revision {revision} was delivered after {last}", revision, key)
-            if revision <= finished:
+            if revision < highest:
+                yield _Violation(
+                    "ordered", f"revision {revision} was delivered after {highest}", revision, key
+                )
+            if revision <= highest_in_earlier_batches:
                 yield _Violation("atomic", f"revision {revision} was split across two batches", revision, key)
-            last = max(last, revision)
-        finished = last
+            highest = max(highest, revision)
+        highest_in_earlier_batches = highest
 
 
-def _bookmarks(watch: Watch) -> Iterator[_Violation]:
+def _bookmark_violations(watch: Watch) -> Iterator[_Violation]:
+    """Yield the events that arrived after a progress notification that covers them."""
     progress = 0
     for batch in watch.batches:
         for event in batch.events:
@@ -261,47 +276,55 @@ def _premature_progress(progress: int, key: str, revision: int, then: str) -> st
     )
 
 
-def _against_the_log(
-    watch: Watch, log: list[Change], compactions: list[tuple[int, int]], *, closed: bool
-) -> Iterator[_Violation]:
+def _expected_changes(watch: Watch, log: list[Change]) -> list[Change]:
+    """Return the changes that match a watch's keys and filters, in the revisions that it covers."""
     revisions = covered_revisions(watch)
-    first = revisions.start
-    covered = revisions.stop - 1
-    expected = [
+    return [
         change
         for change in log
-        if first <= change.revision <= covered
+        if change.revision in revisions
         and in_range(change.key, watch.key, watch.range_end)
         and ("delete" if change.after is None else "put") not in watch.filters
     ]
-    by_position = {(change.revision, change.key): change for change in expected}
-    delivered: set[tuple[int, str]] = set()
+
+
+def _wrong_events(watch: Watch, expected: list[Change], reference: _Reference) -> Iterator[_Violation]:
+    """Yield the delivered events that the watch did not request, or that differ from their changes."""
+    first = covered_revisions(watch).start
+    by_revision_and_key = {(change.revision, change.key): change for change in expected}
     for batch in watch.batches:
         for event in batch.events:
-            position = (event.kv.mod_revision, event.kv.key)
-            delivered.add(position)
-            if event.kv.mod_revision < first:
-                text = f"it starts at revision {first}, but delivered revision {position[0]}"
-                yield _Violation("resumable", text, *position)
-                continue
-            if event.f in watch.filters:
-                yield _Violation("filtered", f"it delivered a {event.f} that its filters exclude", *position)
-                continue
-            change = by_position.get(position)
-            if change is None:
-                if closed:
-                    text = f"it delivered {position[1]!r} at revision {position[0]}, which no operation wrote"
-                    yield _Violation("reliable", text, *position)
-                continue
-            compacted = position[0] <= highest_compacted(compactions, batch.time) and event.prev is None
-            yield from _event(event, change, watch.prev_kv and not compacted)
+            revision = event.kv.mod_revision
+            key = event.kv.key
+            change = by_revision_and_key.get((revision, key))
+            if revision < first:
+                text = f"it starts at revision {first}, but delivered revision {revision}"
+                yield _Violation("resumable", text, revision, key)
+            elif event.f in watch.filters:
+                yield _Violation(
+                    "filtered", f"it delivered a {event.f} that its filters exclude", revision, key
+                )
+            elif change is not None:
+                may_be_compacted = revision <= highest_compacted(reference.compactions, batch.time)
+                is_prev_excused = may_be_compacted and event.prev is None
+                yield from _event_violations(event, change, check_prev=watch.prev_kv and not is_prev_excused)
+            elif reference.is_complete:
+                text = f"it delivered {key!r} at revision {revision}, which no operation wrote"
+                yield _Violation("reliable", text, revision, key)
+
+
+def _missing_events(watch: Watch, expected: list[Change]) -> Iterator[_Violation]:
+    """Yield the expected changes that the watch did not deliver, unless the search only guessed them."""
+    revisions = covered_revisions(watch)
+    covered = revisions.stop - 1
+    delivered = {(event.kv.mod_revision, event.kv.key) for batch in watch.batches for event in batch.events}
     last = max((revision for revision, _ in delivered), default=0)
     for change in expected:
         key = change.key
         revision = change.revision
         if (revision, key) in delivered or change.guessed:
             continue
-        if change.after is None and revision == first:
+        if change.after is None and revision == revisions.start:
             guarantee = "reliable start"
             text = f"the deletion of {key!r} at revision {revision}, its start revision, is missing"
             seen = "no such event"
@@ -317,17 +340,12 @@ def _against_the_log(
 
 
 def _describe(change: Change) -> str:
-    return (
-        f"the {'deletion' if change.after is None else 'put'} of {change.key!r} at revision {change.revision}"
-    )
+    kind = "deletion" if change.after is None else "put"
+    return f"the {kind} of {change.key!r} at revision {change.revision}"
 
 
-def _version(kv: Kv) -> Version:
-    return kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease
-
-
-def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violation]:
-    """Compare one event with the actual change. The previous value may be omitted after compaction."""
+def _event_violations(event: WatchEvent, change: Change, *, check_prev: bool) -> Iterator[_Violation]:
+    """Compare one event with the actual change, and with ``check_prev`` also its previous value."""
     kv = event.kv
     if (event.f == "delete") != (change.after is None):
         text = f"it delivered a {event.f} of {kv.key!r} at revision {kv.mod_revision}, "
@@ -335,23 +353,23 @@ def _event(event: WatchEvent, change: Change, prev_kv: bool) -> Iterator[_Violat
         yield _wrong_event(change, "reliable", text, _describe(change), f"a {event.f}")
         return
     if change.after is not None:
-        if _version(kv) != change.after:
+        if state_of(kv) != change.after:
             created = kv.create_revision == kv.mod_revision
             guarantee = "correct is_create" if created != (change.before is None) else "reliable"
-            expected = format_version(change.after)
-            seen = format_version(_version(kv))
+            expected = format_state(change.after)
+            seen = format_state(state_of(kv))
             yield _wrong_event(
                 change, guarantee, f"{kv.key!r} was delivered as {seen}, expected {expected}", expected, seen
             )
-    elif _version(kv) != ("", 0, kv.mod_revision, 0, 0):
-        seen = format_version(_version(kv))
+    elif state_of(kv) != KeyState("", create_revision=0, mod_revision=kv.mod_revision, version=0, lease=0):
+        seen = format_state(state_of(kv))
         text = f"the deletion of {kv.key!r} was delivered with {seen}"
         yield _wrong_event(change, "reliable", text, "only the key and the revision", seen)
-    if prev_kv:
-        delivered = None if event.prev is None else _version(event.prev)
+    if check_prev:
+        delivered = None if event.prev is None else state_of(event.prev)
         if delivered != change.before:
-            expected = format_version(change.before)
-            seen = format_version(delivered)
+            expected = format_state(change.before)
+            seen = format_state(delivered)
             text = (
                 f"the previous value of {kv.key!r} at revision {kv.mod_revision} was delivered as "
                 f"{seen}, expected {expected}"

@@ -24,6 +24,7 @@ Sources: Wing and Gong, "Testing and verifying concurrent objects", 1993; Lowe, 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -31,9 +32,17 @@ from ..history.format import Operation
 from .models import Impossible, Model, State
 from .verdict import Budget, Limits, Status
 
-__all__ = ["Search", "Transitions", "partitions", "search"]
+__all__ = ["ILLEGAL", "Search", "Transitions", "partitions", "search"]
 
-_BASE_BITS = 32  # a window's start and its mask share one integer
+#: In ``Transitions``, the next state of an operation that contradicts the current one.
+ILLEGAL: Final = -1
+_WINDOW_START_BITS: Final = 32  # to save memory, the cache has a window's start and mask in one integer
+_CHECK_INTERVAL_STEPS: Final = 512
+_HEAD: Final = 0  # the entry of the linked list that precedes all calls and returns
+
+#: A linearized operation, and the configuration before it. It is a plain tuple, for speed:
+#: the entry of its call (``_HEAD`` if it is indeterminate), its number, state, mask, window start, used.
+_Frame: TypeAlias = tuple[int, int, int, int, int, int]
 
 
 class Search(msgspec.Struct, frozen=True):
@@ -52,49 +61,56 @@ class Search(msgspec.Struct, frozen=True):
 
 def partitions(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     """Group the operations by key, in order of first appearance. Failed operations are dropped."""
-    found: dict[str, list[Operation]] = {}
+    by_key: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.outcome != "fail":
-            found.setdefault(operation.key, []).append(operation)
-    return found
+            by_key.setdefault(operation.key, []).append(operation)
+    return by_key
 
 
 class Transitions:
-    """Transitions between numbered states, by kind of operation."""
+    """Transitions between numbered states, by kind of operation. State 0 is the initial one.
 
-    __slots__ = ("_kinds", "_model", "_numbers", "_states", "kinds", "looks", "rows")
+    Attributes:
+        kinds: For each operation, a number that it shares with those that have the same input and output.
+        is_read_only: For each operation, the result of ``Model.is_read_only``.
+        rows: For each kind, the next state by current state, as far as ``compute`` has been called.
+    """
+
+    __slots__ = ("_examples", "_model", "_state_numbers", "_states", "is_read_only", "kinds", "rows")
 
     def __init__(self, model: Model, operations: Sequence[Operation]) -> None:
+        """Group the operations into kinds. No transition is computed yet."""
         self._model = model
         self._states: list[State] = [model.initial()]
-        self._numbers: dict[State, int] = {self._states[0]: 0}
-        numbers: dict[object, int] = {}
-        self._kinds: list[Operation] = []
-        self.kinds: list[int] = []  # by operation
+        self._state_numbers: dict[State, int] = {self._states[0]: 0}
+        self._examples: list[Operation] = []  # one operation of each kind
+        self.kinds: list[int] = []
+        kind_by_signature: dict[object, int] = {}
         for operation in operations:
-            unknown = operation.outcome == "info"
-            # bool and int are kept apart: True == 1 would join two kinds
-            sort = (
+            is_indeterminate = operation.outcome == "info"
+            # The types keep bool and int apart: True == 1 would join two kinds.
+            signature = (
                 operation.f,
                 operation.value,
-                unknown,
-                None if unknown else operation.result,
+                is_indeterminate,
+                None if is_indeterminate else operation.result,
                 type(operation.value),
                 type(operation.result),
             )
-            number = numbers.setdefault(sort, len(numbers))
-            if number == len(self._kinds):
-                self._kinds.append(operation)
-            self.kinds.append(number)
-        self.rows: list[dict[int, int]] = [{} for _ in self._kinds]
-        self.looks = [model.observes(operation) for operation in operations]
+            kind = kind_by_signature.setdefault(signature, len(kind_by_signature))
+            if kind == len(self._examples):
+                self._examples.append(operation)
+            self.kinds.append(kind)
+        self.rows: list[dict[int, int]] = [{} for _ in self._examples]
+        self.is_read_only = [model.is_read_only(operation) for operation in operations]
 
     def compute(self, kind: int, state: int) -> int:
-        """Compute the number of the next state, or -1 if the step is illegal, and cache it in ``rows``."""
-        after = self._model.step(self._states[state], self._kinds[kind])
-        number: int = -1
+        """Run the model, and return the number of the next state or ``ILLEGAL``. Cache it in ``rows``."""
+        after = self._model.step(self._states[state], self._examples[kind])
+        number: int = ILLEGAL
         if not isinstance(after, Impossible):
-            number = self._numbers.setdefault(after, len(self._states))
+            number = self._state_numbers.setdefault(after, len(self._states))
             if number == len(self._states):
                 self._states.append(after)
         self.rows[kind][state] = number
@@ -108,212 +124,210 @@ def search(operations: Sequence[Operation], model: Model, budget: Budget | None 
         operations: One partition, accepted by ``model.validate``, without failed operations.
         budget: The budget, which the caller may share between partitions. None uses the default limits.
     """
-    spent = budget or Budget(Limits())
-    table = Transitions(model, operations)
-    known = sorted(
-        (i for i, o in enumerate(operations) if o.returned is not None), key=lambda i: operations[i].invoke
-    )
-    unknown = sorted(
-        (i for i, o in enumerate(operations) if o.returned is None and not model.observes(o)),
-        key=lambda i: operations[i].invoke,
-    )
-    return _Searcher(operations, known, unknown, table, spent).run()
+    return _Searcher(operations, Transitions(model, operations), budget or Budget(Limits())).run()
 
 
-def _placed(mask: int, base: int, number: int) -> tuple[int, int]:
-    """Return the window after linearizing an operation, advanced past all leading linearized operations."""
-    wider = mask | (1 << (number - base))
-    if not wider & 1:
-        return wider, base
-    ones = (~wider & (wider + 1)).bit_length() - 1
-    return wider >> ones, base + ones
+def _add_to_window(mask: int, start: int, number: int) -> tuple[int, int]:
+    """Return the window's mask and start after linearizing an operation.
+
+    Bit k of the mask means that operation ``start + k`` is linearized, as are all those before ``start``.
+    """
+    mask |= 1 << (number - start)
+    if not mask & 1:
+        return mask, start
+    lowest_clear_bit = ~mask & (mask + 1)
+    linearized = lowest_clear_bit.bit_length() - 1
+    return mask >> linearized, start + linearized
 
 
 class _Searcher:
-    """The state of one search: the linked list, the stack and the configuration cache."""
+    """The state of one search: the linked list and the configuration cache.
 
-    def __init__(
-        self,
-        operations: Sequence[Operation],
-        known: list[int],
-        unknown: list[int],
-        table: Transitions,
-        budget: Budget,
-    ) -> None:
-        self.known = known
-        self.unknown = unknown
+    Completed operations and indeterminate writes are numbered separately, in the order of invocation. An
+    *entry* of the list is a call or a return of a completed operation. Entries are numbered in time order.
+    """
+
+    def __init__(self, operations: Sequence[Operation], table: Transitions, budget: Budget) -> None:
+        """Number the operations, and link all entries."""
         self.table = table
         self.budget = budget
-        self.kinds = [table.kinds[i] for i in known]
-        self.looks = [table.looks[i] for i in known]
-        self.unknown_kinds = [table.kinds[i] for i in unknown]
-        self.unknown_times = [operations[i].invoke for i in unknown]
-        events: list[tuple[int, int, int]] = []
-        for number, i in enumerate(known):
-            returned = operations[i].returned
+        by_invocation = sorted(range(len(operations)), key=lambda index: operations[index].invoke)
+        # By number, the index of each operation in ``operations``.
+        self.completed = [index for index in by_invocation if operations[index].returned is not None]
+        self.indeterminate = [
+            index
+            for index in by_invocation
+            if operations[index].returned is None and not table.is_read_only[index]
+        ]
+        self.kinds = [table.kinds[index] for index in self.completed]
+        self.is_read_only = [table.is_read_only[index] for index in self.completed]
+        self.indeterminate_kinds = [table.kinds[index] for index in self.indeterminate]
+        self.indeterminate_invokes = [operations[index].invoke for index in self.indeterminate]
+        # For each window and state, the sets of indeterminate operations with which they were reached.
+        self.seen: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
+
+        events: list[tuple[int, bool, int]] = []  # time, whether it is a return, number
+        for number, index in enumerate(self.completed):
+            returned = operations[index].returned
             assert returned is not None
-            events.append((operations[i].invoke, 0, number))
-            events.append((returned, 1, number))
+            events.append((operations[index].invoke, False, number))
+            events.append((returned, True, number))
         events.sort()
-        size = len(events)
-        self.end = size + 1  # entries 1..size; 0 is the head, size + 1 the end
-        self.time = [0, *(event[0] for event in events), 0]
-        self.op = [-1] * (size + 2)
-        self.other = [0] * (size + 2)  # a call's return; 0 for a return
-        calls = [0] * len(known)
-        for position, (_, is_return, number) in enumerate(events, 1):
-            self.op[position] = number
+        self.end = len(events) + 1  # the entry that follows all calls and returns
+        # These lists are indexed by entry.
+        self.time = [0, *(time for time, _, _ in events), 0]
+        self.number_of = [-1, *(number for _, _, number in events), -1]
+        self.return_of = [0] * (self.end + 1)  # 0 unless the entry is a call
+        self.next: list[int] = [*range(1, self.end + 1), _HEAD]
+        self.previous: list[int] = [_HEAD, *range(self.end)]
+        call_entries = [0] * len(self.completed)
+        for entry, (_, is_return, number) in enumerate(events, 1):
             if is_return:
-                self.other[calls[number]] = position
+                self.return_of[call_entries[number]] = entry
             else:
-                calls[number] = position
-        self.next: list[int] = [*range(1, size + 2), 0]
-        self.previous: list[int] = [0, *range(size + 1)]
+                call_entries[number] = entry
 
     def run(self) -> Search:
+        """Search depth-first until the list is empty, no choice is left, or the budget is exceeded.
+
+        Each step looks at one entry. This loop is nearly all of the cost, so it works on local variables.
+        """
         budget = self.budget
         rows = self.table.rows
-        compute = self.table.compute
         following = self.next
-        op = self.op
-        other = self.other
+        number_of = self.number_of
+        return_of = self.return_of
         kinds = self.kinds
-        looks = self.looks
-        seen: dict[tuple[int, int], list[int]] = {(0, 0): [0]}
-        stack: list[
-            tuple[int, int, int, int, int]
-        ] = []  # entry (~unknown), then state, mask, base, used before
-        state = mask = base = used = 0
-        entry = following[0]
-        resume = 0
-        furthest = 0
+        is_read_only = self.is_read_only
+        stack: list[_Frame] = []
+        state = mask = start = 0  # the model's state, and the window (see ``_add_to_window``)
+        used = 0  # a bit for each linearized indeterminate operation
+        entry = following[_HEAD]
+        first_untried = 0  # after backtracking, the indeterminate operation to continue with
+        furthest = _HEAD  # the latest return that has blocked the search
         steps = budget.steps
-        check_at = steps + 512
-        while following[0] != self.end:
+        check_at = steps + _CHECK_INTERVAL_STEPS
+        while following[_HEAD] != self.end:
             steps += 1
             if steps >= check_at:
                 budget.steps = steps
-                check_at = steps + 512
+                check_at = steps + _CHECK_INTERVAL_STEPS
                 if (limit := budget.exceeded()) is not None:
-                    return Search("unknown", limit, self.time[furthest] if furthest else None)
-            if other[entry]:  # a call: try to linearize its operation next
-                number = op[entry]
+                    return Search("unknown", limit, None if furthest == _HEAD else self.time[furthest])
+            if return_of[entry]:  # a call: try to linearize its operation next
+                number = number_of[entry]
                 after = rows[kinds[number]].get(state)
                 if after is None:
-                    after = compute(kinds[number], state)
-                if after < 0:
+                    after = self.table.compute(kinds[number], state)
+                if after == ILLEGAL:
                     entry = following[entry]
                     continue
-                wider, start = _placed(mask, base, number)
-                if self._is_new(seen, (wider << _BASE_BITS | start, after), used):
-                    stack.append((entry, state, mask, base, used))
+                new_mask, new_start = _add_to_window(mask, start, number)
+                if self._visit(new_mask, new_start, after, used):
+                    stack.append((entry, number, state, mask, start, used))
                     self._lift(entry)
                     state = after
-                    mask = wider
-                    base = start
-                    entry = following[0]
+                    mask = new_mask
+                    start = new_start
+                    entry = following[_HEAD]
                     continue
-                if not looks[number]:
+                if not is_read_only[number]:  # after a matching read has failed, no other order can succeed
                     entry = following[entry]
                     continue
-            else:  # the first remaining return blocks progress; try an indeterminate operation
+            else:  # the first remaining return blocks progress: try an indeterminate operation
                 furthest = max(furthest, entry)
-                found = self._unknown(seen, resume, entry, state, mask, base, used)
-                resume = 0
-                if found is not None:
-                    candidate, after = found
-                    stack.append((~candidate, state, mask, base, used))
+                choice = self._choose_indeterminate(first_untried, self.time[entry], state, mask, start, used)
+                first_untried = 0
+                if choice is not None:
+                    number, after = choice
+                    stack.append((_HEAD, number, state, mask, start, used))
                     state = after
-                    used = used | (1 << candidate)
-                    entry = following[0]
+                    used |= 1 << number
+                    entry = following[_HEAD]
                     continue
             while True:  # backtrack to the last choice; a matching read is not a choice
                 if not stack:
                     budget.steps = steps
                     return Search("invalid", frontier=self.time[furthest])
-                entry, state, mask, base, used = stack.pop()
-                if entry < 0:
-                    resume = ~entry + 1
+                entry, number, state, mask, start, used = stack.pop()
+                if entry == _HEAD:
+                    first_untried = number + 1
                     entry = self._first_return()
                     break
                 self._unlift(entry)
-                if not looks[op[entry]]:
+                if not is_read_only[number]:
                     entry = following[entry]
                     break
         budget.steps = steps
-        placed = tuple(self.unknown[~item[0]] if item[0] < 0 else self.known[op[item[0]]] for item in stack)
-        return Search("valid", order=placed)
+        return Search("valid", order=self._order(stack))
 
-    def _lift(self, entry: int) -> None:
-        """Remove a call and its return from the list."""
+    def _order(self, stack: list[_Frame]) -> tuple[int, ...]:
+        """Return the indexes of the linearized operations."""
+        return tuple(
+            self.indeterminate[number] if entry == _HEAD else self.completed[number]
+            for entry, number, *_ in stack
+        )
+
+    def _lift(self, call: int) -> None:
+        """Remove a call and its return from the list. They keep their own links, for ``_unlift``."""
         following = self.next
         previous = self.previous
-        back = self.other[entry]
-        following[previous[entry]] = following[entry]
-        previous[following[entry]] = previous[entry]
-        following[previous[back]] = following[back]
-        previous[following[back]] = previous[back]
+        return_entry = self.return_of[call]
+        following[previous[call]] = following[call]
+        previous[following[call]] = previous[call]
+        following[previous[return_entry]] = following[return_entry]
+        previous[following[return_entry]] = previous[return_entry]
 
-    def _unlift(self, entry: int) -> None:
+    def _unlift(self, call: int) -> None:
         """Restore a lifted call and its return. Pairs must be restored in reverse order."""
         following = self.next
         previous = self.previous
-        back = self.other[entry]
-        previous[following[back]] = back
-        following[previous[back]] = back
-        previous[following[entry]] = entry
-        following[previous[entry]] = entry
+        return_entry = self.return_of[call]
+        previous[following[return_entry]] = return_entry
+        following[previous[return_entry]] = return_entry
+        previous[following[call]] = call
+        following[previous[call]] = call
 
     def _first_return(self) -> int:
-        entry = self.next[0]
-        while self.other[entry]:
+        entry = self.next[_HEAD]
+        while self.return_of[entry]:  # skip the calls
             entry = self.next[entry]
         return entry
 
-    def _is_new(
-        self, seen: dict[tuple[int, int], list[int]], configuration: tuple[int, int], used: int
-    ) -> bool:
-        """Cache a configuration and return True, unless a cached one dominates it."""
-        before = seen.get(configuration)
-        if before is None:
-            seen[configuration] = [used]
-            self.budget.states += 1
-            return True
-        for spent in before:
-            if spent & ~used == 0:
-                return False
-        before.append(used)
+    def _visit(self, mask: int, start: int, state: int, used: int) -> bool:
+        """Cache a configuration and return True, unless it was reached with a subset of ``used`` before."""
+        key = (mask << _WINDOW_START_BITS | start, state)
+        earlier_visits = self.seen.get(key)
+        if earlier_visits is None:
+            self.seen[key] = [used]
+        else:
+            for earlier_used in earlier_visits:
+                if earlier_used & ~used == 0:
+                    return False
+            earlier_visits.append(used)
         self.budget.states += 1
         return True
 
-    def _unknown(
-        self,
-        seen: dict[tuple[int, int], list[int]],
-        start: int,
-        entry: int,
-        state: int,
-        mask: int,
-        base: int,
-        used: int,
+    def _choose_indeterminate(
+        self, first_untried: int, deadline: int, state: int, mask: int, start: int, used: int
     ) -> tuple[int, int] | None:
-        """Return the next useful indeterminate operation from ``start`` on to place before return
-        ``entry``.
+        """Find an unused indeterminate write, invoked by ``deadline``, that leads to a new configuration.
+
+        Returns:
+            Its number, which is at least ``first_untried``, and the state after it. None if there is none.
         """
-        limit = self.time[entry]
-        tried = 0
-        for candidate, kind in enumerate(self.unknown_kinds):
-            if self.unknown_times[candidate] > limit:
+        kinds_seen = 0  # a bit for each kind
+        for number, kind in enumerate(self.indeterminate_kinds):
+            if self.indeterminate_invokes[number] > deadline:
                 return None
-            if used >> candidate & 1 or tried >> kind & 1:
+            if used >> number & 1 or kinds_seen >> kind & 1:
                 continue
-            tried |= 1 << kind  # the earliest unused operation represents its kind
-            if candidate < start:
+            kinds_seen |= 1 << kind  # the earliest unused operation represents its kind
+            if number < first_untried:
                 continue
             after = self.table.rows[kind].get(state)
             if after is None:
                 after = self.table.compute(kind, state)
-            if after < 0 or after == state:
-                continue
-            if self._is_new(seen, (mask << _BASE_BITS | base, after), used | (1 << candidate)):
-                return candidate, after
+            if after != ILLEGAL and after != state and self._visit(mask, start, after, used | 1 << number):
+                return number, after
         return None

@@ -31,6 +31,7 @@ __all__ = ["Decision", "decide"]
 
 _INITIAL: Final = -1  # stands for the position of a write that produced the initial state
 _BLIND: Final = object()  # stands for the previous state of a write that does not depend on it
+_OVERLAPS_COMPARED: Final = 50  # for each of two zones, in search of the smallest core
 
 #: A way to reach a state: the position of a write, and the state that it must have replaced.
 _Source: TypeAlias = tuple[int, State]
@@ -53,8 +54,8 @@ def decide(operations: Sequence[Operation], model: Model) -> Decision:
     clusters = _Clusters(operations, model)
     try:
         clusters.check()
-    except _Contradiction as found:
-        return Decision("invalid", clusters.core(*found.args))
+    except _Contradiction as contradiction:
+        return Decision("invalid", clusters.core(*contradiction.args))
     return Decision("valid" if clusters.is_exact else "unknown")
 
 
@@ -63,6 +64,7 @@ class _Contradiction(Exception):
 
 
 def _register_sources(operations: Sequence[Operation], initial: State) -> Callable[[State], list[_Source]]:
+    """Return a function that lists the writes that can have produced a register's state."""
     sources: dict[State, list[_Source]] = {initial: [(_INITIAL, _BLIND)]}
     for position, operation in enumerate(operations):
         if operation.f == "write":
@@ -79,7 +81,7 @@ class _StringSources:
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._puts: dict[State, list[_Source]] = {"": [(_INITIAL, _BLIND)]}
         self._appends: dict[str, list[int]] = {}
-        self._known: dict[str, list[_Source]] = {}
+        self._sources_by_text: dict[str, list[_Source]] = {}
         for position, operation in enumerate(operations):
             if operation.f == "put":
                 self._puts.setdefault(operation.value, []).append((position, _BLIND))
@@ -88,24 +90,29 @@ class _StringSources:
         self._lengths = sorted(set(map(len, self._appends)))
 
     def __call__(self, state: State) -> list[_Source]:
+        """Return the writes that can have produced a string. More than one means that it is ambiguous."""
         pending = [str(state)]  # a stack, because a string may consist of thousands of appends
         while pending:
             text = pending.pop()
-            if text in self._known:
+            if text in self._sources_by_text:
                 continue
+            # Each way to see the text as a prefix and an appended suffix, with the appends of that suffix.
             splits = [
                 (text[:-length], self._appends[text[-length:]])
                 for length in self._lengths
                 if length <= len(text) and text[-length:] in self._appends
             ]
-            if missing := [prefix for prefix, _ in splits if prefix not in self._known]:
-                pending += (text, *missing)
+            unresolved = [prefix for prefix, _ in splits if prefix not in self._sources_by_text]
+            if unresolved:
+                pending += (text, *unresolved)  # come back to the text after its prefixes
                 continue
-            appended = [
-                (one, prefix) for prefix, appends in splits if self._known[prefix] for one in appends[:2]
-            ]
-            self._known[text] = [*self._puts.get(text, ())[:2], *appended]  # two already make it ambiguous
-        return self._known[str(state)]
+            # Two writes of each kind are enough to make the text ambiguous.
+            sources = self._puts.get(text, [])[:2]
+            for prefix, appends in splits:
+                if self._sources_by_text[prefix]:
+                    sources += [(append, prefix) for append in appends[:2]]
+            self._sources_by_text[text] = sources
+        return self._sources_by_text[str(state)]
 
 
 class _Zone(NamedTuple):
@@ -116,15 +123,16 @@ class _Zone(NamedTuple):
     members: list[int]
 
 
-def _invoked_later(one: _Zone, other: _Zone) -> _Zone:
-    return other if other.last_invoke > one.last_invoke else one
+def _invoked_later(zone: _Zone, other: _Zone) -> _Zone:
+    return other if other.last_invoke > zone.last_invoke else zone
 
 
 class _Clusters:
     """The clusters of one partition. Operations are identified by their positions."""
 
     def __init__(self, operations: Sequence[Operation], model: Register | KeyValue) -> None:
-        self.is_exact = True
+        """Start without any cluster. ``check`` builds them."""
+        self.is_exact = True  # no observation has been ignored
         self._operations = operations
         self._sources = (
             _StringSources(operations)
@@ -132,11 +140,14 @@ class _Clusters:
             else _register_sources(operations, model.initial())
         )
         # The extra item at the end belongs to _INITIAL.
-        self._invoke: list[float] = [*(one.invoke for one in operations), -inf]
-        self._return: list[float] = [*(inf if o.returned is None else o.returned for o in operations), -inf]
+        self._invoke: list[float] = [*(call.invoke for call in operations), -inf]
+        self._return: list[float] = [
+            *(inf if call.returned is None else call.returned for call in operations),
+            -inf,
+        ]
         self._reads: dict[int, list[int]] = {_INITIAL: []}  # for each write that took effect
-        self._next: dict[int, int] = {}  # the write that continues a write
-        self._source: dict[int, int] = {}  # the write that a read or a continuing write observed
+        self._continued_by: dict[int, int] = {}  # the write that continues a write
+        self._observed_write: dict[int, int] = {}  # the write that a read or a continuing write observed
         self._replaced: dict[int, State] = {}  # by write, once it has been observed or is known
         self._witness: dict[int, int] = {}  # the completed operation that revealed that state
 
@@ -145,13 +156,15 @@ class _Clusters:
         for position, operation in enumerate(self._operations):
             if operation.outcome == "ok":
                 self._add(position, operation)
-        zones = [self._zone(head) for head in self._reads if head not in self._source]
+        zones = [self._zone(write) for write in self._reads if write not in self._observed_write]
         placed = {member for zone in zones for member in zone.members}
-        if cycle := [write for write in self._reads if write not in placed]:
+        cycle = [write for write in self._reads if write not in placed]
+        if cycle:
             raise _Contradiction(*cycle)  # each of these writes continues another one of them
         self._check_zones(zones)
 
     def _add(self, position: int, operation: Operation) -> None:
+        """Link a completed operation to the write that it observed, and register it if it writes."""
         if operation.f == "read":
             self._observe(position, register_state(operation.result))
         elif operation.f == "get":
@@ -162,8 +175,10 @@ class _Clusters:
             # An append that no get shows acts like a blind write: the next observed state follows a put.
             self._reads.setdefault(position, [])
             if operation.f == "cas" and position not in self._replaced:
-                self._replaced[position], self._witness[position] = cas_pair(operation)[0], position
-                self._observe(position, self._replaced[position])
+                expected, _ = cas_pair(operation)
+                self._replaced[position] = expected
+                self._witness[position] = position
+                self._observe(position, expected)
 
     def _observe(self, witness: int, state: State) -> None:
         """Link a completed operation to the write of the state that it saw, and that write to its own."""
@@ -175,47 +190,60 @@ class _Clusters:
             if len(sources) > 1:
                 self.is_exact = False
                 return
-            write, state = sources[0]
-            self._source[observer] = write
+            write, state = sources[0]  # from here on, ``state`` is the one that the write replaced
+            self._observed_write[observer] = write
             reads = self._reads.setdefault(write, [])
-            if observer not in self._reads:
+            observer_writes = observer in self._reads
+            if observer_writes:
+                successor = self._continued_by.setdefault(write, observer)
+                if successor != observer:
+                    raise _Contradiction(successor, observer)  # both replaced the same value
+            else:
                 reads.append(observer)
-            elif self._next.setdefault(write, observer) != observer:
-                raise _Contradiction(self._next[write], observer)  # both replaced the same value
             if write in self._replaced:
                 if self._replaced[write] != state:
                     raise _Contradiction(self._witness[write], witness)  # one append, after two prefixes
                 return
-            self._replaced[write], self._witness[write] = state, witness
+            self._replaced[write] = state
+            self._witness[write] = witness
             observer = write
 
     def _zone(self, head: int) -> _Zone:
         """Check the order within the cluster that starts with a blind write, and return its zone."""
         invoke = self._invoke
         returned = self._return
-        members, latest = list[int](), head  # the member that was invoked last
+        members: list[int] = []
+        latest = head  # the member that was invoked last
         write: int | None = head
         while write is not None:
             for concurrent in ([write], self._reads[write]):  # the reads of one value may be in any order
                 for member in concurrent:
                     if returned[member] < invoke[latest]:
                         raise _Contradiction(member, latest)
-                latest = max(latest, *concurrent, key=invoke.__getitem__) if concurrent else latest
+                if concurrent:
+                    latest = max(latest, *concurrent, key=invoke.__getitem__)
                 members += concurrent
-            write = self._next.get(write)
+            write = self._continued_by.get(write)
         return _Zone(min(map(returned.__getitem__, members)), invoke[latest], members)
 
     def _check_zones(self, zones: list[_Zone]) -> None:
-        """Look for two clusters each of which must precede the other."""
+        """Raise ``_Contradiction`` if there are two clusters each of which must precede the other."""
         zones.sort(key=lambda zone: zone.first_return)
-        returns = [zone.first_return for zone in zones]
-        latest = list(accumulate(zones, _invoked_later))
+        first_returns = [zone.first_return for zone in zones]
+        latest_invoked = list(accumulate(zones, _invoked_later))  # at index k: among the first k + 1 zones
         for position, zone in enumerate(zones):
-            before = min(position, bisect_left(returns, zone.last_invoke))
-            if before and (other := latest[before - 1]).last_invoke > zone.first_return:
+            # This many of the earlier zones must precede this one.
+            predecessors = min(position, bisect_left(first_returns, zone.last_invoke))
+            if not predecessors:
+                continue
+            other = latest_invoked[predecessors - 1]
+            if other.last_invoke > zone.first_return:  # it must also follow this one
                 # A stale read overlaps many clusters. Show the pair that takes the fewest operations.
-                pairs = (pair for one in (zone, other) for pair in islice(self._overlaps(one, zones), 50))
-                raise _Contradiction(*min(pairs, key=lambda pair: len(self.core(*pair))))
+                overlaps = [
+                    *islice(self._overlaps(zone, zones), _OVERLAPS_COMPARED),
+                    *islice(self._overlaps(other, zones), _OVERLAPS_COMPARED),
+                ]
+                raise _Contradiction(*min(overlaps, key=lambda positions: len(self.core(*positions))))
 
     def _overlaps(self, zone: _Zone, zones: list[_Zone]) -> Iterator[tuple[int, ...]]:
         """For each cluster that overlaps the zone, yield the operations that order the two both ways."""
@@ -227,9 +255,9 @@ class _Clusters:
 
     def _precedence(self, first: _Zone, second: _Zone) -> tuple[int, int]:
         """Return a member of ``first`` that returned before one of ``second`` began. Prefer blind writes."""
-        earlier = next(one for one in first.members if self._return[one] < second.last_invoke)
-        later = [one for one in second.members if self._invoke[one] > self._return[earlier]]
-        return earlier, min(later, key=lambda one: (one != second.members[0], one in self._reads))
+        earlier = next(member for member in first.members if self._return[member] < second.last_invoke)
+        later = [member for member in second.members if self._invoke[member] > self._return[earlier]]
+        return earlier, min(later, key=lambda member: (member != second.members[0], member in self._reads))
 
     def core(self, *positions: int) -> tuple[Operation, ...]:
         """Return these operations with the writes that they saw, and the reads that revealed such writes."""
@@ -237,9 +265,8 @@ class _Clusters:
         for position in set(positions) - {_INITIAL}:
             operation = self._operations[position]
             if operation.f in ("read", "cas"):  # the result of a get names its writes
-                shown.add(self._source.get(position, position))
-            if operation.outcome == "info" or (operation.f == "append" and position in self._source):
+                shown.add(self._observed_write.get(position, position))
+            if operation.outcome == "info" or (operation.f == "append" and position in self._observed_write):
                 shown.add(self._witness.get(position, position))
-        return tuple(
-            sorted((self._operations[one] for one in shown - {_INITIAL}), key=lambda one: one.invoke)
-        )
+        operations = [self._operations[position] for position in shown - {_INITIAL}]
+        return tuple(sorted(operations, key=lambda operation: operation.invoke))

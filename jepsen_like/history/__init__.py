@@ -1,4 +1,5 @@
 """Operation histories: the data model, the effects of etcd's operations, file formats, readers and timelines.
 
-Deciding whether a history is correct belongs in ``checkers``.
+``format`` defines the terms *operation*, *outcome* and *indeterminate*. Deciding whether a history is correct
+belongs in ``checkers``.
 """

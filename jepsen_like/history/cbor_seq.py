@@ -18,10 +18,12 @@ import msgspec
 
 __all__ = ["is_sequence", "read_sequence", "write_sequence"]
 
+_MAP_FIRST_BYTES = range(0xA0, 0xC0)  # major type 5
+
 
 def is_sequence(data: bytes) -> bool:
     """Return whether the data starts with a CBOR map, which no text does."""
-    return 0xA0 <= data[0] <= 0xBF if data else False
+    return bool(data) and data[0] in _MAP_FIRST_BYTES
 
 
 def write_sequence(
@@ -35,14 +37,15 @@ def write_sequence(
         items: msgspec structs or native CBOR values.
         metadata: Additional fields for the first item.
     """
-    yield cbor2.dumps({"format": format_, "version": version, **_plain(metadata)})
+    yield cbor2.dumps({"format": format_, "version": version, **_to_builtins(metadata)})
     count = 0
-    for count, item in enumerate(items, 1):  # noqa: B007
-        yield cbor2.dumps(_plain(item))
+    for item in items:
+        yield cbor2.dumps(_to_builtins(item))
+        count += 1
     yield cbor2.dumps({"end": count})
 
 
-def _plain(value: object) -> Any:
+def _to_builtins(value: object) -> Any:
     return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
@@ -55,14 +58,14 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
     """
     stream = io.BytesIO(data)
     decoder = cbor2.CBORDecoder(stream)
-    metadata = _next(decoder, 0)
+    metadata = _decode_item(decoder, 0)
     if not isinstance(metadata, dict) or metadata.get("format") != format_:
         raise ValueError(f"not a CBOR sequence in the {format_} format")
     if metadata.get("version") != version:
         raise ValueError(f"version {metadata.get('version')} of {format_}: this program reads {version}")
     items: list[Any] = []
     while True:
-        item = _next(decoder, len(items) + 1)
+        item = _decode_item(decoder, len(items) + 1)
         if isinstance(item, dict) and item.keys() == {"end"}:
             if item["end"] != len(items):
                 raise ValueError(f"{item['end']} items were written, but {len(items)} were read")
@@ -75,7 +78,7 @@ def read_sequence(data: bytes, format_: str, version: int, type_: Any) -> tuple[
             raise ValueError(f"item {len(items) + 1}: {error}") from None
 
 
-def _next(decoder: cbor2.CBORDecoder, number: int) -> Any:
+def _decode_item(decoder: cbor2.CBORDecoder, number: int) -> Any:
     try:
         return decoder.decode()
     except cbor2.CBORDecodeEOF:

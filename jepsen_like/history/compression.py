@@ -22,7 +22,8 @@ def decompress(data: bytes) -> bytes:
     Raises:
         ValueError: The data is damaged, is an archive, has another compression, or exceeds 1 GiB.
     """
-    if module := next((name for magic, name in _MODULES.items() if data.startswith(magic)), ""):
+    module = next((name for magic, name in _MODULES.items() if data.startswith(magic)), None)
+    if module is not None:
         try:
             with import_module(module).open(BytesIO(data)) as file:
                 data = file.read(BYTES_MAX + 1)

@@ -74,7 +74,7 @@ def to_text(form: Form) -> str:
         return f"[{' '.join(map(to_text, form))}]"
     if isinstance(form, Map):
         entries = sorted(f"{key} {to_text(value)}" for key, value in form.fields.items())
-        return f"{form.tag}{{{', '.join(entries)}}}"
+        return form.tag + "{" + ", ".join(entries) + "}"
     return repr(form)
 
 
@@ -84,28 +84,33 @@ def _lexer() -> Any:
 
 
 def _tokens(text: str, line: int) -> Iterator[_Token]:
+    """Yield the tokens of ``text``, which starts in ``line``. Raise ``ValueError`` for an invalid one.
+
+    As a fast path, a whole map of simple values becomes one token, whose value is the ``Map``.
+    """
     lexer = _lexer().clone()
-    counted = 0
+    token_start = 0
     lexer.input(text)
     try:
         for token in lexer:
-            line += text.count("\n", counted, token.lexpos)
-            counted = token.lexpos
-            following = text[lexer.lexpos : lexer.lexpos + 1]
-            if token.type == "MAP_START" and (flat := _FLAT_MAP.match(text, counted)):
+            line += text.count("\n", token_start, token.lexpos)
+            token_start = token.lexpos
+            next_character = text[lexer.lexpos : lexer.lexpos + 1]
+            if token.type == "MAP_START" and (flat := _FLAT_MAP.match(text, token_start)):
                 entries = _ENTRY.findall(flat[0])
                 fields = {key: _simple_value(value) for key, value in entries}
                 if len(fields) == len(entries):  # otherwise the general path reports the duplicate key
                     lexer.lexpos = flat.end()
                     yield _Token("FLAT_MAP", Map(fields, line), line)
                     continue
-            if token.type not in _PUNCTUATION and following and following not in _DELIMITERS:
+            if token.type not in _PUNCTUATION and next_character and next_character not in _DELIMITERS:
                 raise ValueError  # the lexer would split "007" or "1x" into several values
             yield _Token(token.type, token.value, line)
     except (EDNDecodeError, ValueError, ArithmeticError):
-        line += text.count("\n", counted, lexer.lexpos)
-        shown = text[text.rfind("\n", 0, lexer.lexpos) + 1 :].partition("\n")[0]
-        raise ValueError(f"line {line}: invalid EDN in {shown[:200]!r}") from None
+        line += text.count("\n", token_start, lexer.lexpos)
+        line_start = text.rfind("\n", 0, lexer.lexpos) + 1
+        line_text = text[line_start:].partition("\n")[0]
+        raise ValueError(f"line {line}: invalid EDN in {line_text[:200]!r}") from None
 
 
 def _simple_value(text: str) -> Form:
@@ -130,7 +135,7 @@ def _forms(tokens: Iterator[_Token], opening: _Token | None, depth: int) -> list
         if opening is not None and token.kind == _CLOSING[opening.kind]:
             return forms
         if token.kind == "DISCARD_TAG":
-            _form(tokens, _after(tokens, token), depth + 1)
+            _form(tokens, _token_after(tokens, token), depth + 1)
         else:
             forms.append(_form(tokens, token, depth + 1))
     if opening is not None:
@@ -140,7 +145,7 @@ def _forms(tokens: Iterator[_Token], opening: _Token | None, depth: int) -> list
     return forms
 
 
-def _after(tokens: Iterator[_Token], prefix: _Token) -> _Token:
+def _token_after(tokens: Iterator[_Token], prefix: _Token) -> _Token:
     token = next(tokens, None)
     if token is None:
         raise ValueError(f"line {prefix.line}: the input ends after a tag; it may be truncated")
@@ -148,16 +153,20 @@ def _after(tokens: Iterator[_Token], prefix: _Token) -> _Token:
 
 
 def _form(tokens: Iterator[_Token], token: _Token, depth: int) -> Form:
+    """Read the form that starts with ``token``, consuming the rest of it from ``tokens``."""
     if depth > _DEPTH_MAX:
         raise ValueError(f"line {token.line}: more than {_DEPTH_MAX} levels of nesting")
     if token.kind in _PREFIXES:
         tag = f"#{token.value}" if token.kind == "TAG" else f"#:{token.value}"
-        form = _form(tokens, _after(tokens, token), depth + 1)
-        return form._replace(tag=tag + form.tag) if isinstance(form, Map) else Term(f"{tag} {to_text(form)}")
+        form = _form(tokens, _token_after(tokens, token), depth + 1)
+        if isinstance(form, Map):
+            return form._replace(tag=tag + form.tag)
+        return Term(f"{tag} {to_text(form)}")
     if token.kind in _CLOSING:
         forms = _forms(tokens, token, depth)
         if token.kind == "SET_START":
-            return Term(f"#{{{' '.join(sorted(map(to_text, forms)))}}}")
+            elements = sorted(map(to_text, forms))
+            return Term("#{" + " ".join(elements) + "}")
         return _map(forms, token.line) if token.kind == "MAP_START" else forms
     if token.kind in _PUNCTUATION:
         raise ValueError(f"line {token.line}: unexpected {token.value!r}")
@@ -165,6 +174,7 @@ def _form(tokens: Iterator[_Token], token: _Token, depth: int) -> Form:
 
 
 def _map(forms: list[Form], line: int) -> Map:
+    """Build a map from alternating keys and values."""
     fields = dict(zip(map(to_text, forms[::2]), forms[1::2], strict=False))
     if 2 * len(fields) != len(forms):
         raise ValueError(f"line {line}: a map has a duplicate key or a key without a value")
@@ -172,6 +182,7 @@ def _map(forms: list[Form], line: int) -> Map:
 
 
 def _atom(token: _Token) -> Form:
+    """Return the value of a single token. One that Python would compare wrongly becomes a ``Term``."""
     value = token.value
     if value is None or type(value) in (int, str, Map):
         form: Form = value
@@ -180,4 +191,6 @@ def _atom(token: _Token) -> Form:
         return Term(str(value).lower())
     if token.kind in ("KEYWORD", "SYMBOL", "RATIO") or isinstance(value, float):
         return Term(str(value))
-    return Term(f"\\{value}" if isinstance(value, str) else f"{value.normalize()}M")  # character or decimal
+    if isinstance(value, str):  # a character
+        return Term(f"\\{value}")
+    return Term(f"{value.normalize()}M")  # a decimal

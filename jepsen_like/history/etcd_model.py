@@ -1,30 +1,37 @@
 """A reference model of etcd's key-value API: apply a request and verify its entire recorded response.
 
-It follows etcd's API rules and shares no code with the server. The store is a dict from key to ``Version``. A
-request's effects are returned as values (key and new version, None for a deletion), so that a replay can undo
-them. Range semantics are in ``etcd_ranges``.
+It follows etcd's API rules and shares no code with the server. The store is a dict from key to ``KeyState``.
+A request's *effects* are returned as values (key and new state, None for a deletion), so that a replay can
+undo them. Range semantics are in ``etcd_ranges``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import eq, gt, lt, ne
+from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final, TypeAlias
 
-from .etcd_ranges import Store, Version, check_get, compare_kvs, matching
+from .etcd_ranges import KeyState, Store, check_get, compare_kvs, matching
 from .format import Comparison, Operation, Request, Response, Txn
 
 __all__ = ["LEASE_ENDINGS", "Effects", "execute", "request_of"]
 
-Effects: TypeAlias = list[tuple[str, Version | None]]
+Effects: TypeAlias = list[tuple[str, KeyState | None]]
 #: Returns the store at an older revision.
 StoreAt: TypeAlias = Callable[[int], Store]
 
 #: The operations that delete the keys of a lease: a client's call, and the note that it may expire.
 LEASE_ENDINGS: Final = frozenset({"revoke", "expire"})
 
-_NOTHING: Final[Version] = ("", 0, 0, 0, 0)
-_TARGETS: Final = {"value": 0, "create": 1, "mod": 2, "version": 3, "lease": 4}
+_ABSENT: Final = KeyState("", 0, 0, 0, 0)
+#: For each target of a comparison, the function that returns it from a ``KeyState``.
+_TARGETS: Final = {
+    "value": attrgetter("value"),
+    "create": attrgetter("create_revision"),
+    "mod": attrgetter("mod_revision"),
+    "version": attrgetter("version"),
+    "lease": attrgetter("lease"),
+}
 _RELATIONS: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
 
@@ -67,14 +74,14 @@ def execute(
             response matches or the outcome is indeterminate.
     """
     if operation.f in LEASE_ENDINGS:
-        return [(key, None) for key in sorted(store) if store[key][4] == operation.lease], ""
+        return [(key, None) for key in sorted(store) if store[key].lease == operation.lease], ""
     response = operation.result if isinstance(operation.result, Response) else None
-    run = _Run(store, before, past)
-    mismatch = run.step(request_of(operation), response, inner=False)
-    return run.effects, mismatch
+    execution = _Execution(store, before, past)
+    mismatch = execution.step(request_of(operation), response, in_txn=False)
+    return execution.effects, mismatch
 
 
-class _Run:
+class _Execution:
     """The execution of one request. Each step sees the writes of earlier steps."""
 
     __slots__ = ("before", "effects", "past", "store")
@@ -85,50 +92,55 @@ class _Run:
         self.past = past
         self.effects: Effects = []
 
-    def step(self, request: Request, response: Response | None, *, inner: bool) -> str:
+    def step(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
         """Execute one step and return how its response differs, or ""."""
         f = request.f
         if f == "txn":
             assert request.txn is not None
             return self._branch(request.txn, response, self.store)
         if f == "get":
-            mismatch = self._get(request, response, inner=inner)
+            mismatch = self._get(request, response, in_txn=in_txn)
         elif f == "put":
-            mismatch = self._put(request, response, inner=inner)
+            mismatch = self._put(request, response, in_txn=in_txn)
         else:
-            mismatch = self._delete(request, response, inner=inner)
-        if not mismatch and inner and response is not None and response.revision:
-            revision = self.before + bool(self.effects)
+            mismatch = self._delete(request, response, in_txn=in_txn)
+        if not mismatch and in_txn and response is not None and response.revision:
+            revision = self.before + 1 if self.effects else self.before
             if response.revision != revision:
                 return f"its {f} returned revision {response.revision}, expected {revision}"
         return mismatch
 
-    def _get(self, request: Request, response: Response | None, *, inner: bool) -> str:
+    def _get(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
         if response is None:
             return ""
         store = self.store
-        if inner and request.at:
+        if in_txn and request.at:
             if self.past is None:
                 return ""
             store = self.past(request.at)
         return check_get(store, request, response)
 
-    def _put(self, request: Request, response: Response | None, *, inner: bool) -> str:
+    def _put(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
+        """Write the key, and return how the previous value in the response differs, or ""."""
         key = request.key
-        old = self.store.get(request.key)
+        old = self.store.get(key, _ABSENT)
+        exists = old is not _ABSENT
         mismatch = ""
         if response is not None:
-            wanted = [key] if request.prev_kv and old is not None else []
-            mismatch = compare_kvs(self.store, wanted, response.kvs)
-        kept = old or _NOTHING
-        value = kept[0] if request.keep in ("value", "both") else request.value
-        lease = kept[4] if request.keep in ("lease", "both") else request.lease
+            expected_keys = [key] if request.prev_kv and exists else []
+            mismatch = compare_kvs(self.store, expected_keys, response.kvs)
         revision = self.before + 1
-        created = revision if old is None else old[1]
-        self._write([(key, (value, created, revision, kept[3] + 1, lease))], inner=inner)
+        new = KeyState(
+            value=old.value if request.keep in ("value", "both") else request.value,
+            create_revision=old.create_revision if exists else revision,
+            mod_revision=revision,
+            version=old.version + 1,
+            lease=old.lease if request.keep in ("lease", "both") else request.lease,
+        )
+        self._write([(key, new)], in_txn=in_txn)
         return mismatch
 
-    def _delete(self, request: Request, response: Response | None, *, inner: bool) -> str:
+    def _delete(self, request: Request, response: Response | None, *, in_txn: bool) -> str:
         keys = matching(self.store, request.key, request.range_end)
         mismatch = ""
         if response is not None:
@@ -136,37 +148,38 @@ class _Run:
                 mismatch = f"it deleted {response.count} keys, expected {len(keys)}"
             else:
                 mismatch = compare_kvs(self.store, keys if request.prev_kv else [], response.kvs)
-        self._write([(key, None) for key in keys], inner=inner)
+        self._write([(key, None) for key in keys], in_txn=in_txn)
         return mismatch
 
-    def _write(self, effects: Effects, *, inner: bool) -> None:
-        if inner and effects:  # later steps may read it
-            if not self.effects:
+    def _write(self, effects: Effects, *, in_txn: bool) -> None:
+        """Record effects. In a transaction, also apply them to a copy of the store, for the later steps."""
+        if in_txn and effects:
+            if not self.effects:  # the first write
                 self.store = dict(self.store)
-            for key, version in effects:
-                if version is None:
+            for key, state in effects:
+                if state is None:
                     del self.store[key]
                 else:
-                    self.store[key] = version
+                    self.store[key] = state
         self.effects += effects
 
     def _branch(self, txn: Txn, response: Response | None, initial: Store) -> str:
         """Execute a transaction. All comparisons, including nested ones, see the store before any write."""
         holds = all(_holds(comparison, initial) for comparison in txn.compare)
         if response is not None and response.succeeded is not holds:
-            does = "hold" if holds else "do not hold"
-            return f"its comparisons {does}, but it returned succeeded={response.succeeded}"
+            verb = "hold" if holds else "do not hold"
+            return f"its comparisons {verb}, but it returned succeeded={response.succeeded}"
         steps = txn.then if holds else txn.otherwise
         responses: tuple[Response | None, ...] = (
             (None,) * len(steps) if response is None else response.responses
         )
         if len(responses) != len(steps):
             return f"it has {len(responses)} responses for {len(steps)} steps"
-        for step, part in zip(steps, responses, strict=True):
+        for step, step_response in zip(steps, responses, strict=True):
             if step.txn is not None:
-                mismatch = self._branch(step.txn, part, initial)
+                mismatch = self._branch(step.txn, step_response, initial)
             else:
-                mismatch = self.step(step, part, inner=True)
+                mismatch = self.step(step, step_response, in_txn=True)
             if mismatch:
                 return mismatch
         return ""
@@ -177,9 +190,9 @@ def _holds(comparison: Comparison, store: Store) -> bool:
     relation = _RELATIONS.get(comparison.relation)
     if relation is None:
         raise ValueError(f"unknown relation {comparison.relation!r}: need one of {' '.join(_RELATIONS)}")
-    field = _TARGETS[comparison.target]
-    wanted = comparison.operand
-    found = [store[key] for key in matching(store, comparison.key, comparison.range_end)]
-    if not found:
-        return comparison.target != "value" and relation(_NOTHING[field], wanted)
-    return all(relation(version[field], wanted) for version in found)
+    target_of = _TARGETS[comparison.target]
+    operand = comparison.operand
+    states = [store[key] for key in matching(store, comparison.key, comparison.range_end)]
+    if not states:
+        return comparison.target != "value" and relation(target_of(_ABSENT), operand)
+    return all(relation(target_of(state), operand) for state in states)

@@ -5,24 +5,54 @@ Keys with equal sort values may come in any order, because etcd's sort is not st
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final, TypeAlias
+
+import msgspec
 
 from .format import Kv, Request, Response, View
 from .timeline import shown
 
-__all__ = ["Store", "Version", "check_get", "compare_kvs", "format_version", "in_range", "matching"]
+__all__ = [
+    "KeyState",
+    "Store",
+    "check_get",
+    "compare_kvs",
+    "format_state",
+    "in_range",
+    "matching",
+    "state_of",
+]
 
-Version: TypeAlias = tuple[str, int, int, int, int]  # value, create_revision, mod_revision, version, lease
-Store: TypeAlias = dict[str, Version]
 
-_ALL: Final = View()
-_TARGETS: Final = {"value": 0, "create": 1, "mod": 2, "version": 3}
+class KeyState(msgspec.Struct, frozen=True, gc=False):
+    """A key in the model's store: the fields of ``Kv`` without the key itself."""
+
+    value: str
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+
+
+Store: TypeAlias = dict[str, KeyState]
+
+#: For each sort target other than the key, the function that returns it from a ``KeyState``.
+_SORT_VALUES: Final = {
+    "value": attrgetter("value"),
+    "create": attrgetter("create_revision"),
+    "mod": attrgetter("mod_revision"),
+    "version": attrgetter("version"),
+}
+
+
+def state_of(kv: Kv) -> KeyState:
+    """Return the state that a response or a watch event reports for a key."""
+    return KeyState(kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def in_range(key: str, start: str, range_end: str) -> bool:
-    """Return whether a key is in an etcd range: one key if the end is "", unbounded if NUL, else
-    half-open.
-    """
+    """Return whether a key is in an etcd range. An end of "" selects one key, and NUL has no upper bound."""
     if not range_end:
         return key == start
     return key >= start and (range_end == "\0" or key < range_end)
@@ -40,24 +70,22 @@ def matching(store: Store, key: str, range_end: str) -> list[str]:
 def check_get(store: Store, request: Request, response: Response) -> str:
     """Return how a get's response differs from the store, or "" if it matches."""
     keys = matching(store, request.key, request.range_end)
-    if 0 <= response.count != len(keys):
+    if response.count >= 0 and response.count != len(keys):  # -1: not recorded
         return f"it returned count {response.count}, expected {len(keys)}"
     view = request.view
     if view is None:
-        return (
-            ("it returned more=true, expected false")
-            if response.more
-            else compare_kvs(store, keys, response.kvs)
-        )
-    chosen = _selected(store, keys, view)
-    more = 0 < view.limit < len(chosen)
-    if response.more is not more:
+        if response.more:
+            return "it returned more=true, expected false"
+        return compare_kvs(store, keys, response.kvs)
+    selected = _selected(store, keys, view)
+    has_more = 0 < view.limit < len(selected)
+    if response.more is not has_more:
         return f"it wrongly reported that there are {'' if response.more else 'no '}more keys"
-    if more:
-        del chosen[view.limit :]
-    if view.target not in _TARGETS:
-        return compare_kvs(store, chosen, response.kvs, keys_only=view.keys_only)
-    return _compare_sorted(store, chosen, response.kvs, view)
+    if has_more:
+        del selected[view.limit :]
+    if view.target not in _SORT_VALUES:
+        return compare_kvs(store, selected, response.kvs, keys_only=view.keys_only)
+    return _compare_sorted(store, selected, response.kvs, view)
 
 
 def _selected(store: Store, keys: list[str], view: View) -> list[str]:
@@ -69,19 +97,19 @@ def _selected(store: Store, keys: list[str], view: View) -> list[str]:
         keys = [key for key in keys if _within(store[key], view)]
     elif view.limit and not view.order:  # etcd applies the limit first and then sorts the remainder
         keys = keys[: view.limit + 1]
-    if view.target in _TARGETS:
-        field = _TARGETS[view.target]
-        return sorted(keys, key=lambda key: store[key][field], reverse=view.order == "descend")
+    if view.target in _SORT_VALUES:
+        sort_value = _SORT_VALUES[view.target]
+        return sorted(keys, key=lambda key: sort_value(store[key]), reverse=view.order == "descend")
     return keys[::-1] if view.order == "descend" else keys
 
 
-def _within(version: Version, view: View) -> bool:
-    _, create, mod, _, _ = version
+def _within(state: KeyState, view: View) -> bool:
+    """Return whether a key passes the revision filters of a get."""
     return (
-        view.min_mod <= mod
-        and (not view.max_mod or mod <= view.max_mod)
-        and view.min_create <= create
-        and (not view.max_create or create <= view.max_create)
+        view.min_mod <= state.mod_revision
+        and (not view.max_mod or state.mod_revision <= view.max_mod)
+        and view.min_create <= state.create_revision
+        and (not view.max_create or state.create_revision <= view.max_create)
     )
 
 
@@ -89,14 +117,14 @@ def _compare_sorted(store: Store, keys: list[str], kvs: tuple[Kv, ...], view: Vi
     """Compare sorted results, allowing any order among ties, including ties cut off by the limit."""
     if len(kvs) != len(keys):
         return f"it returned {len(kvs)} keys, expected {len(keys)}"
-    field = _TARGETS[view.target]
+    sort_value = _SORT_VALUES[view.target]
     seen = set[str]()
-    for wanted, kv in zip(keys, kvs, strict=True):
-        version = store.get(kv.key)
-        if version is None or kv.key in seen or version[field] != store[wanted][field]:
-            return f"sorted by {view.target}, it returned {kv.key!r}, expected {wanted!r} or a tie"
+    for expected_key, kv in zip(keys, kvs, strict=True):
+        state = store.get(kv.key)
+        if state is None or kv.key in seen or sort_value(state) != sort_value(store[expected_key]):
+            return f"sorted by {view.target}, it returned {kv.key!r}, expected {expected_key!r} or a tie"
         seen.add(kv.key)
-        if mismatch := _compare(kv, version, keys_only=view.keys_only):
+        if mismatch := _compare_kv(kv, state, keys_only=view.keys_only):
             return mismatch
     return ""
 
@@ -106,37 +134,36 @@ def compare_kvs(store: Store, keys: list[str], kvs: tuple[Kv, ...], *, keys_only
     for key, kv in zip(keys, kvs, strict=False):
         if kv.key != key:
             return f"it returned {kv.key!r}, expected {key!r}"
-        if mismatch := _compare(kv, store[key], keys_only=keys_only):
+        if mismatch := _compare_kv(kv, store[key], keys_only=keys_only):
             return mismatch
     if len(kvs) > len(keys):
         extra = kvs[len(keys)]
         return f"it returned unexpected key {extra.key!r} as {_format_kv(extra)}"
     if len(kvs) < len(keys):
-        return f"it omitted {keys[len(kvs)]!r}, expected {format_version(store[keys[len(kvs)]])}"
+        omitted = keys[len(kvs)]
+        return f"it omitted {omitted!r}, expected {format_state(store[omitted])}"
     return ""
 
 
-def _compare(kv: Kv, version: Version, *, keys_only: bool) -> str:
-    value, create, mod, number, lease = version
+def _compare_kv(kv: Kv, expected: KeyState, *, keys_only: bool) -> str:
+    """Return how a returned key differs from its expected state, or ""."""
     if keys_only:
-        value = ""
-        lease = lease if kv.lease else 0  # etcd 3.7 omits it
-    if (kv.mod_revision, kv.value, kv.version, kv.create_revision, kv.lease) == (
-        mod, value, number, create, lease,
-    ):  # fmt: skip
+        lease = expected.lease if kv.lease else 0  # etcd 3.7 omits it
+        expected = msgspec.structs.replace(expected, value="", lease=lease)
+    if state_of(kv) == expected:
         return ""
-    wanted = format_version((value, create, mod, number, lease))
-    return f"it returned {kv.key!r} as {_format_kv(kv)}, expected {wanted}"
+    return f"it returned {kv.key!r} as {_format_kv(kv)}, expected {format_state(expected)}"
 
 
-def format_version(version: Version | None) -> str:
-    """Format a key's state for a message."""
-    if version is None:
+def format_state(state: KeyState | None) -> str:
+    """Format a key's state for a message. None means that the key is absent."""
+    if state is None:
         return "no such key"
-    value, create, mod, number, lease = version
-    held = f", lease {lease}" if lease else ""
-    return f"{shown(value)} (create {create}, mod {mod}, version {number}{held})"
+    metadata = f"create {state.create_revision}, mod {state.mod_revision}, version {state.version}"
+    if state.lease:
+        metadata += f", lease {state.lease}"
+    return f"{shown(state.value)} ({metadata})"
 
 
 def _format_kv(kv: Kv) -> str:
-    return format_version((kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+    return format_state(state_of(kv))

@@ -281,7 +281,9 @@ class History(msgspec.Struct, frozen=True):
     @property
     def compactions(self) -> list[tuple[int, int]]:
         """(time, revision) of every requested compaction, regardless of its outcome."""
-        requested = ((o.invoke, o.at) for o in self.operations if o.f == "compact")
+        requested = (
+            (operation.invoke, operation.at) for operation in self.operations if operation.f == "compact"
+        )
         return sorted((*self.header.compactions, *requested))
 
     def __len__(self) -> int:
@@ -307,15 +309,16 @@ def encode(history: History) -> bytes:
 def decode(data: bytes, validate: Validator | None = None) -> History:
     """Read what ``encode`` wrote. Raises ``ValueError`` with the number of an item that is not valid."""
     _, items = read_sequence(data, FORMAT, 1, Header | Operation | Watch)
-    return _assembled(enumerate(items, 1), "item", validate)
+    return _assemble(enumerate(items, 1), "item", validate)
 
 
 def decode_lines(data: bytes, validate: Validator | None = None) -> History:
     """Read a history in JSON lines. Raises ``ValueError`` with the number of a line that is not valid."""
-    return _assembled(_lines(data), "line", validate)
+    return _assemble(_lines(data), "line", validate)
 
 
 def _lines(data: bytes) -> Iterator[tuple[int, Header | Operation | Watch]]:
+    """Yield the number and the item of each line that is not blank."""
     for number, line in enumerate(data.splitlines(), 1):
         if line.strip():
             try:
@@ -325,10 +328,14 @@ def _lines(data: bytes) -> Iterator[tuple[int, Header | Operation | Watch]]:
 
 
 def _current_name(match: re.Match[bytes]) -> bytes:
-    return b'"type":"response"' if match[1] is None else b'"%s":' % _RENAMED_FIELDS[match[1]]
+    """Return the replacement for a match of ``_FORMER_NAME``."""
+    former_field = match[1]
+    if former_field is None:
+        return b'"type":"response"'
+    return b'"%s":' % _RENAMED_FIELDS[former_field]
 
 
-def _assembled(
+def _assemble(
     items: Iterable[tuple[int, Header | Operation | Watch]], unit: str, validate: Validator | None
 ) -> History:
     """Build a history from numbered items; ``unit`` is what the numbers count in error messages."""
@@ -344,7 +351,7 @@ def _assembled(
                 operations.append(item)
             elif isinstance(item, Watch):
                 watches.append(item)
-            elif position:
+            elif position > 0:
                 raise ValueError("a header must come first; check each history separately")
             elif item.format != header.format:
                 raise ValueError(f"unknown format {item.format}: this program reads {header.format}")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -48,7 +49,9 @@ _NEMESIS: Final = Term(":nemesis")
 
 _LOGGER: Final = r"\bjepsen\.(?:util|print)(?::| +-)?\s+"
 #: PROCESS TYPE F VALUE [ERROR], after the logger's prefix (console, jepsen.log) or alone (history.txt).
-_LOG_EVENT: Final = re.compile(rf"(.*?{_LOGGER})??\s*(\d+|:nemesis)\s+(:\S+)\s+(\S+)\s+(\S.*)")
+_LOG_EVENT: Final = re.compile(
+    rf"(?P<prefix>.*?{_LOGGER})??\s*(?P<process>\d+|:nemesis)\s+(?P<type>:\S+)\s+(?P<f>\S+)\s+(?P<rest>\S.*)"
+)
 #: Remains of an event. A line that has them but is not an event is damaged, or in an unknown layout.
 _LOG_REMAINS: Final = re.compile(
     rf"{_LOGGER}(?:[\d:]|\S*\s+:)|(?<!:type)\s:(?:{'|'.join(_TYPES)})\s+:(?:{'|'.join(_MODELS)})\b"
@@ -98,17 +101,17 @@ def read_history(data: bytes, format: str | None = None, validate: Validator | N
     Raises:
         ValueError: the data is malformed, truncated or ambiguous. The message names the line or CBOR item.
     """
-    found = format or detect(data)
-    if found == "cbor":
+    format_name = format or detect(data)
+    if format_name == "cbor":
         return decode(data, validate)
-    if found == "tercet":
+    if format_name == "tercet":
         return decode_lines(data, validate)
-    if found in ("jepsen", "edn"):
+    if format_name in ("jepsen", "edn"):
         text = _without_bom(data).decode(errors="replace").replace("\r\n", "\n")
-        if found == "jepsen":
+        if format_name == "jepsen":
             return _read_log(text, validate)
         return _read_edn(text, validate)
-    raise ValueError(f"unknown format {found!r}: need one of {', '.join(FORMATS)}")
+    raise ValueError(f"unknown format {format_name!r}: need one of {', '.join(FORMATS)}")
 
 
 def scalar(form: Form) -> Scalar:
@@ -123,57 +126,90 @@ def _without_bom(data: bytes) -> bytes:
     return data.removeprefix(codecs.BOM_UTF8)
 
 
-def _decodable(events: list[_Event], text: str) -> list[_Event]:
-    """Return the events unless a key or value has lost characters. Messages may be in any encoding."""
-    for event in events if _UNDECODABLE in text else ():
+def _require_decodable(events: list[_Event], text: str) -> None:
+    """Raise ``ValueError`` if a key or value has lost characters. Messages may be in any encoding."""
+    if _UNDECODABLE not in text:
+        return
+    for event in events:
         if event.type in ("invoke", "ok") and _UNDECODABLE in to_text([event.key, event.value]):
             raise ValueError(f"line {event.line}: invalid UTF-8")
-    return events
 
 
 def _read_log(text: str, validate: Validator | None) -> History:
     """Read a Jepsen log. Other log messages are skipped, unless one of them may have been an event."""
     events: list[_Event] = []
     nemesis: list[NemesisEvent] = []
-    skipped: list[int] = []
-    crashes: dict[int, int] = {}  # the line, by process
+    skipped_lines: list[int] = []
+    crash_lines: dict[int, int] = {}  # by process
     in_error = False  # the last column of history.txt may continue in this line
     values: dict[str, Form] = {}
     lines = text.split("\n")
     has_logger = _has_logger(text)
     for number, line in enumerate(lines, 1):
-        found = _LOG_EVENT.fullmatch(line)
-        if found is not None and bool(found[1]) == has_logger and not _hides_event(found):
-            events += _log_event(number, found, values)
-            if found[2] == _NEMESIS.text:
-                nemesis.append(_nemesis_event(len(events), found[4], found[5]))
-            in_error = found[3] in (":fail", ":info")
-        elif line.strip() and (not (has_logger or in_error) or _LOG_REMAINS.search(line)):
+        match = _LOG_EVENT.fullmatch(line)
+        if match is not None and bool(match["prefix"]) == has_logger and not _hides_event(match):
+            events += _log_event(number, match, values)
+            if match["process"] == _NEMESIS.text:
+                nemesis.append(_nemesis_event(len(events), match["f"], match["rest"]))
+            in_error = match["type"] in (":fail", ":info")
+            continue
+        if not line.strip():
+            continue
+        may_be_message = has_logger or in_error
+        if not may_be_message or _LOG_REMAINS.search(line):
             raise ValueError(f"line {number}: cannot read the operation in {line.strip()[:200]!r}")
-        elif events and _LOG_TEST_START.search(line):
+        if events and _LOG_TEST_START.search(line):
             raise ValueError(f"line {number}: a second test starts here; check each test's log separately")
-        elif line.strip():
-            skipped.append(number)
-            if crash := _LOG_CRASH.search(line):
-                crashes[int(crash[1])] = number
-    last_events = {event.process: event for event in events}
-    for process, last in last_events.items():
-        if last.type == "invoke" and crashes.get(process, 0) > last.line:
-            last_events[process] = last._replace(line=crashes[process], type="info")
-    completions = [event for event in last_events.values() if event.line == crashes.get(event.process)]
-    history = _history(_decodable([*events, *completions], text), validate)
-    for last in last_events.values():
-        if last.type == "invoke" and skipped and skipped[-1] > last.line:
-            suspect = next(number for number in skipped if number > last.line)
+        skipped_lines.append(number)
+        if crash := _LOG_CRASH.search(line):
+            crash_lines[int(crash[1])] = number
+    completed_events = events + _crash_completions(events, crash_lines)
+    _require_decodable(completed_events, text)
+    history = _history(completed_events, validate)
+    _require_no_lost_completion(completed_events, skipped_lines)
+    if events:
+        _require_whole_last_read(events[-1], lines, values)
+    return replace(history, nemesis=tuple(nemesis))
+
+
+def _last_events(events: list[_Event]) -> list[_Event]:
+    """Return the last event of each process."""
+    return list({event.process: event for event in events}.values())
+
+
+def _crash_completions(events: list[_Event], crash_lines: dict[int, int]) -> list[_Event]:
+    """Return an :info completion for each process that crashed after its last invocation."""
+    return [
+        last._replace(line=crash_lines[last.process], type="info")
+        for last in _last_events(events)
+        if last.type == "invoke" and crash_lines.get(last.process, 0) > last.line
+    ]
+
+
+def _require_no_lost_completion(events: list[_Event], skipped_lines: list[int]) -> None:
+    """Raise ``ValueError`` if a skipped line may be the damaged completion of a pending invocation."""
+    for last in _last_events(events):
+        if last.type == "invoke" and skipped_lines and skipped_lines[-1] > last.line:
+            skipped = next(number for number in skipped_lines if number > last.line)
             raise ValueError(
-                f"line {last.line}: this invocation has no completion, and line {suspect} is not an "
+                f"line {last.line}: this invocation has no completion, and line {skipped} is not an "
                 "operation; the log may be damaged or truncated"
             )
-    if events and events[-1].line == len(lines) and events[-1].type == "ok" and events[-1].f in _READS:
-        read = lines[-1].split()[-1]  # no newline follows, so "1" may be the beginning of "12"
-        if read.isdigit() and any(other != read for other in re.findall(rf"\b{read}\d*", " ".join(values))):
-            raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
-    return replace(history, nemesis=tuple(nemesis))
+
+
+def _require_whole_last_read(last: _Event, lines: list[str], value_texts: Iterable[str]) -> None:
+    """Raise ``ValueError`` if the log may end in the middle of a number that a read returned.
+
+    Without a final newline, "1" may be the beginning of "12", if the log has that value elsewhere.
+    """
+    if last.line != len(lines) or last.type != "ok" or last.f not in _READS:
+        return
+    read = lines[-1].split()[-1]
+    if not read.isdigit():
+        return
+    extensions = re.findall(rf"\b{read}\d*", " ".join(value_texts))
+    if any(extension != read for extension in extensions):
+        raise ValueError(f"line {len(lines)}: no newline follows the value {read}; it may be truncated")
 
 
 def _has_logger(text: str) -> bool:
@@ -182,17 +218,17 @@ def _has_logger(text: str) -> bool:
     return not starts_with_event and re.search(r"\bjepsen\.[a-z]", text) is not None
 
 
-def _hides_event(found: re.Match[str]) -> bool:
+def _hides_event(match: re.Match[str]) -> bool:
     """Return whether the text around an event has parts of another one, as when a newline is lost."""
-    return any(_LOG_REMAINS.search(part or "") for part in (found[1], found[5]))
+    return any(_LOG_REMAINS.search(part or "") for part in (match["prefix"], match["rest"]))
 
 
-def _log_event(line: int, found: re.Match[str], values: dict[str, Form]) -> list[_Event]:
+def _log_event(line: int, match: re.Match[str], values: dict[str, Form]) -> list[_Event]:
     """Return the event of a log line, or nothing for the nemesis. ``values`` caches parsed values by text."""
-    process = _NEMESIS if found[2] == ":nemesis" else int(found[2])
-    type_ = Term(found[3])
-    f = Term(found[4])
-    rest = found[5].strip()
+    process = _NEMESIS if match["process"] == ":nemesis" else int(match["process"])
+    type_ = Term(match["type"])
+    f = Term(match["f"])
+    rest = match["rest"].strip()
     if process == _NEMESIS or type_.text in (":fail", ":info"):  # the rest may be any error message
         return _client_event(line, process, type_, f, {})
     if rest not in values:
@@ -225,14 +261,16 @@ def _read_edn(text: str, validate: Validator | None) -> History:
         fields = form.fields
         if not fields.keys() >= {":process", ":type", ":f"}:
             raise ValueError(f"line {line}: need :process, :type and :f, got {to_text(form)[:200]}")
-        if isinstance(index := fields.get(":index"), int) and index >= 0:
+        index = fields.get(":index")
+        if isinstance(index, int) and index >= 0:
             if last_index is not None and index <= last_index:
                 raise ValueError(f"line {line}: :index {index} follows {last_index}; need events in order")
             last_index = index
         events += _client_event(line, fields[":process"], fields[":type"], fields[":f"], fields)
         if fields[":process"] == _NEMESIS:
             nemesis.append(_nemesis_event(len(events), to_text(fields[":f"]), to_text(fields.get(":value"))))
-    history = _history(_decodable(events, text), validate)
+    _require_decodable(events, text)
+    history = _history(events, validate)
     return replace(history, nemesis=tuple(nemesis))
 
 
@@ -261,7 +299,7 @@ def _keyword(form: Form) -> str:
 def _history(events: list[_Event], validate: Validator | None) -> History:
     """Pair invocations with completions. Operations are in completion order; incomplete ones come last."""
     # Registers and counters both have :read, so another operation decides.
-    header = Header(model=next((_MODELS[one.f] for one in events if one.f != "read"), "cas-register"))
+    header = Header(model=next((_MODELS[event.f] for event in events if event.f != "read"), "cas-register"))
     events = _with_independent_keys(events)
     keys = _key_names(events)
     operations: list[Operation] = []
@@ -279,13 +317,11 @@ def _history(events: list[_Event], validate: Validator | None) -> History:
         where = f"line {event.line}: process {event.process}"
         if event.type == "invoke":
             if event.process in pending:
-                earlier = pending[event.process][0].line
-                raise ValueError(f"{where} invokes :{event.f} while line {earlier} is pending")
+                earlier, _ = pending[event.process]
+                raise ValueError(f"{where} invokes :{event.f} while line {earlier.line} is pending")
             key = keys[to_text(event.key)]
-            pending[event.process] = (
-                event,
-                Operation(event.process, event.f, time, key=key, value=_input(event)),
-            )
+            operation = Operation(event.process, event.f, time, key=key, value=_input(event))
+            pending[event.process] = event, operation
         elif event.process not in pending:
             raise ValueError(f"{where} completes :{event.f} without an invocation")
         else:
@@ -295,18 +331,17 @@ def _history(events: list[_Event], validate: Validator | None) -> History:
             if event.type == "ok":
                 result = scalar(event.value) if event.f in _READS else None
                 add(event.line, replace(operation, returned=time, outcome="ok", result=result))
+            elif event.type == "fail":
+                add(invocation.line, replace(operation, returned=time, outcome="fail"))
             else:
-                failed = event.type == "fail"
-                add(
-                    invocation.line,
-                    replace(operation, returned=time, outcome="fail") if failed else operation,
-                )
+                add(invocation.line, operation)
     for invocation, operation in pending.values():
         add(invocation.line, replace(operation, error=f"{INCOMPLETE} in line {invocation.line}"))
     return History(tuple(operations), header=header)
 
 
 def _completes(completion: _Event, invocation: _Event) -> bool:
+    """Return whether two events describe one operation. Only an :ok has to repeat the key and the value."""
     if completion.f != invocation.f:
         return False
     if completion.type != "ok":
@@ -316,6 +351,7 @@ def _completes(completion: _Event, invocation: _Event) -> bool:
 
 
 def _input(invocation: _Event) -> Value:
+    """Return the ``Operation.value`` of an invocation: None for a read, and (expected, new) for a cas."""
     if invocation.f in _READS:
         return None
     if invocation.f != "cas":
@@ -325,29 +361,36 @@ def _input(invocation: _Event) -> Value:
         raise ValueError(
             f"line {invocation.line}: :cas needs [expected new], got {to_text(invocation.value)}"
         )
-    return scalar(pair[0]), scalar(pair[1])
+    expected, new = pair
+    return scalar(expected), scalar(new)
 
 
 def _pair(form: Form) -> tuple[Form, Form] | None:
     return (form[0], form[1]) if isinstance(form, list) and len(form) == 2 else None
 
 
+def _proves_independent_keys(invocation: _Event) -> bool:
+    """Return whether this is a read of [key nil] or a cas of [key [expected new]]."""
+    pair = _pair(invocation.value)
+    if pair is None:
+        return False
+    key, value = pair
+    if key is None:
+        return False
+    if invocation.f in _READS:
+        return value is None
+    return invocation.f == "cas" and _pair(value) is not None and _pair(key) is None
+
+
 def _with_independent_keys(events: list[_Event]) -> list[_Event]:
     """Split values of the form [key value], as ``jepsen.independent`` writes them, if the history uses them.
 
-    A read invoked with [key nil] or a cas with [key [expected new]] shows that it does. Otherwise a vector is
-    an ordinary value.
+    Unless an invocation proves that it does, a vector is an ordinary value.
     """
-    pairs = [(event, pair) for event in events if event.type == "invoke" and (pair := _pair(event.value))]
-    keyed = (
-        event
-        for event, (key, value) in pairs
-        if key is not None
-        and (value is None if event.f in _READS else event.f == "cas" and _pair(value) and not _pair(key))
-    )
-    evidence = next(keyed, None)
+    invoked_with_pair = [event for event in events if event.type == "invoke" and _pair(event.value)]
+    evidence = next(filter(_proves_independent_keys, invoked_with_pair), None)
     if evidence is None:
-        for event, _ in pairs:
+        for event in invoked_with_pair:
             if event.f in _READS:
                 raise ValueError(f"line {event.line}: {to_text(event.value)} may be a value or [key value]")
         return events
@@ -374,5 +417,5 @@ def _key_names(events: list[_Event]) -> dict[str, str]:
     if keyless:
         raise ValueError(f"line {keyless[0].line}: this operation has no key, but others have one")
     keys = {to_text(event.key): event.key for event in invocations}
-    strings = all(isinstance(key, str) for key in keys.values())
-    return {text: str(key) if strings else text for text, key in keys.items()}
+    are_all_strings = all(isinstance(key, str) for key in keys.values())
+    return {text: str(key) if are_all_strings else text for text, key in keys.items()}

@@ -16,7 +16,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -40,8 +40,10 @@ __all__ = ["is_report", "read_report"]
 T = TypeVar("T")
 
 _HASHED_BYTES: Final = 20  # a report has only the 32-bit FNV-1a hash of a value of at least this length
+_FNV_OFFSET_BASIS: Final = 0x811C9DC5
+_FNV_PRIME: Final = 0x01000193
 _SUPPORTED: Final = "the supported reports are those of etcd 3.6 and 3.7"
-_SPACE: Final = re.compile(r"\s*")
+_NOT_SPACE: Final = re.compile(r"\S")
 
 
 class _Json(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fields=True):
@@ -57,9 +59,9 @@ class _Value(_Json, frozen=True):
         data = self.value.encode()
         hashed = self.hash
         if len(data) >= _HASHED_BYTES:
-            hashed = 0x811C9DC5
+            hashed = _FNV_OFFSET_BASIS
             for byte in data:
-                hashed = (hashed ^ byte) * 0x01000193 % 2**32
+                hashed = (hashed ^ byte) * _FNV_PRIME % 2**32
         return f"(value with hash {hashed:08x})" if hashed else self.value
 
 
@@ -201,18 +203,21 @@ def read_report(directory: Path) -> tuple[History, int | None]:
         OSError: A file cannot be read.
     """
     calls = list[_Call]()
-    watches = list[tuple[int, _Watch]]()
+    watches = list[_Watch]()
+    watch_clients = list[int]()  # the client of each watch
     for path in sorted(path for client in directory.glob("client-*") for path in client.iterdir()):
         if path.name == "operations.json":
             calls += _read(path, _Call)
         elif path.name == "watch.json":
-            watches += ((int(path.parent.name.removeprefix("client-")), one) for one in _read(path, _Watch))
+            for watch in _read(path, _Watch):
+                watches.append(watch)
+                watch_clients.append(int(path.parent.name.removeprefix("client-")))
         elif not path.name.startswith("."):
             raise ValueError(f"{path.parent.name}/{path.name} is not part of a robustness report")
-    _require_versions(calls, [watch for _, watch in watches])
-    converter = _Converter(calls, [watch for _, watch in watches])
+    _require_versions(calls, watches)
+    converter = _Converter(calls, watches)
     operations = tuple(operation for call in calls for operation in converter.operations(call))
-    history = History(operations, tuple(converter.watch(client, watch) for client, watch in watches))
+    history = History(operations, tuple(map(converter.watch, watch_clients, watches)))
     return history, converter.unobserved
 
 
@@ -221,32 +226,47 @@ def _read(path: Path, kind: type[T]) -> Iterator[T]:
     text = path.read_text(encoding="utf-8")
     decoder = json.JSONDecoder()
     end = 0
-    while (space := _SPACE.match(text, end)) and (start := space.end()) < len(text):
+    while (first_character := _NOT_SPACE.search(text, end)) is not None:
+        start = first_character.start()
         try:
             value, end = decoder.raw_decode(text, start)
             yield msgspec.convert(value, kind)
         except (ValueError, msgspec.ValidationError, RecursionError) as error:
             line = text.count("\n", 0, start) + 1
-            place = f"{path.parent.name}/{path.name}, value in line {line}"
-            raise ValueError(f"{place}: {error}; {_SUPPORTED}") from None
+            location = f"{path.parent.name}/{path.name}, value in line {line}"
+            raise ValueError(f"{location}: {error}; {_SUPPORTED}") from None
+
+
+def _watch_events(watches: list[_Watch]) -> Iterator[_Event]:
+    for watch in watches:
+        for response in watch.responses:
+            yield from response.events or ()
 
 
 def _require_versions(calls: list[_Call], watches: list[_Watch]) -> None:
     """Raise ``ValueError`` if the report has keys without versions, which the checkers would call wrong."""
     if any(call.output.member for call in calls):
         return  # etcd 3.7 names the member. It omits a version only if the server has returned 0.
-    results = [call.output.range for call in calls if call.output.range]
-    results += [result for call in calls if call.output.txn for result in call.output.txn.results or ()]
-    responses = [response for watch in watches for response in watch.responses]
+    results: list[_Result] = []
+    for call in calls:
+        if call.output.range:
+            results.append(call.output.range)
+        if call.output.txn:
+            results += call.output.txn.results or ()
     kvs = [kv for result in results for kv in result.kvs or ()]
-    kvs += [event.prev_value for response in responses for event in response.events or () if event.prev_value]
+    kvs += [event.prev_value for event in _watch_events(watches) if event.prev_value]
     if kvs and not any(kv.version for kv in kvs):
         raise ValueError(f"its keys have no Version; {_SUPPORTED}")
 
 
+def _incomplete(call: _Call) -> ValueError:
+    return ValueError(f"the {call.input.type} of client {call.client_id} at {call.call} ns is incomplete")
+
+
 def _present(value: T | None, call: _Call) -> T:
+    """Return a field that the type of the call requires. Raise ``ValueError`` if it is missing."""
     if value is None:
-        raise ValueError(f"the {call.input.type} of client {call.client_id} at {call.call} ns is incomplete")
+        raise _incomplete(call)
     return value
 
 
@@ -256,7 +276,9 @@ def _executed(call: _Call) -> list[tuple[_Step, _Result]]:
     result = _present(call.output.txn, call)
     steps = (txn.operations_on_failure if result.failure else txn.operations_on_success) or []
     results = result.results or []
-    return _present(list(zip(steps, results, strict=False)) if len(steps) == len(results) else None, call)
+    if len(steps) != len(results):
+        raise _incomplete(call)
+    return list(zip(steps, results, strict=True))
 
 
 def _get(get: _Range) -> Request:
@@ -270,50 +292,64 @@ def _request(step: _Step) -> Request:
     return Request("delete", step.delete.key) if step.type == "delete-operation" else _get(step.range)
 
 
+def _comparison(condition: _Condition) -> Comparison:
+    if condition.expected_version:
+        return Comparison(condition.key, "version", "=", condition.expected_version)
+    return Comparison(condition.key, "mod", "=", condition.expected_revision)
+
+
 def _txn(txn: _Txn) -> Txn:
-    compare = (
-        Comparison(one.key, "version", "=", one.expected_version)
-        if one.expected_version
-        else Comparison(one.key, "mod", "=", one.expected_revision)
-        for one in txn.conditions or ()
+    return Txn(
+        compare=tuple(map(_comparison, txn.conditions or ())),
+        then=tuple(map(_request, txn.operations_on_success or ())),
+        otherwise=tuple(map(_request, txn.operations_on_failure or ())),
     )
-    then = txn.operations_on_success or ()
-    otherwise = txn.operations_on_failure or ()
-    return Txn(tuple(compare), tuple(map(_request, then)), tuple(map(_request, otherwise)))
 
 
 def _changes(calls: list[_Call], watches: list[_Watch]) -> dict[int, dict[str, bool]]:
     """Return the keys that each known revision changed: True for a put, False for a deletion."""
     written: dict[int, dict[str, bool]] = {}
     for call in calls:
-        for step, result in _executed(call) if call.input.type == "txn" and not call.output.error else ():
+        if call.input.type != "txn" or call.output.error:
+            continue
+        for step, result in _executed(call):
             if step.type == "put-operation" or result.deleted:
                 request = _request(step)
                 written.setdefault(call.output.revision, {})[request.key] = request.f == "put"
     watched: dict[int, dict[str, bool]] = {}
-    for event in (
-        event for watch in watches for response in watch.responses for event in response.events or ()
-    ):
+    for event in _watch_events(watches):
         watched.setdefault(event.revision, {})[event.key] = event.type == "put-operation"
     return watched | written
+
+
+class _Derived(NamedTuple):
+    """The fields of a key that a report omits. They are 0 if the write is not known."""
+
+    create_revision: int = 0
+    version: int = 0
 
 
 class _Converter:
     """Converts calls and watches, and fills in the fields that a report omits."""
 
     def __init__(self, calls: list[_Call], watches: list[_Watch]) -> None:
+        """Replay the known changes to derive each key's create revision, version and lease.
+
+        Raises ``ValueError`` if the report has more revisions than requests.
+        """
         changes = _changes(calls, watches)
         last = max([1, *changes, *(call.output.revision for call in calls)])
         if last > len(calls) + 1:
             raise ValueError(f"{len(calls)} requests cannot reach revision {last}: the report is incomplete")
         self.unobserved = next((revision for revision in range(2, last + 1) if revision not in changes), None)
-        self._states: dict[tuple[str, int], tuple[int, int]] = {}  # (key, mod revision) -> create, version
-        store: dict[str, tuple[int, int]] = {}
+        self._derived: dict[tuple[str, int], _Derived] = {}  # by key and mod revision
+        store: dict[str, _Derived] = {}
         for revision in sorted(changes):
             for key, is_put in changes[revision].items():
-                created, version = store.pop(key, (revision, 0))
+                old = store.pop(key, _Derived(create_revision=revision))
                 if is_put:
-                    store[key] = self._states[key, revision] = created, version + 1
+                    store[key] = _Derived(old.create_revision, old.version + 1)
+                    self._derived[key, revision] = store[key]
         txns = (_txn(call.input.txn) for call in calls if call.input.txn)
         steps = (step for txn in txns for step in (*txn.then, *txn.otherwise))
         self._leases = {(step.key, step.value): step.lease for step in steps if step.lease}
@@ -324,23 +360,29 @@ class _Converter:
         output = call.output
         if output.persisted or (output.client_error and request.type != "compact"):
             raise ValueError(f"the {request.type} of client {call.client_id} has an unsupported outcome")
-        blank = Operation(call.client_id, "", call.call, member=output.member, error=output.error)
+        template = Operation(call.client_id, "", call.call, member=output.member, error=output.error)
         if not output.error:
-            blank = replace(blank, returned=call.returned, outcome="ok")
+            template = replace(template, returned=call.returned, outcome="ok")
         if request.type in ("range", "txn"):
-            yield self._key_value(call, blank)
+            yield self._key_value(call, template)
         elif request.type == "leaseRevoke":
             lease = _present(request.lease_revoke, call).lease
-            yield replace(blank, f="revoke", lease=lease)
+            yield replace(template, f="revoke", lease=lease)
             if not output.error:  # the response asserts that no key has the lease at its revision
                 no_keys = Txn((Comparison("", "lease", "!=", lease, range_end="\0"),))
-                yield replace(blank, f="txn", value=no_keys, result=Response(output.revision, succeeded=True))
-        elif request.type == "compact" and (at := _present(request.compact, call).revision) > 0:
+                yield replace(
+                    template, f="txn", value=no_keys, result=Response(output.revision, succeeded=True)
+                )
+        elif request.type == "compact":
+            at = _present(request.compact, call).revision
+            if at <= 0:
+                return
             if output.client_error:
-                blank = replace(blank, outcome="fail", error=f"etcdserver: {output.client_error}")
-            yield replace(blank, f="compact", at=at, result=Response(at) if blank.outcome == "ok" else None)
+                template = replace(template, outcome="fail", error=f"etcdserver: {output.client_error}")
+            result = Response(at) if template.outcome == "ok" else None
+            yield replace(template, f="compact", at=at, result=result)
 
-    def _key_value(self, call: _Call, blank: Operation) -> Operation:
+    def _key_value(self, call: _Call, template: Operation) -> Operation:
         """Convert a range or a transaction. A report stores a put or a delete as a transaction."""
         output = call.output
         response = None
@@ -356,12 +398,18 @@ class _Converter:
                 response = Response(succeeded=not _present(output.txn, call).failure, responses=parts)
             if len(txn.then) == 1 and not txn.compare and (response is None or response.succeeded):
                 request = txn.then[0]
-                response = response and response.responses[0]
+                response = None if response is None else response.responses[0]
         return replace(
-            blank, f=request.f, key=request.key, value=request.value if request.f == "put" else request.txn,
-            range_end=request.range_end, view=request.view, at=request.at, lease=request.lease,
-            result=response and replace(response, revision=output.revision),
-        )  # fmt: skip
+            template,
+            f=request.f,
+            key=request.key,
+            value=request.value if request.f == "put" else request.txn,
+            range_end=request.range_end,
+            view=request.view,
+            at=request.at,
+            lease=request.lease,
+            result=None if response is None else replace(response, revision=output.revision),
+        )
 
     def _response(self, request: Request, result: _Result) -> Response:
         kvs = tuple(self._kv(kv.key, kv) for kv in result.kvs or ())
@@ -372,33 +420,41 @@ class _Converter:
 
     def _kv(self, key: str, kv: _KeyValue) -> Kv:
         value = kv.value.text()
-        (created, _) = self._states.get((key, kv.mod_revision), (0, 0))
+        created = self._derived.get((key, kv.mod_revision), _Derived()).create_revision
         return Kv(key, value, created, kv.mod_revision, kv.version, self._leases.get((key, value), 0))
 
     def watch(self, client: int, watch: _Watch) -> Watch:
         """Convert a watch. One without a start revision is taken to start at its first response."""
         request = watch.request
         batches = tuple(
-            WatchBatch(one.time, one.revision, tuple(map(self._event, one.events or ())))
-            for one in watch.responses
-            if one.events or one.is_progress_notify
+            WatchBatch(response.time, response.revision, tuple(map(self._event, response.events or ())))
+            for response in watch.responses
+            if response.events or response.is_progress_notify
         )
         first = batches[0] if batches else WatchBatch(0, 0)
-        end = request.key[:-1] + chr(ord(request.key[-1]) + 1) if request.key else "\0"
+        prefix_end = request.key[:-1] + chr(ord(request.key[-1]) + 1) if request.key else "\0"
+        created_revision = first.events[0].kv.mod_revision - 1 if first.events else first.revision
         return Watch(
-            client, request.key, first.time, range_end=end if request.with_prefix else "",
-            start_revision=max(0, request.revision), prev_kv=request.with_prev_kv, batches=batches,
-            created_revision=first.events[0].kv.mod_revision - 1 if first.events else first.revision,
-        )  # fmt: skip
+            client,
+            request.key,
+            first.time,
+            range_end=prefix_end if request.with_prefix else "",
+            start_revision=max(0, request.revision),
+            prev_kv=request.with_prev_kv,
+            batches=batches,
+            created_revision=created_revision,
+        )
 
     def _event(self, event: _Event) -> WatchEvent:
+        """Convert a watch event, with the derived create revision and version."""
         key = event.key
         revision = event.revision
         previous = None if event.prev_value is None else self._kv(key, event.prev_value)
         if event.type == "delete-operation":
             return WatchEvent("delete", Kv(key, event.value.text(), 0, revision, 0), previous)
-        created, version = self._states.get((key, revision), (0, 0))
+        created, version = self._derived.get((key, revision), _Derived())
         if event.is_create != (created == revision):
+            # The event contradicts the derived state. Keep what it reports, so that the checker sees it.
             created = revision if event.is_create else 0
         kv = self._kv(key, _KeyValue(key, event.value, revision, version))
         return WatchEvent("put", replace(kv, create_revision=created), previous)

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from .format import Comparison, Header, History, Kv, Operation, Request, Response, Txn
 
@@ -30,12 +30,16 @@ def etcd_history(
     txns: float = 0.1,
     closed: bool = True,
 ) -> History:
-    """Return a valid history of ``operations`` operations, of which the fraction ``lost`` is
-    indeterminate.
+    """Return a valid history of ``operations`` operations.
+
+    Args:
+        lost: The fraction of operations that are indeterminate.
+        deletes: The fraction that are deletes.
+        txns: The fraction that are transactions.
+        closed: See ``Header``.
     """
-    return _Generator(random.Random(f"{seed}/synthetic"), processes, keys, lost, deletes, txns).run(
-        operations, seed, closed
-    )
+    generator = _Generator(random.Random(f"{seed}/synthetic"), processes, keys, lost, deletes, txns)
+    return History(generator.run(operations), header=Header(seed=seed, closed=closed))
 
 
 class _Generator:
@@ -52,30 +56,30 @@ class _Generator:
         self.revision = 1
         self.serial = 0
 
-    def run(self, count: int, seed: int, closed: bool) -> History:
-        """Generate the history. Each operation takes effect at one instant between invocation and return."""
+    def run(self, count: int) -> tuple[Operation, ...]:
+        """Generate ``count`` operations. Each takes effect at one instant between invocation and return."""
         rng = self.rng
-        ready = [rng.randrange(1, 1000) for _ in range(self.processes)]
-        names = list(range(self.processes))
-        instants: list[tuple[int, int, int, int]] = []
+        idle_at = [rng.randrange(1, 1000) for _ in range(self.processes)]
+        timings: list[tuple[int, int, int, int]] = []
         for _ in range(count):
-            slot = min(range(self.processes), key=ready.__getitem__)
-            invoke = ready[slot]
+            process = min(range(self.processes), key=idle_at.__getitem__)
+            invoke = idle_at[process]
             effect = invoke + rng.randrange(1, 1000)
             returned = effect + rng.randrange(1, 1000)
-            instants.append((effect, invoke, returned, names[slot]))
-            ready[slot] = returned + rng.randrange(1, 200)
-        instants.sort()
-        taken: list[Operation] = []
-        for number, (_, invoke, returned, process) in enumerate(instants):
+            timings.append((effect, invoke, returned, process))
+            idle_at[process] = returned + rng.randrange(1, 200)
+        timings.sort()  # the store executes the operations in the order of their effects
+        operations: list[Operation] = []
+        for number, (_, invoke, returned, process) in enumerate(timings):
             # Make all times distinct by putting the operation's number in the low digits.
             start = (invoke * count + number) * 2
             end = (returned * count + number) * 2 + 1
-            taken.append(self._call(process, start, end))
-        taken.sort(key=lambda o: o.returned or o.invoke)
-        return History(tuple(taken), header=Header(seed=seed, closed=closed))
+            operations.append(self._call(process, start, end))
+        operations.sort(key=lambda operation: operation.returned or operation.invoke)
+        return tuple(operations)
 
     def _call(self, process: int, invoke: int, returned: int) -> Operation:
+        """Execute a random operation and return its record. If it is lost, it may not have been applied."""
         rng = self.rng
         key = self.rng.choice(self.keys)
         lost = rng.random() < self.lost
@@ -87,7 +91,7 @@ class _Generator:
             operation = Operation(process, "delete", invoke, key=key)
             response = self._delete(key) if applied else Response()
         elif kind < self.deletes + self.txns:
-            operation, response = self._txn(process, invoke, key, value, applied)
+            operation, response = self._txn(process, invoke, key, value, applied=applied)
         elif kind < 0.55:
             operation = Operation(process, "put", invoke, key=key, value=value)
             response = self._put(key, value) if applied else Response()
@@ -96,7 +100,7 @@ class _Generator:
             response = self._get(key)
         if lost:
             return operation
-        return msgspec.structs.replace(operation, returned=returned, outcome="ok", result=response)
+        return replace(operation, returned=returned, outcome="ok", result=response)
 
     def _put(self, key: str, value: str) -> Response:
         self.revision += 1
@@ -105,12 +109,14 @@ class _Generator:
 
     def _store(self, key: str, value: str) -> None:
         old = self.store.get(key)
-        create, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
+        create = old.create_revision if old else self.revision
+        version = old.version + 1 if old else 1
         self.store[key] = Kv(key, value, create, self.revision, version)
 
     def _delete(self, key: str) -> Response:
         existed = self.store.pop(key, None) is not None
-        self.revision += existed
+        if existed:
+            self.revision += 1
         return Response(self.revision, count=int(existed))
 
     def _get(self, key: str) -> Response:
@@ -118,12 +124,14 @@ class _Generator:
         return Response(self.revision, kvs=(kv,) if kv else (), count=int(kv is not None))
 
     def _txn(
-        self, process: int, invoke: int, key: str, value: str, applied: bool
+        self, process: int, invoke: int, key: str, value: str, *, applied: bool
     ) -> tuple[Operation, Response]:
+        """Generate a compare-and-swap on the key's mod revision, and execute it if ``applied``."""
         old = self.store.get(key)
-        expected = (
-            old.mod_revision if old and self.rng.random() < 0.7 else self.rng.randrange(self.revision + 1)
-        )
+        if old and self.rng.random() < 0.7:
+            expected = old.mod_revision
+        else:
+            expected = self.rng.randrange(self.revision + 1)
         txn = Txn(
             (Comparison(key, "mod", "=", expected),), (Request("put", key, value),), (Request("get", key),)
         )
@@ -134,62 +142,73 @@ class _Generator:
             self.revision += 1
             self._store(key, value)
             return operation, Response(self.revision, succeeded=True, responses=(Response(),))
-        part = msgspec.structs.replace(self._get(key), revision=0)
+        part = replace(self._get(key), revision=0)
         return operation, Response(self.revision, succeeded=False, responses=(part,))
 
 
-def _change(history: History, position: int, operation: Operation) -> History:
+def _with_operation(history: History, position: int, operation: Operation) -> History:
     changed = list(history.operations)
     changed[position] = operation
-    return msgspec.structs.replace(history, operations=tuple(changed))
+    return replace(history, operations=tuple(changed))
 
 
-def _reads(history: History) -> list[tuple[int, Operation, Response]]:
+class _Completed(NamedTuple):
+    """An operation that has a response, and its index in the history."""
+
+    position: int
+    operation: Operation
+    response: Response
+
+
+def _completed(history: History, f: str) -> list[_Completed]:
+    """Return the completed operations of one type."""
     return [
-        (position, operation, operation.result)
+        _Completed(position, operation, operation.result)
         for position, operation in enumerate(history.operations)
-        if operation.f == "get" and isinstance(operation.result, Response)
+        if operation.f == f and isinstance(operation.result, Response)
     ]
 
 
 def _stale_read(history: History, rng: random.Random) -> History | None:
     """Make a read return a revision older than one that was returned before its invocation."""
-    reads = _reads(history)
+    reads = _completed(history, "get")
     rng.shuffle(reads)
     for position, read, response in reads:
-        earlier = [
-            o.result.revision
-            for o in history.operations
-            if isinstance(o.result, Response) and o.returned is not None and o.returned < read.invoke
+        earlier_revisions = [
+            other.result.revision
+            for other in history.operations
+            if isinstance(other.result, Response)
+            and other.returned is not None
+            and other.returned < read.invoke
         ]
-        if earlier and max(earlier) > history.header.start_revision + 1:
-            old = msgspec.structs.replace(response, revision=max(earlier) - 1)
-            return _change(history, position, msgspec.structs.replace(read, result=old))
+        if earlier_revisions and max(earlier_revisions) > history.header.start_revision + 1:
+            stale = replace(response, revision=max(earlier_revisions) - 1)
+            return _with_operation(history, position, replace(read, result=stale))
     return None
 
 
 def _wrong_value(history: History, rng: random.Random) -> History | None:
     """Make a read return a value that was never written."""
-    reads = [read for read in _reads(history) if read[2].kvs]
+    reads = [read for read in _completed(history, "get") if read.response.kvs]
     if not reads:
         return None
     position, read, response = rng.choice(reads)
-    kv = msgspec.structs.replace(response.kvs[0], value="never written")
-    return _change(
-        history, position, msgspec.structs.replace(read, result=msgspec.structs.replace(response, kvs=(kv,)))
-    )
+    kv = replace(response.kvs[0], value="never written")
+    return _with_operation(history, position, replace(read, result=replace(response, kvs=(kv,))))
 
 
 def _lost_key(history: History, rng: random.Random) -> History | None:
     """Make a read omit an existing key."""
-    reads = [read for read in _reads(history) if read[2].kvs]
-    unknown_deletes = {o.key for o in history.operations if o.outcome == "info" and o.f == "delete"}
-    reads = [read for read in reads if read[1].key not in unknown_deletes]
+    reads = [read for read in _completed(history, "get") if read.response.kvs]
+    unknown_deletes = {
+        call.key for call in history.operations if call.outcome == "info" and call.f == "delete"
+    }
+    reads = [read for read in reads if read.operation.key not in unknown_deletes]
     if not reads:
         return None
     position, read, response = rng.choice(reads)
-    empty = msgspec.structs.replace(response, kvs=(), count=0)
-    return _change(history, position, msgspec.structs.replace(read, result=empty))
+    empty = replace(response, kvs=(), count=0)
+    return _with_operation(history, position, replace(read, result=empty))
 
 
 def _lost_write(history: History, rng: random.Random) -> History | None:
@@ -199,25 +218,21 @@ def _lost_write(history: History, rng: random.Random) -> History | None:
             revision = operation.result.revision
             if any(
                 kv.key == operation.key and kv.mod_revision == revision
-                for _, _, response in _reads(history)
+                for _, _, response in _completed(history, "get")
                 for kv in response.kvs
             ):
-                gone = msgspec.structs.replace(operation, outcome="fail", result=None)
-                return _change(history, position, gone)
+                failed = replace(operation, outcome="fail", result=None)
+                return _with_operation(history, position, failed)
     return None
 
 
 def _same_revision(history: History, rng: random.Random) -> History | None:
     """Give two writes the same revision."""
-    puts = [
-        (position, o, o.result)
-        for position, o in enumerate(history.operations)
-        if o.f == "put" and isinstance(o.result, Response)
-    ]
+    puts = _completed(history, "put")
     if len(puts) < 2:
         return None
-    (_, _, first), (position, put, _) = rng.sample(puts, 2)
-    return _change(history, position, msgspec.structs.replace(put, result=first))
+    first, second = rng.sample(puts, 2)
+    return _with_operation(history, second.position, replace(second.operation, result=first.response))
 
 
 ANOMALIES: Final[dict[str, Callable[[History, random.Random], History | None]]] = {

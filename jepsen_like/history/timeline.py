@@ -4,26 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .format import Comparison, Kv, Operation, Request, Response, Txn, Watch, WatchBatch
+from .format import Comparison, Kv, Operation, Request, Response, Txn, Watch, WatchBatch, WatchEvent
 
 __all__ = ["describe", "describe_batch", "describe_watch", "shown"]
 
-_LONGEST = 40  # longer strings are abbreviated
-_EVENTS = 4  # of one watch response
+_CHARACTERS_MAX = 40  # longer strings are abbreviated
+_EVENTS_MAX = 4  # of one watch response
 
 
 def shown(value: object) -> str:
     """Format a value, abbreviating a long string to its beginning and its length."""
-    if isinstance(value, str) and len(value) > _LONGEST:
+    if isinstance(value, str) and len(value) > _CHARACTERS_MAX:
         return f"{value[:16]!r}... ({len(value):,} characters)"
     return repr(value)
 
 
 def _key(key: str, range_end: str = "") -> str:
     """Format a key or a range. A key is quoted only if it is long or not printable."""
-    return (key if key.isprintable() and len(key) <= _LONGEST else shown(key)) + (
-        f"..{range_end!r}" if range_end else ""
-    )
+    start = key if key.isprintable() and len(key) <= _CHARACTERS_MAX else shown(key)
+    return f"{start}..{range_end!r}" if range_end else start
 
 
 def describe(operation: Operation) -> str:
@@ -71,14 +70,15 @@ def describe_watch(watch: Watch) -> str:
 
 def describe_batch(batch: WatchBatch) -> str:
     """Describe one response of a watch, with the first and last of its events."""
-    events = [
-        f"{event.f} {_key(event.kv.key)}{f' {shown(event.kv.value)}' if event.f == 'put' else ''}"
-        f" (revision {event.kv.mod_revision})"
-        for event in batch.events
-    ]
-    if len(events) > _EVENTS:
-        events[_EVENTS - 1 : -1] = [f"... {len(events) - _EVENTS} more"]
+    events = [_event(event) for event in batch.events]
+    if len(events) > _EVENTS_MAX:
+        events[_EVENTS_MAX - 1 : -1] = [f"... {len(events) - _EVENTS_MAX} more"]
     return ", ".join(events) or f"progress notification at revision {batch.revision}"
+
+
+def _event(event: WatchEvent) -> str:
+    value = f" {shown(event.kv.value)}" if event.f == "put" else ""
+    return f"{event.f} {_key(event.kv.key)}{value} (revision {event.kv.mod_revision})"
 
 
 def _txn(txn: Txn) -> str:
@@ -93,19 +93,22 @@ def _comparison(comparison: Comparison) -> str:
 
 
 def _requests(requests: Sequence[Request]) -> str:
-    steps = (
-        f"{r.f} {_key(r.key, r.range_end)}{' ' + shown(r.value) if r.f == 'put' else ''}" for r in requests
-    )
-    return "; ".join(steps) or "nothing"
+    return "; ".join(map(_request, requests)) or "nothing"
+
+
+def _request(request: Request) -> str:
+    value = f" {shown(request.value)}" if request.f == "put" else ""
+    return f"{request.f} {_key(request.key, request.range_end)}{value}"
 
 
 def _response(response: Response) -> str:
+    """Describe a response, with the keys of a transaction's steps. The count replaces missing keys."""
     parts = []
     if response.succeeded is not None:
         parts.append("succeeded" if response.succeeded else "did not hold")
-    shown = [_kv(kv) for kv in response.kvs] + [_kv(kv) for part in response.responses for kv in part.kvs]
-    parts += shown
-    if not shown and response.count >= 0:
+    kvs = [_kv(kv) for kv in response.kvs] + [_kv(kv) for part in response.responses for kv in part.kvs]
+    parts += kvs
+    if not kvs and response.count >= 0:
         parts.append(f"count {response.count}")
     if response.revision:
         parts.append(f"revision {response.revision}")

@@ -698,7 +698,7 @@ class _ClassModel:
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and not _matches_recorded_result(instance, result, call):
             return IMPOSSIBLE
-        is_query = self.observes(operation)
+        is_query = self.is_read_only(operation)
         if is_query:  # it cannot change the instance, so skip the cost of hashing and comparing the copy
             return state
         return self._intern(instance, before=state)
@@ -736,12 +736,12 @@ class _ClassModel:
             if isinstance(instance, StateMachine) and has_used_time(instance):
                 self.limitation = "it uses the replicated time or timers, which a history does not record"
 
-    def observes(self, operation: Operation) -> bool:
+    def is_read_only(self, operation: Operation) -> bool:
         """Return whether the operation is known to be read-only, which only a state machine's query is."""
         method = getattr(type(self._initial), operation.f, None)
         return isinstance(method, Method) and method.is_query
 
-    def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+    def is_unobserved(self, operation: Operation, others: list[Operation]) -> bool:
         """Return False, because any method of an arbitrary class may observe the effect of any other."""
         return False
 

@@ -118,7 +118,7 @@ def test_frontier_is_the_first_return_that_cannot_be_linearized(operations: list
 
     def until(time: int) -> list[Operation]:
         known = [o for o in operations if o.returned is not None and o.returned <= time]
-        opened = [o for o in operations if o.invoke <= time and o not in known and not model.observes(o)]
+        opened = [o for o in operations if o.invoke <= time and o not in known and not model.is_read_only(o)]
         return known + [Operation(o.process, o.f, o.invoke, value=o.value) for o in opened]
 
     assert not by_brute_force(until(found.frontier), model)

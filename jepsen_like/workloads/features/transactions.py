@@ -128,7 +128,7 @@ class _Iteration:
         """Read all keys. None may be attached to the revoked lease."""
         await self._send(Txn((), (self.marker_put, Request("get", self.start, range_end=self.end))))
         self.apply_responses()
-        leased = [key for key, (*_, lease) in self.states[-1].items() if lease == self.lease]
+        leased = [key for key, state in self.states[-1].items() if state.lease == self.lease]
         self.feature.check_equal("the keys of a revoked lease", leased, [])
 
     async def _send(self, txn: Txn) -> None:
@@ -152,7 +152,7 @@ class _Iteration:
             self.feature.check(not mismatch, f"the transaction of revision {revision} is wrong: {mismatch}")
             changed = {**self.states[-1], **dict(effects)}
             self.revisions.append(revision)
-            self.states.append({key: version for key, version in changed.items() if version})
+            self.states.append({key: state for key, state in changed.items() if state is not None})
 
     def _state_at(self, revision: int) -> Store:
         return self.states[bisect(self.revisions, revision) - 1]
