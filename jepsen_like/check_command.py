@@ -57,6 +57,13 @@ class _Checked(NamedTuple):
     history: History | None = None
 
 
+class _Input(NamedTuple):
+    """A file, or the directory of a robustness report. ``problem`` is why it cannot be checked, or ""."""
+
+    path: Path
+    problem: str = ""
+
+
 def _initial_values(
     _context: click.Context, _option: click.Parameter, text: str | None
 ) -> tuple[Scalar, ...]:
@@ -118,40 +125,66 @@ def check(
     because it was not understood, has no completed operation, or exceeded a limit.
     """
     limits = Limits(states=states, seconds=seconds, clock=time.monotonic)
-    found: list[Status] = []
+    statuses: list[Status] = []
     try:
         for path, problem in (entry for argument in histories for entry in _files(argument)):
             started = time.process_time()
             if problem:
-                verdict, history = _Checked(_unread(problem))
+                verdict, history = _Checked(_not_understood(problem))
             else:
-                verdict, history = _check_file(path, format_, model, initial, limits, core)
-            found.append(verdict.verdict)
-            spent = time.process_time() - started
+                verdict, history = _check_path(path, format_, model, initial, limits, core=core)
+            statuses.append(verdict.verdict)
+            cpu_seconds = time.process_time() - started
             if as_json:
                 nemesis = () if history is None else _nemesis_until_violation(history, verdict)
-                row = Row(history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(spent, 6))
+                row = Row(
+                    history=str(path), verdict=verdict, nemesis=nemesis, cpu_seconds=round(cpu_seconds, 6)
+                )
                 click.echo(msgspec.json.encode(row).decode())
             else:
-                _print(path, verdict, spent)
+                _print(path, verdict, cpu_seconds)
             if history is None:
                 continue
             if core and not as_json:
                 click.echo("\n".join(_explain(path, history, verdict).lines()))
             if report is not None and verdict.verdict == "invalid":
                 _write_report(report, _explain(path, history, verdict), str(path), as_json=as_json)
-                report = None
+                report = None  # only the first invalid history gets one
     except BrokenPipeError:  # the reader has seen enough, as with `| head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit fails too
-        found.append("unknown")
+        statuses.append("unknown")
     except Exception:  # Python would exit with 1, which means "invalid"
         traceback.print_exc()
-        found.append("unknown")
-    sys.exit(EXIT_CODES[worst(found)])
+        statuses.append("unknown")
+    sys.exit(EXIT_CODES[worst(statuses)])
 
 
-def _unread(reason: str) -> Verdict:
+def _not_understood(reason: str) -> Verdict:
     return Verdict(verdict="unknown", checker="reader", reason=reason)
+
+
+def _check_path(
+    path: Path,
+    format_: str | None,
+    model: str | None,
+    initial: tuple[Scalar, ...],
+    limits: Limits,
+    *,
+    core: bool,
+) -> _Checked:
+    """Return the verdict of one file or report. Every failure to read or check it is the verdict unknown."""
+    try:
+        if path.is_dir():
+            return _check_report(path, model, limits)
+        return _check_file(path, format_, model, initial, limits, core=core)
+    except OSError as error:
+        return _Checked(_not_understood(error.strerror or str(error)))
+    except ValueError as error:
+        return _Checked(_not_understood(f"{error}{file_hint(path)}"))
+    except Exception as error:
+        traceback.print_exc()
+        reason = f"the checker crashed: {error!r}"
+        return _Checked(Verdict(verdict="unknown", checker="checker", reason=reason))
 
 
 def _check_file(
@@ -160,39 +193,29 @@ def _check_file(
     model: str | None,
     initial: tuple[Scalar, ...],
     limits: Limits,
+    *,
     core: bool,
 ) -> _Checked:
-    """Return the verdict of one file or report. Every failure to read or check it is the verdict unknown."""
-    try:
-        if path.is_dir():
-            return _check_report(path, model, limits)
-        data = decompress(path.read_bytes())
-        format_ = format_ or detect(data)
-        history = read_history(data, format_, partial(validate_operation, model))
-        if history.header.model == "counter" and model is None:
-            if reason := _counter_doubt(history, path):
-                advice = "pass --model counter to check it as a linearizable counter"
-                return _Checked(_unread(f"{reason}; {advice}"))
-        verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core)
-        guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
-        if guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
-            if reason := _doubt(history, model, limits):
-                return _Checked(
-                    Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
-                )
-        incomplete = [one.error for one in history.operations if one.error.startswith(INCOMPLETE)]
-        if incomplete and verdict.verdict == "valid":
-            note = f"{incomplete[0]} ({len(incomplete)} in total); check that the file is complete"
-            return _Checked(replace(verdict, reason=note))
-        return _Checked(verdict, history if verdict.verdict == "invalid" else None)
-    except OSError as error:
-        return _Checked(_unread(error.strerror or str(error)))
-    except ValueError as error:
-        return _Checked(_unread(f"{error}{file_hint(path)}"))
-    except Exception as error:
-        traceback.print_exc()
-        reason = f"the checker crashed: {error!r}"
-        return _Checked(Verdict(verdict="unknown", checker="checker", reason=reason))
+    """Read and check a file. The verdict is unknown if it may depend on a wrong guess about the model."""
+    data = decompress(path.read_bytes())
+    format_ = format_ or detect(data)
+    history = read_history(data, format_, partial(validate_operation, model))
+    if history.header.model == "counter" and model is None:
+        if reason := _counter_doubt(history, path):
+            advice = "pass --model counter to check it as a linearizable counter"
+            return _Checked(_not_understood(f"{reason}; {advice}"))
+    verdict = _check(_starting_at(history, *initial) if initial else history, model, limits, core=core)
+    is_guessed = not initial and format_ in ("jepsen", "edn") and history.header.model == "cas-register"
+    if is_guessed and verdict.verdict == "invalid" and not _is_of_maelstrom(path):
+        if reason := _register_doubt(history, model, limits):
+            return _Checked(
+                Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
+            )
+    incomplete = [call.error for call in history.operations if call.error.startswith(INCOMPLETE)]
+    if incomplete and verdict.verdict == "valid":
+        note = f"{incomplete[0]} ({len(incomplete)} in total); check that the file is complete"
+        return _Checked(replace(verdict, reason=note))
+    return _Checked(verdict, history if verdict.verdict == "invalid" else None)
 
 
 def _nemesis_until_violation(history: History, verdict: Verdict) -> tuple[NemesisEvent, ...]:
@@ -211,12 +234,12 @@ def _counter_doubt(history: History, path: Path) -> str:
     """Return why a history with :add may not be that of a linearizable counter, or ""."""
     if _is_of_maelstrom(path):
         return "Maelstrom's counters are only eventually consistent"
-    if not any(one.f == "read" and one.outcome == "ok" for one in history.operations):
+    if not any(call.f == "read" and call.outcome == "ok" for call in history.operations):
         return "no read has succeeded, so this may be the history of a set"
     return ""
 
 
-def _doubt(history: History, model: str | None, limits: Limits) -> str:
+def _register_doubt(history: History, model: str | None, limits: Limits) -> str:
     """Return why an invalid Jepsen history may be correct after all, or "".
 
     Jepsen's formats record neither the model nor the initial value. Its register tests use nil or 0.
@@ -226,10 +249,12 @@ def _doubt(history: History, model: str | None, limits: Limits) -> str:
             f"this does not look like a register: reads return values that were never written, such as "
             f"{foreign.result!r:.100}; pass --model cas-register to check it as one"
         )
-    if not any(one.result == 0 or one.f == "cas" for one in history.operations):
+    if not any(call.result == 0 or call.f == "cas" for call in history.operations):
         return ""  # nothing can have observed an initial 0
-    other = check_history(_starting_at(history, 0), model, limits, core=False).verdict
-    return "" if other == "invalid" else f"invalid if registers start at nil, {other} if at 0: pass --initial"
+    at_zero = check_history(_starting_at(history, 0), model, limits, core=False).verdict
+    if at_zero == "invalid":
+        return ""
+    return f"invalid if registers start at nil, {at_zero} if at 0: pass --initial"
 
 
 def _foreign_read(history: History) -> Operation | None:
@@ -238,23 +263,28 @@ def _foreign_read(history: History) -> Operation | None:
     That is so if nothing is written, or if most reads return values that no operation wrote, and these are
     collections or have several values. A faulty register returns stale values, or an occasional wrong one.
     """
-    writes = [one for one in history.operations if one.f != "read"]
-    written = {one.value[1] if isinstance(one.value, tuple) else one.value for one in writes}
-    reads = [one for one in history.operations if one.f == "read" and one.result not in (None, 0)]
-    foreign = [one for one in reads if one.result not in written]
-    values = {one.result for one in foreign}
-    has_collection = any(isinstance(one, Term) and one.text.endswith(("]", "}")) for one in values)
-    is_usual = len(history) > 2 and 2 * len(foreign) > len(reads) and (has_collection or len(values) > 2)
-    return foreign[0] if foreign and (is_usual or not writes) else None
+    writes = [call for call in history.operations if call.f != "read"]
+    # The value of a cas is the pair (expected, new).
+    written = {write.value[1] if isinstance(write.value, tuple) else write.value for write in writes}
+    reads = [call for call in history.operations if call.f == "read" and call.result not in (None, 0)]
+    foreign = [read for read in reads if read.result not in written]
+    if not foreign:
+        return None
+    values = {read.result for read in foreign}
+    has_collection = any(isinstance(value, Term) and value.text.endswith(("]", "}")) for value in values)
+    are_most_foreign = len(history) > 2 and 2 * len(foreign) > len(reads)
+    is_systematic = are_most_foreign and (has_collection or len(values) > 2)
+    return foreign[0] if is_systematic or not writes else None
 
 
-def _check(history: History, model: str | None, limits: Limits, core: bool) -> Verdict:
+def _check(history: History, model: str | None, limits: Limits, *, core: bool) -> Verdict:
     if not any(operation.outcome == "ok" for operation in history.operations):
-        return _unread(f"nothing to check: none of {len(history)} operations completed successfully")
+        return _not_understood(f"nothing to check: none of {len(history)} operations completed successfully")
     return check_history(history, model, limits, core=core)
 
 
 def _check_report(directory: Path, model: str | None, limits: Limits) -> _Checked:
+    """Check a robustness report. A contradiction is only unknown if the report omits a revision."""
     history, unobserved = read_report(directory)
     for operation in history.operations:
         validate_operation(model, history.header, operation)
@@ -269,45 +299,55 @@ def _starting_at(history: History, initial: Scalar) -> History:
     return replace(history, header=replace(history.header, initial=initial))
 
 
-def _files(argument: Path) -> list[tuple[Path, str]]:
-    """Return the files that an argument names, each with "" or the reason why it cannot be checked."""
+def _files(argument: Path) -> list[_Input]:
+    """Return the inputs that an argument names. A directory without any is an input with a problem."""
     if not os.path.isdir(argument):
-        return [(argument, "")]
-    return list(_walk(argument, set())) or [(argument, f"no history in this directory{file_hint(argument)}")]
+        return [_Input(argument)]
+    inputs = list(_walk(argument, set()))
+    return inputs or [_Input(argument, f"no history in this directory{file_hint(argument)}")]
 
 
-def _walk(directory: Path, visited: set[Path]) -> Iterator[tuple[Path, str]]:
-    """Like ``_files``. Follows symbolic links; unlike ``rglob``, reports directories that it cannot list."""
+def _walk(directory: Path, visited: set[Path]) -> Iterator[_Input]:
+    """Yield the inputs below a directory, following symbolic links.
+
+    Unlike ``rglob``, this reports the directories that it cannot list.
+    """
     if directory.resolve() in visited:
         return
     visited.add(directory.resolve())
     try:
         paths = sorted(path for path in directory.iterdir() if not path.name.startswith("."))
     except OSError as error:
-        yield directory, error.strerror or str(error)
+        yield _Input(directory, error.strerror or str(error))
         return
-    names = {_plain(path).name: path for path in reversed(paths)}  # an uncompressed file takes precedence
     if is_report(directory):
-        yield directory, ""
+        yield _Input(directory)
         return
-    if not names.keys().isdisjoint((*_JEPSEN_FILES, *_MAELSTROM_FILES)):
-        paths = [names[name] for name in _JEPSEN_HISTORIES if name in names][:1] or paths
-    of_campaign = not names.keys().isdisjoint(_CAMPAIGN_FILES)
+    # An uncompressed file takes precedence.
+    by_name = {_without_compression_suffix(path).name: path for path in reversed(paths)}
+    is_jepsen_test = any(name in by_name for name in (*_JEPSEN_FILES, *_MAELSTROM_FILES))
+    is_campaign = any(name in by_name for name in _CAMPAIGN_FILES)
+    jepsen_histories = [by_name[name] for name in _JEPSEN_HISTORIES if name in by_name]
+    if is_jepsen_test and jepsen_histories:
+        paths = jepsen_histories[:1]  # they all have the same history
     for path in paths:
         if os.path.isdir(path):
             yield from _walk(path, visited)
-        elif _plain(path).name == "history.cbor" or not (
-            of_campaign or _plain(path).suffix in _NOT_HISTORIES
-        ):
-            yield path, "" if os.path.isfile(path) else "not a readable regular file"
+            continue
+        uncompressed = _without_compression_suffix(path)
+        is_history = (
+            uncompressed.name == "history.cbor" if is_campaign else uncompressed.suffix not in _NOT_HISTORIES
+        )
+        if is_history:
+            yield _Input(path, "" if os.path.isfile(path) else "not a readable regular file")
 
 
-def _plain(path: Path) -> Path:
-    """Return a path without the suffix of a compressed file."""
+def _without_compression_suffix(path: Path) -> Path:
     return path.with_suffix("") if path.suffix in SUFFIXES else path
 
 
-def _print(path: Path, verdict: Verdict, spent: float) -> None:
+def _print(path: Path, verdict: Verdict, cpu_seconds: float) -> None:
+    """Print a verdict for people: one line, and the reason if there is one."""
     if verdict.checker == "reader":
         click.echo(f"{path}: {click.style('unknown', fg='yellow')}: {verdict.reason}")
         return
@@ -315,7 +355,7 @@ def _print(path: Path, verdict: Verdict, spent: float) -> None:
     size = f"{verdict.checked} of {verdict.total}" if verdict.verdict != "valid" else str(verdict.total)
     click.echo(
         f"{path}: {click.style(verdict.verdict, fg=color)} ({verdict.checker}, {size} operations, "
-        f"{spent * 1000:.1f} ms)"
+        f"{cpu_seconds * 1000:.1f} ms)"
     )
     if verdict.reason:
         click.echo(f"  {verdict.property}: {verdict.reason}" if verdict.property else f"  {verdict.reason}")

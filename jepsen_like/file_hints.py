@@ -32,8 +32,8 @@ def file_hint(path: Path) -> str:
     if path.is_file():
         with path.open("rb") as file:
             start = file.read(_FIRST_BYTES)
-        for mark, (description, subcommand) in _FILES.items():
-            if mark in start:
+        for magic, (description, subcommand) in _FILES.items():
+            if magic in start:
                 return _hint(description, subcommand, path)
     return ""
 

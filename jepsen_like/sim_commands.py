@@ -48,7 +48,7 @@ explore = explore_command(_plant)
               "or kinds and families, which '?' lists.")  # fmt: skip
 @click.option("--schedule", "schedule_file", type=click.Path(path_type=Path, exists=True),
               help="Read the fault schedule from a JSON file instead of generating it.")  # fmt: skip
-@click.option("--write-schedule", "written", type=OutputFile(), metavar="FILE",
+@click.option("--write-schedule", "schedule_output", type=OutputFile(), metavar="FILE",
               help="Write the fault schedule as JSON, for --schedule (single seed only).")  # fmt: skip
 @click.option("--workload", metavar="NAME,...|FILE.py", default="mix", show_default=True,
               help="The workloads, as for tercet campaign run, which lists them.")  # fmt: skip
@@ -64,7 +64,7 @@ def run(
     seeds: str | None,
     faults: str,
     schedule_file: Path | None,
-    written: Path | None,
+    schedule_output: Path | None,
     workload: str,
     mutation: str,
     trace: Path | None,
@@ -74,31 +74,39 @@ def run(
 
     Exit code: 0 if all runs are valid, 1 if any is invalid, otherwise 2 if any is unknown.
     """
-    chosen = _seeds(seed, seeds)
-    if trace is not None and len(chosen) != 1:
+    all_seeds = _seeds(seed, seeds)
+    if trace is not None and len(all_seeds) != 1:
         raise click.UsageError("--trace requires a single seed")
-    if written is not None and len(chosen) != 1:
+    if schedule_output is not None and len(all_seeds) != 1:
         raise click.UsageError("--write-schedule requires a single seed")
     plan = Plan(
-        seed=chosen[0], nodes=nodes, seconds=seconds, clients=clients, workloads=parse_workloads(workload),
-        pause_ms=_PAUSE_MS, faults=faults, schedule=_read_schedule(schedule_file), mutation=mutation,
-    )  # fmt: skip
+        seed=all_seeds[0],
+        nodes=nodes,
+        seconds=seconds,
+        clients=clients,
+        workloads=parse_workloads(workload),
+        pause_ms=_PAUSE_MS,
+        faults=faults,
+        schedule=_read_schedule(schedule_file),
+        mutation=mutation,
+    )
     try:
         mutation_named(mutation)
         resolved = resolve_plan(plan)
         workload_for(resolved)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
-    if written is not None:
-        written.write_bytes(msgspec.json.format(msgspec.json.encode(resolved.schedule)) + b"\n")
+    if schedule_output is not None:
+        schedule_output.write_bytes(msgspec.json.format(msgspec.json.encode(resolved.schedule)) + b"\n")
     verdicts: set[Status] = set()
-    with ProgressBar("", len(chosen)) as bar:
-        for number, one in enumerate(chosen):
-            bar.update(number, f"seed {one}, {number} of {len(chosen)} done")
-            parts: list[bytes] = []
-            outcome, _ = run_plan(msgspec.structs.replace(plan, seed=one), parts.append if trace else None)
+    with ProgressBar("", len(all_seeds)) as bar:
+        for number, run_seed in enumerate(all_seeds):
+            bar.update(number, f"seed {run_seed}, {number} of {len(all_seeds)} done")
+            trace_parts: list[bytes] = []
+            write_trace = None if trace is None else trace_parts.append
+            outcome, _ = run_plan(msgspec.structs.replace(plan, seed=run_seed), write_trace)
             if trace is not None:
-                trace.write_bytes(b"".join(parts))
+                trace.write_bytes(b"".join(trace_parts))
             with bar.hidden():
                 click.echo(msgspec.json.encode(outcome).decode() if as_json else _describe(outcome))
             verdicts.add(outcome.verdict)
@@ -106,6 +114,7 @@ def run(
 
 
 def _seeds(seed: int | None, seeds: str | None) -> range:
+    """Return the seeds that ``--seed`` or ``--seeds`` selects, or one random seed without either."""
     if seed is not None and seeds is not None:
         raise click.UsageError("--seed and --seeds are mutually exclusive")
     if seeds is not None:
@@ -127,6 +136,7 @@ def _read_schedule(path: Path | None) -> Schedule | None:
 
 
 def _describe(outcome: RunResult) -> str:
+    """Summarize a run in one line. Unless it is valid, add the reason and the fault schedule."""
     fired = ", ".join(f"{kind} {count}" for kind, count in outcome.faults_fired.items()) or "none"
     lines = [
         f"seed {outcome.seed}  {outcome.verdict}  digest {outcome.digest}  {outcome.operations} operations, "
