@@ -35,14 +35,14 @@ _Rows: TypeAlias = Iterator[tuple[Mapping[str, object], dict[str, str]]]
 _Progress: TypeAlias = Callable[[str], None]
 
 
-def _loads(_: click.Context, __: click.Parameter, value: str) -> list[Load]:
+def _parse_loads(_: click.Context, __: click.Parameter, value: str) -> list[Load]:
     try:
         return [parse_load(part) for part in value.split(",")]
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
-def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
+def _parse_members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
     try:
         counts = [int(part) for part in value.split(",")]
     except ValueError:
@@ -53,8 +53,8 @@ def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
 
 
 @click.command()
-@click.option("--members", default="1,3", callback=_members, show_default=True, help="Cluster sizes.")
-@click.option("--load", "loads", default="1x1,16x16,100x10", callback=_loads, show_default=True,
+@click.option("--members", default="1,3", callback=_parse_members, show_default=True, help="Cluster sizes.")
+@click.option("--load", "loads", default="1x1,16x16,100x10", callback=_parse_loads, show_default=True,
               help="Comma-separated loads, each CONNECTIONSxSTREAMS.")  # fmt: skip
 @click.option("--against", metavar="COMMAND",
               help="A server with etcd's flags.  [default: etcd37; with --v2: etcd]")  # fmt: skip
@@ -67,7 +67,7 @@ def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
               help="Measure CPU time under the loads of a Kubernetes API server instead.")  # fmt: skip
 @click.option("--failover", is_flag=True,
               help="Measure the time from a leader's failure to the next write instead.")  # fmt: skip
-@click.option("--self", "own", is_flag=True,
+@click.option("--self", "harness", is_flag=True,
               help="Measure the simulator, the explorer and the checkers instead.")  # fmt: skip
 @click.option("--scale", is_flag=True, help="Measure large numbers of keys, watchers and leases instead.")
 @click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(0, 10_000_000),
@@ -98,7 +98,7 @@ def bench(
     v2: bool,
     kubernetes: bool,
     failover: bool,
-    own: bool,
+    harness: bool,
     scale: bool,
     machines: bool,
     histories: Path,
@@ -113,7 +113,7 @@ def bench(
     """
     try:
         with Console(stderr=True).status("starting") as status:
-            if own:
+            if harness:
                 rows = _harness_rows(histories if histories.is_dir() else None)
             elif machines:
                 rows = _machine_rows(loads, seconds, rounds, status.update)
@@ -171,6 +171,7 @@ def _ratio(ratio: float | None) -> str:
 
 
 def _request_rows(measured: Iterator[Row], latencies: Path | None) -> _Rows:
+    """Yield the rows of ``compare``. At the end, write the histograms to ``latencies`` unless it is None."""
     started = time.time()
     histograms = {}
     for row in measured:

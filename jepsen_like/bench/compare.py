@@ -67,24 +67,25 @@ class _Sample:
 _Samples: TypeAlias = dict[tuple[str, Load, str], list[_Sample]]
 
 
-def _requests(seconds: float, load: Load, operation: Operation, speed: float) -> int:
+def _request_count(seconds: float, load: Load, operation: Operation, speed: float) -> int:
     """Return how many requests take about ``seconds`` at ``speed`` requests per second, within limits."""
     parallel = load.connections * load.streams
     return max(parallel * 4, min(int(seconds * speed * operation.weight), 2_000_000))
 
 
 def _measure(target: Target, operation: Operation, load: Load, requests: int) -> _Sample:
-    version = target.v2_index if operation in V2_OPERATIONS else target.revision
-    before = version()
-    cpu = target.cpu_seconds()
+    """Run one operation. Raise ``LoadFailed`` unless every acknowledged write has taken effect."""
+    current_revision = target.v2_index if operation in V2_OPERATIONS else target.revision
+    revision_before = current_revision()
+    cpu_before = target.cpu_seconds()
     measured = _run(target, operation, load, requests)
-    cpu = target.cpu_seconds() - cpu
-    written = version() - before
+    cpu_seconds = target.cpu_seconds() - cpu_before
+    written = current_revision() - revision_before
     if operation.writes and written != requests:
         raise LoadFailed(
             f"{target.name}: {requests} puts were acknowledged but the revision advanced by {written}"
         )
-    return _Sample(measured, cpu / requests * 1e6)
+    return _Sample(measured, cpu_seconds / requests * 1e6)
 
 
 def _run(target: Target, operation: Operation, load: Load, requests: int) -> Measurement:
@@ -92,13 +93,13 @@ def _run(target: Target, operation: Operation, load: Load, requests: int) -> Mea
     return run_h2load(target.url(operation.path), operation.body, load, requests, http1=http1)
 
 
-def _seed(target: Target, operations: Sequence[Operation]) -> None:
+def _write_key(target: Target, operations: Sequence[Operation]) -> None:
     """Write the key that the read operations use."""
     _run(target, next(operation for operation in operations if operation.writes), Load(1, 1), 1)
 
 
 #: Estimated requests per second. It affects only the duration of a run.
-_GUESS = {Load(1, 1): 2_500.0}
+_EXPECTED_SPEEDS = {Load(1, 1): 2_500.0}
 
 
 def compare(
@@ -125,15 +126,8 @@ def compare(
         for number in range(rounds):
             for load in loads:
                 order = names if number % 2 == 0 else names[::-1]
-                _round(
-                    order,
-                    count,
-                    load,
-                    operations,
-                    seconds,
-                    samples,
-                    partial(_report_round, progress, number + 1),
-                )
+                report = partial(_report_round, progress, number + 1)
+                _round(order, count, load, operations, seconds, samples, report)
         yield from _rows(names, count, loads, operations, samples)
 
 
@@ -143,51 +137,54 @@ def _report_round(progress: Callable[[str], None], number: int, text: str) -> No
 
 def _round(
     names: Sequence[str],
-    count: int,
+    members: int,
     load: Load,
     operations: Sequence[Operation],
     seconds: float,
     samples: _Samples,
     progress: Callable[[str], None],
 ) -> None:
-    """Start a fresh cluster for every target, and run every operation on each of them."""
+    """Start a fresh cluster for every target, run every operation on each, and add to ``samples``."""
     with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as directory, ExitStack() as stack:
         flags = ("--enable-v2",) if operations is V2_OPERATIONS else ()
         targets = [
-            stack.enter_context(Target(name, count, Path(directory).resolve(), flags)) for name in names
+            stack.enter_context(Target(name, members, Path(directory).resolve(), flags)) for name in names
         ]
         for target in targets:
-            _seed(target, operations)
-        requests = {o.name: _requests(seconds, load, o, _GUESS.get(load, 20_000.0)) for o in operations}
+            _write_key(target, operations)
         for operation in operations:
+            requests = _request_count(seconds, load, operation, _EXPECTED_SPEEDS.get(load, 20_000.0))
             for target in targets:
-                progress(f"{count} member(s), {load}, {operation.name}, {target.name}")
-                sample = _measure(target, operation, load, requests[operation.name])
+                progress(f"{members} member(s), {load}, {operation.name}, {target.name}")
+                sample = _measure(target, operation, load, requests)
                 samples.setdefault((target.name, load, operation.name), []).append(sample)
 
 
 def _rows(
     names: Sequence[str],
-    count: int,
+    members: int,
     loads: Sequence[Load],
     operations: Sequence[Operation],
     samples: _Samples,
 ) -> Iterator[Row]:
+    """Yield the medians of the rounds, by load, operation and target. The last target is the reference."""
     reference = names[-1]
     for load in loads:
         for operation in operations:
-            base = samples[reference, load, operation.name]
+            reference_samples = samples[reference, load, operation.name]
             for name in names:
-                mine = samples[name, load, operation.name]
-                pairs = zip(mine, base, strict=True)
-                ratios = [a.measured.throughput / b.measured.throughput for a, b in pairs]
+                target_samples = samples[name, load, operation.name]
+                pairs = zip(target_samples, reference_samples, strict=True)
+                ratios = [ours.measured.throughput / theirs.measured.throughput for ours, theirs in pairs]
                 yield Row(
                     target=name,
-                    members=count,
+                    members=members,
                     load=str(load),
                     operation=operation.name,
-                    throughput=round(statistics.median(s.measured.throughput for s in mine), 1),
-                    latencies=merged([sample.measured.latencies for sample in mine]),
-                    cpu_us=round(statistics.median(s.cpu_us for s in mine), 1),
+                    throughput=round(
+                        statistics.median(sample.measured.throughput for sample in target_samples), 1
+                    ),
+                    latencies=merged([sample.measured.latencies for sample in target_samples]),
+                    cpu_us=round(statistics.median(sample.cpu_us for sample in target_samples), 1),
                     ratio=None if name == reference else round(statistics.median(ratios), 2),
                 )

@@ -32,14 +32,19 @@ def connection_figures(
     raise_open_files_limit()
     with Target(name, 1, directory) as target:
         progress(f"{name}: {connections:,} connections")
-        cpu = target.cpu_seconds()
+        cpu_before = target.cpu_seconds()
         seconds = sorted(trio.run(_connect_all, target, connections) for _ in range(_ROUNDS))
         what = f"{connections:,} simultaneous connections"
-        yield f"{what}: time to accept all, median", "ms", seconds[_ROUNDS // 2] * 1e3
-        yield f"{what}: CPU per connection", "µs", (target.cpu_seconds() - cpu) / _ROUNDS / connections * 1e6
+        yield Figure(f"{what}: time to accept all, median", "ms", seconds[_ROUNDS // 2] * 1e3)
+        yield Figure(
+            f"{what}: CPU per connection",
+            "µs",
+            (target.cpu_seconds() - cpu_before) / _ROUNDS / connections * 1e6,
+        )
 
 
 async def _connect_all(target: Target, connections: int) -> float:
+    """Return the seconds until the server has responded to the preface of every new connection."""
     world = real_world("crowd", log_level="fatal", environment={})
     preface = PREFACE + settings_frame(())
 

@@ -21,12 +21,14 @@ from .counter import Counter
 __all__ = ["main"]
 
 
-async def _call(db: Client, left: Iterator[int]) -> None:
-    for _ in left:
+async def _call(db: Client, remaining: Iterator[int]) -> None:
+    """Make calls until ``remaining``, which all callers share, is exhausted."""
+    for _ in remaining:
         await db.call(Counter.add, 1)
 
 
 async def _measure(endpoint: str, connections: int, callers: int, calls: int) -> None:
+    """Make ``calls`` calls from ``callers`` tasks per connection, and print the result."""
     async with trio.open_nursery() as clients:
         ready: list[Client] = []
         all_ready = trio.Event()
@@ -42,16 +44,16 @@ async def _measure(endpoint: str, connections: int, callers: int, calls: int) ->
         for _ in range(connections):
             clients.start_soon(connect)
         await all_ready.wait()
-        left = iter(range(calls))
+        remaining = iter(range(calls))
         began = time.perf_counter()
-        used = time.process_time()
+        cpu_before = time.process_time()
         async with trio.open_nursery() as tasks:
             for db in ready:
                 for _ in range(callers):
-                    tasks.start_soon(_call, db, left)
+                    tasks.start_soon(_call, db, remaining)
         took = time.perf_counter() - began
-        used = time.process_time() - used
-        print(calls / took, used / calls * 1e6, flush=True)
+        cpu_seconds = time.process_time() - cpu_before
+        print(calls / took, cpu_seconds / calls * 1e6, flush=True)
         clients.cancel_scope.cancel()
 
 

@@ -35,7 +35,7 @@ async def _wait_until_leader(db: Client) -> None:
 
 
 async def _drive(db: Client, in_flight: int, seconds: float) -> None:
-    """Keep ``in_flight`` calls running for ``seconds``."""
+    """Keep ``in_flight`` calls running for ``seconds``, and print the calls per second or an error."""
     completed = 0
     before = await db.call(Counter.read)
 
@@ -54,16 +54,14 @@ async def _drive(db: Client, in_flight: int, seconds: float) -> None:
     took = time.perf_counter() - began
     counted = await db.call(Counter.read) - before
     is_consistent = completed <= counted <= completed + in_flight  # the last calls were cancelled
-    print(
-        completed / took
-        if is_consistent
-        else f"{completed} calls completed, but the counter advanced by {counted}",
-        flush=True,
-    )
+    if is_consistent:
+        print(completed / took, flush=True)
+    else:
+        print(f"{completed} calls completed, but the counter advanced by {counted}", flush=True)
 
 
 async def _run(number: int, ports: list[str], in_flight: int, seconds: float, directory: str) -> None:
-    cluster = [f"m{one}=http://127.0.0.1:{port}" for one, port in enumerate(ports)]
+    cluster = [f"m{member}=http://127.0.0.1:{port}" for member, port in enumerate(ports)]
     async with tercet.member(
         f"m{number}", data_dir=f"{directory}/m{number}", machines=[Counter], initial_cluster=cluster,
         listen_client_urls=f"unix://{directory}/m{number}.sock",

@@ -48,22 +48,23 @@ def measure_failover(
             stack.enter_context(Target(name, _MEMBERS, directory.resolve() / str(position)))
             for position, name in enumerate(names)
         ]
-        for what, number in (("leader killed", signal.SIGKILL), ("leader frozen", signal.SIGSTOP)):
+        for what, signal_number in (("leader killed", signal.SIGKILL), ("leader frozen", signal.SIGSTOP)):
             samples: list[list[float]] = [[], []]
             for _ in range(rounds):
                 for target, seconds in zip(targets, samples, strict=True):
                     progress(f"{target.name}: {what}")
                     try:
-                        seconds.append(trio.run(_trial, target, number))
+                        seconds.append(trio.run(_trial, target, signal_number))
                     except ClusterFailed as error:
                         raise TargetFailed(f"{target.name}: {error}") from error
             ours, theirs = (statistics.median(seconds) * 1000 for seconds in samples)
             yield ScaleRow(f"{what}: time to the next write", "ms", (ours, theirs))
 
 
-async def _trial(target: Target, number: signal.Signals) -> float:
+async def _trial(target: Target, signal_number: signal.Signals) -> float:
     """Signal the leader, return the seconds until a put succeeds, and restart that member."""
     cluster = target.cluster
+    # The random part lets the signal arrive at any point between two heartbeats.
     await trio.sleep(_SETTLE_SECONDS + random.uniform(0, _HEARTBEAT_SECONDS))
     leader = await cluster.leader()
     written = trio.Event()
@@ -79,7 +80,7 @@ async def _trial(target: Target, number: signal.Signals) -> float:
             if name != leader:
                 clients.append(await stack.enter_async_context(cluster.client(name)))
                 await clients[-1].put(b"/failover", b"")
-        cluster.kill(leader, number)
+        cluster.kill(leader, signal_number)
         began = time.monotonic()
         async with trio.open_nursery() as nursery:
             while not written.is_set() and time.monotonic() < began + _TIMEOUT_SECONDS:

@@ -83,26 +83,37 @@ def run_h2load(
         if body:
             command += ["-d", str(data)]
         if http1 is not None:
-            method, kind = http1
-            command += ["--h1", "-m", "1", "-H", f":method: {method}", "-H", f"content-type: {kind}", url]
+            method, content_type = http1
+            command += [
+                "--h1",
+                "-m",
+                "1",
+                "-H",
+                f":method: {method}",
+                "-H",
+                f"content-type: {content_type}",
+                url,
+            ]
         else:
             command += ["-H", "content-type: application/grpc", "-H", "te: trailers", url]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds)
+            process = subprocess.run(command, capture_output=True, text=True, timeout=timeout_seconds)
         except subprocess.TimeoutExpired:
             raise LoadFailed(f"h2load timed out after {timeout_seconds:.0f} s at {url}") from None
-        return _read(done.stdout, log, requests)
+        return _parse_results(process.stdout, log, requests)
 
 
-def _read(output: str, log: Path, requests: int) -> Measurement:
-    finished = re.search(r"finished in ([0-9.]+)(us|ms|s|m)", output)
-    good = re.search(r"status codes: (\d+) 2xx", output)
-    succeeded = re.search(r"(\d+) succeeded, (\d+) failed", output)
-    if not finished or not good or not succeeded or int(good[1]) < requests or int(succeeded[2]):
+def _parse_results(output: str, log: Path, requests: int) -> Measurement:
+    """Parse h2load's summary and its log of requests. Raise ``LoadFailed`` unless all have succeeded."""
+    finished = re.search(r"finished in (?P<time>[0-9.]+)(?P<unit>us|ms|s|m)", output)
+    statuses = re.search(r"status codes: (?P<ok>\d+) 2xx", output)
+    totals = re.search(r"\d+ succeeded, (?P<failed>\d+) failed", output)
+    if not finished or not statuses or not totals or int(statuses["ok"]) < requests or int(totals["failed"]):
         raise LoadFailed(f"h2load had failures:\n{output.strip() or 'no output'}")
-    seconds = float(finished[1]) * {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0}[finished[2]]
+    seconds = float(finished["time"]) * {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0}[finished["unit"]]
     latencies = Latencies()
     with open(log, encoding="utf-8") as lines:
         for line in lines:
-            latencies.record(int(line.rsplit("\t", 1)[1]) / 1e6)
+            _, microseconds = line.rsplit("\t", 1)
+            latencies.record(int(microseconds) / 1e6)
     return Measurement(requests, seconds, requests / seconds, latencies)

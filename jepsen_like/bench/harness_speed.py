@@ -53,23 +53,23 @@ def harness_speeds(histories: Path | None) -> Iterator[Speed]:
     Args:
         histories: A directory of recorded histories to check; None skips that row.
     """
-    yield from _explored()
-    yield from _simulated()
-    yield from _campaign()
-    yield _guided()
+    yield from _explorer_speeds()
+    yield from _simulator_speed()
+    yield from _campaign_speed()
+    yield _etcd_checker_speed()
     if histories is not None:
-        yield _recorded(histories)
+        yield _jepsen_checker_speed(histories)
 
 
-def _explored() -> Iterator[Speed]:
+def _explorer_speeds() -> Iterator[Speed]:
     for nodes in (5, 3):
-        found = explore(first_seed=1, schedules=400, nodes=nodes)
+        result = explore(first_seed=1, schedules=400, nodes=nodes)
         what = f"explored world, {nodes} nodes, 8 virtual s, invariants on"
-        yield _at_least(what, found.schedules / found.cpu_seconds, "schedules/s", 100)
-        yield _at_least(what, found.virtual_seconds / found.cpu_seconds, "virtual s per CPU s", 700)
+        yield _at_least(what, result.schedules / result.cpu_seconds, "schedules/s", 100)
+        yield _at_least(what, result.virtual_seconds / result.cpu_seconds, "virtual s per CPU s", 700)
 
 
-def _simulated() -> Iterator[Speed]:
+def _simulator_speed() -> Iterator[Speed]:
     """Measure 3 nodes at about 100 operations per virtual second, without faults and excluding the check."""
     virtual = cpu = operations = 0.0
     for seed in _SEEDS:
@@ -82,7 +82,7 @@ def _simulated() -> Iterator[Speed]:
     yield _at_least(what, virtual / cpu, "virtual s per CPU s", 20)
 
 
-def _campaign() -> Iterator[Speed]:
+def _campaign_speed() -> Iterator[Speed]:
     """Measure runs as ``tercet campaign run`` generates them, with all faults and including the check."""
     began = time.process_time()
     for seed in _SEEDS:
@@ -91,7 +91,7 @@ def _campaign() -> Iterator[Speed]:
     yield _at_least("campaign of 15 virtual s, 3 nodes", len(_SEEDS) / spent, "schedules/s", 5)
 
 
-def _guided() -> Speed:
+def _etcd_checker_speed() -> Speed:
     history = etcd_history(100_000, seed=1)
     began = time.process_time()
     verdict = check_history(history)
@@ -100,7 +100,7 @@ def _guided() -> Speed:
     return _at_most("revision-guided check, 100,000 operations", spent, "CPU s", 0.5)
 
 
-def _recorded(directory: Path) -> Speed:
+def _jepsen_checker_speed(directory: Path) -> Speed:
     logs = [path.read_bytes() for path in sorted(directory.glob("jepsen-etcd/*.log"))]
     began = time.process_time()
     for data in logs:

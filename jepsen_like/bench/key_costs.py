@@ -17,6 +17,7 @@ import trio
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
+from tercet.net.client.rpc.prefix import prefix_end
 
 from .h2load import LoadFailed
 from .stalls import NAMESPACES, PODS, Figure, cost_figures, fill, scale_client
@@ -42,9 +43,9 @@ def maintenance_figures(target: Target, prefix: bytes, keys: int) -> Iterator[Fi
     """Update ``keys`` random keys, and measure compaction, defragmentation, HashKV and a snapshot."""
     trio.run(fill, target.url(""), prefix, random.Random(0).choices(range(keys), k=keys))
     yield from _costs(target, f"compacting {keys:,} revisions", _compact)
-    yield "memory after the compaction", "MB", target.memory_bytes() / 1e6
+    yield Figure("memory after the compaction", "MB", target.memory_bytes() / 1e6)
     yield from _costs(target, "defragmentation", partial(_maintain, "Defragment"))
-    yield "the file after defragmentation", "MB", trio.run(_with_client, target, _file_bytes) / 1e6
+    yield Figure("the file after defragmentation", "MB", trio.run(_with_client, target, _file_bytes) / 1e6)
     yield from _costs(target, "HashKV", partial(_maintain, "HashKV"))
     yield from _costs(target, "saving a snapshot", partial(_maintain, "Snapshot"))
 
@@ -60,7 +61,7 @@ async def _with_client(target: Target, work: Callable[[RpcClient], Awaitable[_T]
 
 
 async def _page(client: RpcClient, pods: bytes, start: bytes, limit: int, revision: int) -> rpc.RangeResponse:
-    request = rpc.RangeRequest(key=start, range_end=pods[:-1] + b"0", limit=limit, revision=revision)
+    request = rpc.RangeRequest(key=start, range_end=prefix_end(pods), limit=limit, revision=revision)
     return await client.call("/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString)
 
 
@@ -76,6 +77,7 @@ async def _read_pages(pods: bytes, client: RpcClient) -> None:
 
 
 async def _list_all(pods: bytes, expected: int, client: RpcClient) -> None:
+    """List all pods in pages, at one revision. Raise ``LoadFailed`` unless there are ``expected`` keys."""
     revision = await _past_revision(client)
     start = pods
     count = 0
@@ -93,9 +95,9 @@ async def _compact(client: RpcClient) -> None:
     """Compact everything, and wait until the server has stopped freeing space."""
     with suppress(OutcomeUnknown):  # a timeout does not stop the work
         await client.compact(await _past_revision(client), physical=True, timeout=_TIMEOUT_SECONDS)
-    before = float("inf")
-    while (in_use := (await _status(client)).dbSizeInUse) < before:
-        before = in_use
+    previous_bytes = float("inf")
+    while (bytes_in_use := (await _status(client)).dbSizeInUse) < previous_bytes:
+        previous_bytes = bytes_in_use
         await trio.sleep(1.0)
 
 

@@ -65,12 +65,15 @@ def measure_kubernetes(
     Raises:
         TargetFailed, LoadFailed: A server died, a request failed, or a watch missed an event.
     """
-    samples: list[list[dict[str, float]]] = [[] for _ in names]
+    samples: list[list[dict[str, float]]] = [[] for _ in names]  # by target, round and load
+    order = list(enumerate(names))
     for number in range(rounds):
-        for place in range(len(names))[:: -1 if number % 2 else 1]:
-            progress(f"round {number + 1}: {names[place]}")
-            samples[place].append(_round(names[place], seconds))
-    for load in samples[0][0]:
+        for position, name in order:
+            progress(f"round {number + 1}: {name}")
+            samples[position].append(_round(name, seconds))
+        order.reverse()
+    loads = samples[0][0].keys()
+    for load in loads:
         times = [[sample[load] for sample in target] for target in samples]
         ratios = [ours / max(theirs, 1e-9) for ours, theirs in zip(times[0], times[-1], strict=True)]
         medians = tuple(round(statistics.median(target) * 1e3, 3) for target in times)
@@ -199,6 +202,7 @@ class _ApiServer:
             await trio.sleep(1.0)
 
     async def _renew_leases(self, seconds: float) -> int:
+        """Update the Lease objects of 30 nodes at a steady rate, as their kubelets do."""
         count = round(3 * seconds * _RENEWALS_PER_SECOND)
         start = trio.current_time()
         for number in range(count):
@@ -207,6 +211,7 @@ class _ApiServer:
         return count
 
     async def _write_objects(self, seconds: float) -> int:
+        """Create and update objects from concurrent writers, with one get after every six writes."""
         count = round(60 * seconds)
 
         async def write(writer: int) -> None:

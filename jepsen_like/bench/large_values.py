@@ -13,6 +13,7 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.connection import GrpcConnection
+from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.dial import Dialer
 from tercet.net.real.world import real_world
 
@@ -22,7 +23,7 @@ from .targets import Target
 __all__ = ["large_value_figures"]
 
 _PREFIX = b"/large/"
-_EVERYTHING = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0")
+_EVERYTHING = rpc.RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX))
 _VALUE_BYTES = 500_000
 _READS = 10
 _UNREAD = 50  # requests from the client that never reads
@@ -45,15 +46,17 @@ def large_value_figures(
         term = target.term()
         read = large_request(target.url("/etcdserverpb.KV/Range"), _EVERYTHING.SerializeToString())
         began = time.monotonic()
-        stalled = trio.run(slowest_put_during, target.url(""), lambda: [read() for _ in range(_READS)])
-        yield f"{what}: read {_READS} times", "s", time.monotonic() - began
-        yield f"{what}: slowest concurrent put", "ms", stalled * 1e3
+        slowest_put = trio.run(slowest_put_during, target.url(""), lambda: [read() for _ in range(_READS)])
+        yield Figure(f"{what}: read {_READS} times", "s", time.monotonic() - began)
+        yield Figure(f"{what}: slowest concurrent put", "ms", slowest_put * 1e3)
         progress(f"{name}: {_UNREAD} unread responses")
-        stalled = trio.run(slowest_put_during, target.url(""), lambda: trio.run(_never_read, target.url("")))
+        slowest_put = trio.run(
+            slowest_put_during, target.url(""), lambda: trio.run(_never_read, target.url(""))
+        )
         what = f"{_UNREAD} unread responses of {_UNREAD_KEYS * _VALUE_BYTES // 1_000_000} MB"
-        yield f"slowest put with {what}", "ms", stalled * 1e3
-        yield f"memory with {what}", "MB", target.memory_bytes() / 1e6
-        yield "leader changes during these tests", "", float(target.term() - term)
+        yield Figure(f"slowest put with {what}", "ms", slowest_put * 1e3)
+        yield Figure(f"memory with {what}", "MB", target.memory_bytes() / 1e6)
+        yield Figure("leader changes during these tests", "", float(target.term() - term))
 
 
 async def _fill(endpoint: str, values: int) -> None:

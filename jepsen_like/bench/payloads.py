@@ -40,11 +40,11 @@ def _put() -> bytes:
     return grpc_frame(rpc.PutRequest(key=KEY, value=b"v" * VALUE_BYTES).SerializeToString())
 
 
-def _range(serializable: bool) -> bytes:
+def _range(*, serializable: bool) -> bytes:
     return grpc_frame(rpc.RangeRequest(key=KEY, serializable=serializable).SerializeToString())
 
 
-def _text(data: bytes) -> str:
+def _base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
@@ -56,15 +56,15 @@ _RANGE = "/etcdserverpb.KV/Range"
 
 #: In execution order: reads on a fresh server, writes, and reads after the writes.
 OPERATIONS: tuple[Operation, ...] = (
-    Operation("range-serializable", _RANGE, _range(True), writes=False, weight=2.0),
-    Operation("range-linearizable", _RANGE, _range(False), writes=False, weight=2.0),
+    Operation("range-serializable", _RANGE, _range(serializable=True), writes=False, weight=2.0),
+    Operation("range-linearizable", _RANGE, _range(serializable=False), writes=False, weight=2.0),
     Operation("put", "/etcdserverpb.KV/Put", _put(), writes=True),
-    Operation("range-linearizable-after-puts", _RANGE, _range(False), writes=False, weight=1.0),
-    Operation("json-range", "/v3/kv/range", _json(key=_text(KEY)), writes=False, weight=0.2, http1=True),
+    Operation("range-linearizable-after-puts", _RANGE, _range(serializable=False), writes=False, weight=1.0),
+    Operation("json-range", "/v3/kv/range", _json(key=_base64(KEY)), writes=False, weight=0.2, http1=True),
     Operation(
         "json-put",
         "/v3/kv/put",
-        _json(key=_text(KEY), value=_text(b"v" * VALUE_BYTES)),
+        _json(key=_base64(KEY), value=_base64(b"v" * VALUE_BYTES)),
         writes=True,
         weight=0.2,
         http1=True,

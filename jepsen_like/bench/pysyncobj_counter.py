@@ -1,5 +1,4 @@
-"""One member of a PySyncObj cluster with a replicated counter. The leader calls it and reports the
-throughput.
+"""One PySyncObj member with a replicated counter. The leader calls it and reports the throughput.
 
     python pysyncobj_counter.py NUMBER PORT,PORT,PORT IN_FLIGHT SECONDS DIRECTORY
 
@@ -31,8 +30,8 @@ STEADY_SECONDS = 1.0
 class Counter(SyncObj):  # type: ignore[misc]
     """The PySyncObj equivalent of ``counter.Counter``."""
 
-    def __init__(self, own: str, others: list[str]) -> None:
-        super().__init__(own, others, SyncObjConf(**PERIODS))
+    def __init__(self, address: str, peer_addresses: list[str]) -> None:
+        super().__init__(address, peer_addresses, SyncObjConf(**PERIODS))
         self.value = 0
 
     @replicated  # type: ignore[untyped-decorator]
@@ -44,25 +43,25 @@ class Counter(SyncObj):  # type: ignore[misc]
 
 def _drive(counter: Counter, in_flight: int, seconds: float) -> None:
     """Keep ``in_flight`` calls running for ``seconds``."""
-    done = threading.Event()
+    stopped = threading.Event()
     errors: list[int] = []
     completed = 0
 
-    def finished(result: object, error: int) -> None:
+    def on_response(result: object, error: int) -> None:
         nonlocal completed
         if error:  # an exception here would be lost in PySyncObj's thread
             errors.append(error)
-            done.set()
-        elif not done.is_set():
+            stopped.set()
+        elif not stopped.is_set():
             completed += 1
-            counter.add(1, callback=finished)
+            counter.add(1, callback=on_response)
 
     print(0.0, flush=True)  # signals the start
     began = time.perf_counter()
     for _ in range(in_flight):
-        counter.add(1, callback=finished)
-    done.wait(seconds)
-    done.set()
+        counter.add(1, callback=on_response)
+    stopped.wait(seconds)
+    stopped.set()
     took = time.perf_counter() - began
     print(f"a call failed with reason {errors[0]}" if errors else completed / took, flush=True)
 
@@ -73,12 +72,13 @@ def main() -> None:
     in_flight = int(sys.argv[3])
     seconds = float(sys.argv[4])
     addresses = [f"127.0.0.1:{port}" for port in sys.argv[2].split(",")]
-    counter = Counter(addresses.pop(number), addresses)
-    since = time.monotonic()
-    while time.monotonic() - since < STEADY_SECONDS:
+    address = addresses.pop(number)
+    counter = Counter(address, peer_addresses=addresses)
+    leader_since = time.monotonic()
+    while time.monotonic() - leader_since < STEADY_SECONDS:
         time.sleep(0.05)
         if not (counter.isReady() and counter._isLeader()):
-            since = time.monotonic()
+            leader_since = time.monotonic()
     _drive(counter, in_flight, seconds)
     threading.Event().wait()
 

@@ -20,6 +20,7 @@ from typing import Final
 import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.prefix import prefix_end
 
 from .connections import connection_figures
 from .h2load import Load, run_h2load
@@ -69,17 +70,19 @@ def measure_scale(
     """
     for part, measure in PARTS.items():
         count = counts.get(part, 0)
-        columns = []
+        if not count:
+            continue
+        columns = []  # the figures of each target
         for name in targets:
             with tempfile.TemporaryDirectory(prefix="tercet-scale-", dir=".") as directory:
-                columns.append(
-                    list(measure(name, count, Path(directory).resolve(), progress)) if count else []
-                )
-        for rows in zip(*columns, strict=True):
-            yield ScaleRow(rows[0][0], rows[0][1], tuple(round(row[2], 3) for row in rows))
+                columns.append(list(measure(name, count, Path(directory).resolve(), progress)))
+        for figures in zip(*columns, strict=True):
+            values = tuple(round(figure.value, 3) for figure in figures)
+            yield ScaleRow(figures[0].what, figures[0].unit, values)
 
 
-def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
+def _key_figures(name: str, keys: int, directory: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
+    """Fill a fresh member with ``keys`` keys, restart it, and measure reads, maintenance and deletions."""
     # An automatic defragmentation would overlap the compaction and the requested one, which are measured.
     flags = ("--auto-defrag=false",) if name == "tercet" else ()
     with Target(name, 1, directory, flags) as target:
@@ -88,17 +91,17 @@ def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], No
         yield from _timed(target, what, lambda: trio.run(fill, target.url(""), _PREFIX, range(keys)))
         put = grpc_frame(rpc.PutRequest(key=b"/single").SerializeToString())
         run_h2load(target.url("/etcdserverpb.KV/Put"), put, Load(16, 16), _SINGLE_PUTS)
-        yield "memory after filling", "MB", target.memory_bytes() / 1e6
+        yield Figure("memory after filling", "MB", target.memory_bytes() / 1e6)
         progress(f"{name}: restarting")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)
-        yield "restart until healthy, including shutdown", "s", time.monotonic() - began
-        yield "restart, CPU", "s", target.cpu_seconds()
-        yield "memory after the restart", "MB", target.memory_bytes() / 1e6
+        yield Figure("restart until healthy, including shutdown", "s", time.monotonic() - began)
+        yield Figure("restart, CPU", "s", target.cpu_seconds())
+        yield Figure("memory after the restart", "MB", target.memory_bytes() / 1e6)
         progress(f"{name}: listing")
         yield from list_figures(target, _PREFIX, keys)
         progress(f"{name}: reading everything")
-        request = rpc.RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0", serializable=True)
+        request = rpc.RangeRequest(key=_PREFIX, range_end=prefix_end(_PREFIX), serializable=True)
         body = request.SerializeToString()
         path = target.url("/etcdserverpb.KV/Range")
         yield from _timed(target, f"a range over {keys:,} keys", large_request(path, body))
@@ -113,15 +116,15 @@ def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], No
 def _timed(target: Target, what: str, work: Callable[[], object]) -> Iterator[Figure]:
     """Yield the wall-clock time of ``work`` and the server's CPU time during it."""
     began = time.monotonic()
-    cpu = target.cpu_seconds()
+    cpu_before = target.cpu_seconds()
     work()
-    yield what, "s", time.monotonic() - began
-    yield f"{what}, CPU", "s", target.cpu_seconds() - cpu
+    yield Figure(what, "s", time.monotonic() - began)
+    yield Figure(f"{what}, CPU", "s", target.cpu_seconds() - cpu_before)
 
 
 #: The benchmark for each dimension of scale.
 PARTS: Final[Mapping[str, Callable[[str, int, Path, Callable[[str], None]], Iterator[Figure]]]] = {
-    "keys": _figures,
+    "keys": _key_figures,
     "watchers": watcher_figures,
     "leases": lease_figures,
     "connections": connection_figures,

@@ -14,13 +14,14 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeAlias
+from typing import NamedTuple
 
 import trio
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
+from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import Put
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.real.world import real_world
@@ -42,8 +43,14 @@ __all__ = [
     "slowest_put_during",
 ]
 
-#: A metric's name, unit and value.
-Figure: TypeAlias = tuple[str, str, float]
+
+class Figure(NamedTuple):
+    """One measurement of one target."""
+
+    what: str
+    unit: str
+    value: float
+
 
 #: After its prefix, every second key of ``fill`` has this, and then the three digits of a namespace.
 PODS = b"pods/"
@@ -68,20 +75,21 @@ def _key(prefix: bytes, number: int) -> bytes:
     """Return a key of about 60 bytes, whose position among the keys is unrelated to ``number``."""
     digest = hashlib.blake2b(b"%d" % number, digest_size=22).digest()
     namespace = int.from_bytes(digest) % NAMESPACES
-    return b"%b%b%03d/%b" % (prefix, b"maps/" if number % 2 else PODS, namespace, digest.hex().encode())
+    resource = b"maps/" if number % 2 else PODS
+    return b"%b%b%03d/%b" % (prefix, resource, namespace, digest.hex().encode())
 
 
 async def fill(endpoint: str, prefix: bytes, numbers: Sequence[int], lease: int = 0) -> None:
     """Write the key of each number, 100 per transaction, from several concurrent tasks."""
 
-    async def part(client: RpcClient, first: int) -> None:
-        for start in range(first * _PUTS_PER_TXN, len(numbers), _FILLERS * _PUTS_PER_TXN):
+    async def write_share(client: RpcClient, filler: int) -> None:
+        for start in range(filler * _PUTS_PER_TXN, len(numbers), _FILLERS * _PUTS_PER_TXN):
             batch = dict.fromkeys(numbers[start : start + _PUTS_PER_TXN])  # a transaction puts a key once
             await client.txn(success=[Put(_key(prefix, number), _VALUE, lease) for number in batch])
 
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
-        for first in range(_FILLERS):
-            nursery.start_soon(part, client, first)
+        for filler in range(_FILLERS):
+            nursery.start_soon(write_share, client, filler)
 
 
 async def _timed_put(client: RpcClient) -> float:
@@ -97,14 +105,14 @@ async def slowest_put_during(endpoint: str, work: Callable[[], object]) -> float
     longest = 0.0
     async with scale_client(endpoint) as client, trio.open_nursery() as nursery:
         await client.put(_PROBE_KEY, b"")  # establishes the connection
-        done = trio.Event()
+        work_finished = trio.Event()
 
         async def run() -> None:
             await trio.to_thread.run_sync(work)
-            done.set()
+            work_finished.set()
 
         nursery.start_soon(run)
-        while not done.is_set():
+        while not work_finished.is_set():
             longest = max(longest, await _timed_put(client))
     return longest
 
@@ -135,12 +143,12 @@ async def cost_figures(target: Target, what: str, work: Callable[[], Awaitable[N
             is_done = True
     except* (LoadFailed, TercetError, trio.TooSlowError) as errors:
         raise LoadFailed(f"{target.name}: {what}: {only_leaf(errors)!r}") from errors
-    return [(f"{what}, CPU", "s", seconds), (f"{what}, slowest put", "ms", longest * 1e3)]
+    return [Figure(f"{what}, CPU", "s", seconds), Figure(f"{what}, slowest put", "ms", longest * 1e3)]
 
 
 def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
     """Measure stalls during requests that scan every key."""
-    everything = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", serializable=True)
+    everything = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), serializable=True)
     in_txn = rpc.TxnRequest(success=[rpc.RequestOp(request_range=everything)])
     requests = {
         "read": ("etcdserverpb.KV/Range", everything.SerializeToString()),
@@ -148,13 +156,13 @@ def reading_figures(target: Target, prefix: bytes) -> Iterator[Figure]:
     }
     for what, (method, message) in requests.items():
         began = time.monotonic()
-        stalled = trio.run(
+        slowest_put = trio.run(
             slowest_put_during, target.url(""), large_request(target.url(f"/{method}"), message)
         )
-        yield f"all keys {what}, with concurrent puts", "s", time.monotonic() - began
-        yield f"slowest put while all keys are {what}", "ms", stalled * 1e3
-    stalled = trio.run(slowest_put_during, target.url(""), lambda: _read_json(target, everything))
-    yield "slowest put while all keys are read as JSON", "ms", stalled * 1e3
+        yield Figure(f"all keys {what}, with concurrent puts", "s", time.monotonic() - began)
+        yield Figure(f"slowest put while all keys are {what}", "ms", slowest_put * 1e3)
+    slowest_put = trio.run(slowest_put_during, target.url(""), lambda: _read_json(target, everything))
+    yield Figure("slowest put while all keys are read as JSON", "ms", slowest_put * 1e3)
 
 
 def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Figure]:
@@ -163,24 +171,25 @@ def deletion_figures(target: Target, prefix: bytes, leased: int) -> Iterator[Fig
     large_request(target.url("/etcdserverpb.Lease/LeaseGrant"), grant)()
     trio.run(fill, target.url(""), b"/leased/", range(leased), _LEASE_ID)
     revoke = rpc.LeaseRevokeRequest(ID=_LEASE_ID).SerializeToString()
-    path = target.url("/etcdserverpb.Lease/LeaseRevoke")
-    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, revoke))
-    yield f"slowest put while a lease with {leased:,} keys is revoked", "ms", stalled * 1e3
-    delete = rpc.DeleteRangeRequest(key=prefix, range_end=prefix[:-1] + b"0").SerializeToString()
-    path = target.url("/etcdserverpb.KV/DeleteRange")
-    stalled = trio.run(slowest_put_during, target.url(""), large_request(path, delete))
-    yield "slowest put while all keys are deleted", "ms", stalled * 1e3
+    url = target.url("/etcdserverpb.Lease/LeaseRevoke")
+    slowest_put = trio.run(slowest_put_during, target.url(""), large_request(url, revoke))
+    yield Figure(f"slowest put while a lease with {leased:,} keys is revoked", "ms", slowest_put * 1e3)
+    delete = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix)).SerializeToString()
+    url = target.url("/etcdserverpb.KV/DeleteRange")
+    slowest_put = trio.run(slowest_put_during, target.url(""), large_request(url, delete))
+    yield Figure("slowest put while all keys are deleted", "ms", slowest_put * 1e3)
 
 
-def large_request(path: str, message: bytes) -> Callable[[], object]:
+def large_request(url: str, message: bytes) -> Callable[[], object]:
     """Return a function that sends one request whose response may be large."""
     body = grpc_frame(message)
     return lambda: run_h2load(
-        path, body, Load(1, 1), 1, timeout_seconds=_TIMEOUT_SECONDS, window_bits=_WINDOW_BITS
+        url, body, Load(1, 1), 1, timeout_seconds=_TIMEOUT_SECONDS, window_bits=_WINDOW_BITS
     )
 
 
 def _read_json(target: Target, request: rpc.RangeRequest) -> None:
+    """Read the keys of ``request`` through the JSON gateway, serializably, and discard the response."""
     body = {"key": base64.b64encode(request.key).decode(), "serializable": True}
     body["range_end"] = base64.b64encode(request.range_end).decode()
     connection = http.client.HTTPConnection("127.0.0.1", target.leader_port, timeout=300)

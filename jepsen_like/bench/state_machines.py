@@ -60,8 +60,16 @@ class MachineRow(NamedTuple):
 
 
 class _Sample(NamedTuple):
-    throughput: float
-    cpu_us: float
+    throughput: float  # calls per second
+    cpu_us: float  # per call
+
+
+class _Variant(NamedTuple):
+    """A way to call a running cluster. ``measure`` returns only the CPU time of its Python callers."""
+
+    name: str
+    measure: Callable[[Target, Load, int], _Sample]
+    calls_factor: int  # a faster variant needs more calls for the same duration
 
 
 def measure_machines(
@@ -74,45 +82,54 @@ def measure_machines(
     """
     in_flight = load.connections * load.streams
     calls = max(4 * in_flight, int(seconds * min(_CALLS_PER_SECOND, _CALLS_PER_CALLER * in_flight)))
-    found: dict[str, list[_Sample]] = {}
+    samples: dict[str, list[_Sample]] = {}
+    variants = list(_VARIANTS)
     for number in range(1, rounds + 1):
-        with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as directory:
+        with tempfile.TemporaryDirectory(prefix="tercet-bench-", dir=".") as temporary:
+            directory = Path(temporary).resolve()
             progress(f"round {number}: tercet")
-            with Target(
-                "tercet", _MEMBERS, Path(directory).resolve(), ("--machine", _COUNTER_CLASS)
-            ) as target:
-                for what, measure, times in _VARIANTS[:: 1 if number % 2 else -1]:
-                    before = target.cpu_seconds()
-                    measured = measure(target, load, times * calls)
-                    cpu_us = (target.cpu_seconds() - before) / (times * calls) * 1e6 + measured.cpu_us
-                    found.setdefault(what, []).append(_Sample(measured.throughput, cpu_us))
+            with Target("tercet", _MEMBERS, directory, ("--machine", _COUNTER_CLASS)) as target:
+                for variant in variants:
+                    samples.setdefault(variant.name, []).append(
+                        _measure_variant(target, variant, load, calls)
+                    )
             for what, program in _PROGRAMS.items():
                 progress(f"round {number}: {what}")
-                more = (str(in_flight), str(seconds), str(Path(directory).resolve()))
-                found.setdefault(what, []).append(_measure_embedded(program, more, seconds))
-    for what in (*(name for name, _, _ in _VARIANTS), *_PROGRAMS):
-        pairs = zip(found[what], found["Put"], strict=True)
+                arguments = (str(in_flight), str(seconds), str(directory))
+                samples.setdefault(what, []).append(_measure_embedded(program, arguments, seconds))
+        variants.reverse()
+    for what in samples:
+        pairs = zip(samples[what], samples["Put"], strict=True)
         yield MachineRow(
             what,
-            round(statistics.median(sample.throughput for sample in found[what])),
-            round(statistics.median(mine.throughput / base.throughput for mine, base in pairs), 2),
-            round(statistics.median(sample.cpu_us for sample in found[what]), 1),
+            round(statistics.median(sample.throughput for sample in samples[what])),
+            round(statistics.median(sample.throughput / put.throughput for sample, put in pairs), 2),
+            round(statistics.median(sample.cpu_us for sample in samples[what]), 1),
         )
 
 
+def _measure_variant(target: Target, variant: _Variant, load: Load, calls: int) -> _Sample:
+    """Run a variant, and add the members' CPU time to that of its callers."""
+    calls *= variant.calls_factor
+    cpu_before = target.cpu_seconds()
+    callers = variant.measure(target, load, calls)
+    members_cpu_us = (target.cpu_seconds() - cpu_before) / calls * 1e6
+    return _Sample(callers.throughput, members_cpu_us + callers.cpu_us)
+
+
 def _put(target: Target, load: Load, calls: int) -> _Sample:
-    operation = next(one for one in OPERATIONS if one.name == "put")
-    return _Sample(run_h2load(target.url(operation.path), operation.body, load, calls).throughput, 0.0)
+    put = next(operation for operation in OPERATIONS if operation.name == "put")
+    return _Sample(run_h2load(target.url(put.path), put.body, load, calls).throughput, cpu_us=0.0)
 
 
 def _add(target: Target, load: Load, calls: int) -> _Sample:
     request = rpc.CallRequest(machine="counter", method="add", arguments="[1]")
     body = grpc_frame(request.SerializeToString())
     with _counting(target, calls):
-        return _Sample(run_h2load(target.url(_PATH), body, load, calls).throughput, 0.0)
+        return _Sample(run_h2load(target.url(_PATH), body, load, calls).throughput, cpu_us=0.0)
 
 
-def _call_through_one(target: Target, load: Load, calls: int) -> _Sample:
+def _call_with_shared_client(target: Target, load: Load, calls: int) -> _Sample:
     """Call from the same number of tasks that share one client, like PySyncObj's callers."""
     return _call(target, Load(1, load.connections * load.streams), calls)
 
@@ -123,38 +140,37 @@ def _call(target: Target, load: Load, calls: int) -> _Sample:
     argv = [sys.executable, "-m", "tercet.jepsen_like.bench.counter_clients", endpoint]
     argv += map(str, (load.connections, load.streams, calls))
     with _counting(target, calls):
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=_CALLS_TIMEOUT_SECONDS)
-    if done.returncode:
-        raise LoadFailed(f"the Python client failed: {done.stderr}")
-    return _Sample(*map(float, done.stdout.split()))
+        process = subprocess.run(argv, capture_output=True, text=True, timeout=_CALLS_TIMEOUT_SECONDS)
+    if process.returncode:
+        raise LoadFailed(f"the Python client failed: {process.stderr}")
+    return _Sample(*map(float, process.stdout.split()))
 
 
 @contextmanager
 def _counting(target: Target, calls: int) -> Iterator[None]:
     """Raise ``LoadFailed`` unless the counter advances by ``calls`` during the block."""
-    before = _value(target)
+    before = _read_counter(target)
     yield
-    counted = _value(target) - before
+    counted = _read_counter(target) - before
     if counted != calls:
         raise LoadFailed(f"{calls} calls were made, but the counter advanced by {counted}")
 
 
-#: Each variant's name, function and call multiplier; faster variants need more calls for the same duration.
 _VARIANTS: Final = (
-    ("Put", _put, 1),
-    ("Counter.add", _add, 1),
-    ("db.call(Counter.add)", _call, 3),
-    ("db.call, one shared client", _call_through_one, 3),
+    _Variant("Put", _put, calls_factor=1),
+    _Variant("Counter.add", _add, calls_factor=1),
+    _Variant("db.call(Counter.add)", _call, calls_factor=3),
+    _Variant("db.call, one shared client", _call_with_shared_client, calls_factor=3),
 )
 
 
-def _value(target: Target) -> int:
+def _read_counter(target: Target) -> int:
     endpoint = f"127.0.0.1:{target.leader_port}"
     argv = [sys.executable, "-m", "tercet.net.cli.ctl", "--endpoints", endpoint, "call", "counter.read"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS)
-    if done.returncode:
-        raise TargetFailed(f"failed to read the counter: {done.stderr}")
-    return int(json.loads(done.stdout))
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS)
+    if process.returncode:
+        raise TargetFailed(f"failed to read the counter: {process.stderr}")
+    return int(json.loads(process.stdout))
 
 
 #: Python arguments of the programs that embed a member and call it.
@@ -165,23 +181,23 @@ if find_spec("pysyncobj") is not None:
     _PROGRAMS["PySyncObj"] = (str(Path(__file__).with_name("pysyncobj_counter.py")),)
 
 
-def _measure_embedded(program: Sequence[str], more: Sequence[str], seconds: float) -> _Sample:
+def _measure_embedded(program: Sequence[str], arguments: Sequence[str], seconds: float) -> _Sample:
     """Start 3 embedded members whose leader calls the counter for ``seconds``."""
     with ExitStack() as stack, selectors.DefaultSelector() as selector:
         ports = ",".join(map(str, held_ports(_MEMBERS, stack)))
         members = []
         for number in range(_MEMBERS):
-            argv = [sys.executable, *program, str(number), ports, *more]
+            argv = [sys.executable, *program, str(number), ports, *arguments]
             process = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
             stack.callback(_kill, process)
             selector.register(process.stdout, selectors.EVENT_READ)  # type: ignore[arg-type]
             members.append(process)
         _next_number(selector)  # wait for the start signal
-        before = sum(cpu_seconds(process.pid) for process in members)
+        cpu_before = sum(cpu_seconds(process.pid) for process in members)
         throughput = _next_number(selector)
         if not throughput:
             raise TargetFailed(f"no embedded call finished in {seconds:g} s: use a higher --seconds")
-        spent = sum(cpu_seconds(process.pid) for process in members) - before
+        spent = sum(cpu_seconds(process.pid) for process in members) - cpu_before
         return _Sample(throughput, spent / (throughput * seconds) * 1e6)
 
 
@@ -190,7 +206,8 @@ def _next_number(selector: selectors.BaseSelector) -> float:
     ready = selector.select(_TIMEOUT_SECONDS)
     if not ready:
         raise TargetFailed(f"the members printed nothing for {_TIMEOUT_SECONDS:.0f} s")
-    line = ready[0][0].fileobj.readline().strip()  # type: ignore[union-attr]
+    key, _ = ready[0]
+    line = key.fileobj.readline().strip()  # type: ignore[union-attr]
     try:
         return float(line)
     except ValueError:

@@ -11,6 +11,7 @@ import trio
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.prefix import prefix_end
 
 from .h2load import LoadFailed
 from .payloads import VALUE_BYTES
@@ -50,10 +51,11 @@ async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
     prefixes = [b"/resume/%07d/" % number for number in range(watchers)]
 
     async def resume() -> None:
+        """Create all watchers on one stream, and wait for their confirmations and every missed event."""
         call = (await client.connection()).start("/etcdserverpb.Watch/Watch")
         for prefix in prefixes:
             create = rpc.WatchCreateRequest(
-                key=prefix, range_end=prefix[:-1] + b"0", start_revision=start, prev_kv=True
+                key=prefix, range_end=prefix_end(prefix), start_revision=start, prev_kv=True
             )
             call.send(rpc.WatchRequest(create_request=create).SerializeToString())
         created = events = 0
@@ -61,8 +63,9 @@ async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
             response = rpc.WatchResponse.FromString(await _receive(call))
             if response.canceled:
                 raise LoadFailed(f"{target.name}: a watch was canceled: {response.cancel_reason}")
-            created = created + response.created
-            events = events + len(response.events)
+            if response.created:
+                created += 1
+            events += len(response.events)
 
     async with scale_client(target.url("")) as client:
         start = (await client.get(b"/resume")).header.revision + 1
@@ -73,6 +76,7 @@ async def resuming_figures(target: Target, watchers: int) -> list[Figure]:
 
 
 async def _write_to(client: RpcClient, prefixes: Sequence[bytes]) -> None:
+    """Create ``_MISSED_REVISIONS`` revisions, each with a put under a random one of the prefixes."""
     rng = random.Random(0)
     keys = (rng.choice(prefixes) + b"%d" % rng.randrange(3) for _ in range(_MISSED_REVISIONS))
 

@@ -55,13 +55,14 @@ class Target:
         self.cluster.__exit__()
 
     def _start(self, seconds: float = 90.0) -> None:
+        """Start all members and find the leader. Raise ``TargetFailed`` unless all get ready in time."""
         cluster = self.cluster
         for name in cluster.names:
             cluster.start(name, cluster.names, flags=self.flags)
-        end = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         for name, port in cluster.client_ports.items():
-            while not _healthy(port):
-                if name not in cluster.running() or time.monotonic() > end:
+            while not _is_healthy(port):
+                if name not in cluster.running() or time.monotonic() > deadline:
                     raise TargetFailed(f"{self.name} member {name} is not ready\n{cluster.tail(name)}")
                 time.sleep(0.1)
         self._find_leader()
@@ -116,6 +117,7 @@ class Target:
 
 
 def _gateway(port: int, path: str) -> Any:
+    """Post an empty request to the JSON gateway, and return the decoded response."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     try:
         connection.request("POST", path, "{}", {"Content-Type": "application/json"})
@@ -124,7 +126,7 @@ def _gateway(port: int, path: str) -> Any:
         connection.close()
 
 
-def _healthy(port: int) -> bool:
+def _is_healthy(port: int) -> bool:
     try:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
         try:

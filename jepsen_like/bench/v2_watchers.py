@@ -34,29 +34,29 @@ _PUT: Final = (
 
 
 def v2_watcher_figures(
-    name: str, waiters: int, directory: Path, progress: Callable[[str], None]
+    name: str, watchers: int, directory: Path, progress: Callable[[str], None]
 ) -> Iterator[Figure]:
-    """Measure one member with ``waiters`` watchers.
+    """Measure one member with ``watchers`` watchers.
 
     Raises:
         TargetFailed: The server died or ended a response early.
     """
     raise_open_files_limit()
     with Target(name, 1, directory, ("--enable-v2",)) as target:
-        progress(f"{name}: {waiters:,} v2 watchers")
-        cpu = target.cpu_seconds()
-        delays = trio.run(_wait_and_put, target, waiters)
-        what = f"{waiters:,} v2 watchers"
-        yield f"{what}: put to last delivery, median", "ms", statistics.median(delays) * 1e3
-        spent = target.cpu_seconds() - cpu
-        yield f"{what}: CPU per request and event", "µs", spent / (_EVENTS * waiters) * 1e6
+        progress(f"{name}: {watchers:,} v2 watchers")
+        cpu_before = target.cpu_seconds()
+        delays = trio.run(_wait_and_put, target, watchers)
+        what = f"{watchers:,} v2 watchers"
+        yield Figure(f"{what}: put to last delivery, median", "ms", statistics.median(delays) * 1e3)
+        cpu_seconds = target.cpu_seconds() - cpu_before
+        yield Figure(f"{what}: CPU per request and event", "µs", cpu_seconds / (_EVENTS * watchers) * 1e6)
 
 
-async def _wait_and_put(target: Target, waiters: int) -> list[float]:
+async def _wait_and_put(target: Target, watchers: int) -> list[float]:
     """Return the seconds that each event took to reach all watchers."""
     world = real_world("crowd", log_level="fatal", environment={})
     delays = []
-    connections = [await world.net.connect("127.0.0.1", target.leader_port) for _ in range(waiters + 1)]
+    connections = [await world.net.connect("127.0.0.1", target.leader_port) for _ in range(watchers + 1)]
     putting, *waiting = connections
     with trio.fail_after(_TIMEOUT_SECONDS):
         for _ in range(_EVENTS):
@@ -71,10 +71,11 @@ async def _wait_and_put(target: Target, waiters: int) -> list[float]:
     return delays
 
 
-async def _for_each(connections: list[Connection], act: Callable[[Connection], object]) -> None:
+async def _for_each(connections: list[Connection], function: Callable[[Connection], object]) -> None:
+    """Run an async function on all connections concurrently."""
     async with trio.open_nursery() as nursery:
         for connection in connections:
-            nursery.start_soon(act, connection)  # type: ignore[arg-type]
+            nursery.start_soon(function, connection)  # type: ignore[arg-type]
 
 
 async def _start_watch(connection: Connection) -> None:

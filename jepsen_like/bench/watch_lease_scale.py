@@ -18,6 +18,7 @@ import trio
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.client.rpc.channel import Call
+from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.real.world import real_world
 
 from .h2load import Load, run_h2load
@@ -49,10 +50,12 @@ def watcher_figures(
         watcher_set = _WatcherSet(watchers)
         trio.run(watcher_set.watch, target)
         what = f"{watchers:,} watchers of one prefix"
-        yield f"{what}: all created", "s", watcher_set.created_seconds
-        yield f"{what}: memory", "MB", (watcher_set.memory - before) / 1e6
-        yield f"{what}: put to last delivery, median", "ms", statistics.median(watcher_set.delays) * 1e3
-        yield f"{what}: CPU per event", "µs", watcher_set.cpu_seconds / (_EVENTS * watchers) * 1e6
+        yield Figure(f"{what}: all created", "s", watcher_set.created_seconds)
+        yield Figure(f"{what}: memory", "MB", (watcher_set.memory_bytes - before) / 1e6)
+        yield Figure(
+            f"{what}: put to last delivery, median", "ms", statistics.median(watcher_set.delays) * 1e3
+        )
+        yield Figure(f"{what}: CPU per event", "µs", watcher_set.cpu_seconds / (_EVENTS * watchers) * 1e6)
         yield from trio.run(resuming_figures, target, watchers)
 
 
@@ -62,13 +65,14 @@ class _WatcherSet:
     def __init__(self, watchers: int) -> None:
         self._watchers = watchers
         self._responses = 0  # messages received so far
-        self._wanted = 0
-        self._reached = trio.Event()
+        self._expected_responses = 0
+        self._all_arrived = trio.Event()
         self.created_seconds = self.cpu_seconds = 0.0
-        self.memory = 0
+        self.memory_bytes = 0
         self.delays: list[float] = []
 
     async def watch(self, target: Target) -> None:
+        """Create the watchers, send sequential puts, and store the measurements in the attributes."""
         world = real_world("crowd", log_level="fatal", environment={})
         async with (
             open_client(world, [target.url("")], request_timeout=60.0) as watching,
@@ -78,19 +82,20 @@ class _WatcherSet:
             began = time.monotonic()
             await self._create(watching, nursery)
             self.created_seconds = time.monotonic() - began
-            self.memory = target.memory_bytes()
-            cpu = target.cpu_seconds()
+            self.memory_bytes = target.memory_bytes()
+            cpu_before = target.cpu_seconds()
             for number in range(_EVENTS):
                 began = time.monotonic()
                 self._expect(self._watchers)
                 await putting.put(_PREFIX + b"%d" % number, b"v" * VALUE_BYTES)
-                await self._reached.wait()
+                await self._all_arrived.wait()
                 self.delays.append(time.monotonic() - began)
-            self.cpu_seconds = target.cpu_seconds() - cpu
+            self.cpu_seconds = target.cpu_seconds() - cpu_before
             nursery.cancel_scope.cancel()
 
     async def _create(self, client: RpcClient, nursery: trio.Nursery) -> None:
-        create = rpc.WatchCreateRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0")
+        """Create all watchers, and wait until the server has confirmed each."""
+        create = rpc.WatchCreateRequest(key=_PREFIX, range_end=prefix_end(_PREFIX))
         request = rpc.WatchRequest(create_request=create).SerializeToString()
         self._expect(self._watchers)
         connection = await client.connection()
@@ -100,17 +105,18 @@ class _WatcherSet:
             for _ in range(min(_WATCHERS_PER_STREAM, self._watchers - first)):
                 call.send(request)
             await trio.lowlevel.checkpoint()
-        await self._reached.wait()
+        await self._all_arrived.wait()
 
     def _expect(self, responses: int) -> None:
-        self._wanted = self._responses + responses
-        self._reached = trio.Event()
+        """Replace ``_all_arrived`` by an event that is set after this many further responses."""
+        self._expected_responses = self._responses + responses
+        self._all_arrived = trio.Event()
 
     async def _count(self, call: Call) -> None:
         while await call.receive() is not None:
             self._responses += 1
-            if self._responses == self._wanted:
-                self._reached.set()
+            if self._responses == self._expected_responses:
+                self._all_arrived.set()
 
 
 def lease_figures(
@@ -126,13 +132,13 @@ def lease_figures(
         before = target.memory_bytes()
         body = grpc_frame(rpc.LeaseGrantRequest(TTL=_LEASE_SECONDS).SerializeToString())
         granted = run_h2load(target.url("/etcdserverpb.Lease/LeaseGrant"), body, Load(16, 16), leases)
-        yield f"{leases:,} leases: granted in", "s", granted.seconds
-        yield f"{leases:,} leases: memory", "MB", (target.memory_bytes() - before) / 1e6
+        yield Figure(f"{leases:,} leases: granted in", "s", granted.seconds)
+        yield Figure(f"{leases:,} leases: memory", "MB", (target.memory_bytes() - before) / 1e6)
         listed = run_h2load(target.url("/etcdserverpb.Lease/LeaseLeases"), grpc_frame(b""), Load(1, 1), 1)
-        yield f"{leases:,} leases: listed in", "ms", listed.seconds * 1e3
+        yield Figure(f"{leases:,} leases: listed in", "ms", listed.seconds * 1e3)
         yield from trio.run(renewal_figures, target)
         progress(f"{name}: restarting with {leases:,} leases")
         began = time.monotonic()
         target.restart(_RESTART_SECONDS)
-        yield f"{leases:,} leases: restart, until healthy", "s", time.monotonic() - began
-        yield f"{leases:,} leases: memory after the restart", "MB", target.memory_bytes() / 1e6
+        yield Figure(f"{leases:,} leases: restart, until healthy", "s", time.monotonic() - began)
+        yield Figure(f"{leases:,} leases: memory after the restart", "MB", target.memory_bytes() / 1e6)
