@@ -33,21 +33,21 @@ Response = TypeVar("Response", bound=Message)
 
 
 class Canaries:
-    """The secrets of one run. ``mark`` must be random enough that no stream contains it by accident."""
+    """The secrets of one run. ``marker`` must be random enough that no stream contains it by accident."""
 
     def __init__(self, marker: str) -> None:
         self._marker = marker
         self.login = (_ROOT, f"password-{marker}")
         self.key = f"secret/{marker}".encode()
-        self.aim = FuzzTarget(
-            key=b"secret/", end=b"secret0", lease=_LEASE, user="busy", role="secret-reader", guarded=True
+        self.target = FuzzTarget(
+            key=b"secret/", end=b"secret0", lease=_LEASE, user="busy", role="secret-reader", has_auth=True
         )
         self.identity = ANONYMOUS
         self._before: tuple[object, ...] = ()
 
     def leaks(self, data: bytes) -> bool:
         """Return whether ``data`` contains the marker, literally or in base64."""
-        return any(form in data for form in _forms(self._marker.encode()))
+        return any(form in data for form in _encodings(self._marker.encode()))
 
     def leaks_in_log(self, line: str) -> bool:
         """Like ``leaks``, but allow user and role names, which the log of administrative changes contains."""
@@ -59,30 +59,31 @@ class Canaries:
         """Create the users, roles and secrets, enable authentication, and obtain the fuzzer's tokens."""
         async with open_client() as client:
             await self._make_users(client)
-            await _call(client, "/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(
-                ID=self.aim.lease, TTL=_LEASE_SECONDS), rpc.LeaseGrantResponse)  # fmt: skip
-            await client.put(self.key, f"value-{self._marker}".encode(), lease=self.aim.lease)
-            await client.put(b"secret/", f"value-{self._marker}".encode(), lease=self.aim.lease)
+            grant = rpc.LeaseGrantRequest(ID=self.target.lease, TTL=_LEASE_SECONDS)
+            await _call(client, "/etcdserverpb.Lease/LeaseGrant", grant, rpc.LeaseGrantResponse)
+            await client.put(self.key, f"value-{self._marker}".encode(), lease=self.target.lease)
+            await client.put(b"secret/", f"value-{self._marker}".encode(), lease=self.target.lease)
             await _call(client, _AUTH + "AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
         tokens = []
         for name in ("idle", "busy"):
             async with open_client(login=(name, name)) as client:
                 await client.log_in()
-                tokens.append(client.metadata[0][1])
-        self.identity = FuzzIdentity(aim=self.aim, tokens=tuple(tokens))
+                tokens.append(dict(client.metadata)["token"])
+        self.identity = FuzzIdentity(target=self.target, tokens=tuple(tokens))
         async with open_client(login=self.login) as client:
             await client.log_in()
-            self._before = await _inventory(client)
+            self._before = await _protected_state(client)
 
     async def _make_users(self, client: RpcClient) -> None:
-        users = ((_ROOT, self.login[1]), ("idle", "idle"), ("busy", "busy"),
-                 (f"user-{self._marker}", self.login[1]))  # fmt: skip
-        for name, password in users:
+        """Create root, the fuzzer's two users and a secret one, with their roles and permissions."""
+        _, secret = self.login
+        passwords = {_ROOT: secret, "idle": "idle", "busy": "busy", f"user-{self._marker}": secret}
+        for name, password in passwords.items():
             added = rpc.AuthUserAddRequest(name=name, password=password)
             await _call(client, _AUTH + "UserAdd", added, rpc.AuthUserAddResponse)
-        for role in (_ROOT, "own", f"role-{self._marker}", self.aim.role):
+        for role in (_ROOT, "own", f"role-{self._marker}", self.target.role):
             await _call(client, _AUTH + "RoleAdd", rpc.AuthRoleAddRequest(name=role), rpc.AuthRoleAddResponse)
-        for role, key in (("own", PREFIX), (self.aim.role, self.aim.key)):
+        for role, key in (("own", PREFIX), (self.target.role, self.target.key)):
             permission = auth_pb2.Permission(
                 permType=auth_pb2.Permission.READWRITE, key=key, range_end=key[:-1] + b"0"
             )
@@ -94,7 +95,7 @@ class Canaries:
 
     async def changes(self, client: RpcClient) -> Sequence[str]:
         """Return a description of each unauthorized change. ``client`` must be logged in as root."""
-        after = await _inventory(client)
+        after = await _protected_state(client)
         return [
             f"unauthorized change: {old!r} became {new!r}"
             for old, new in zip(self._before, after, strict=True)
@@ -102,29 +103,31 @@ class Canaries:
         ]
 
 
-def _forms(marker: bytes) -> tuple[bytes, ...]:
+def _encodings(marker: bytes) -> tuple[bytes, ...]:
     """Return the marker and its base64 encodings for each of the 3 alignments."""
     shifted = (base64.b64encode(b"\0" * shift + marker) for shift in range(3))
+    # The first and the last group of 4 characters depend on the neighboring bytes.
     return (marker, *(text[4:-4] for text in shifted))
 
 
-async def _inventory(client: RpcClient) -> tuple[object, ...]:
+async def _protected_state(client: RpcClient) -> tuple[object, ...]:
+    """Return what the fuzzer must not change: the secret keys, the users, the roles and the members."""
     secrets = await client.get(b"secret/", range_end=b"secret0")
     users = await _call(client, _AUTH + "UserList", rpc.AuthUserListRequest(), rpc.AuthUserListResponse)
     roles = await _call(client, _AUTH + "RoleList", rpc.AuthRoleListRequest(), rpc.AuthRoleListResponse)
     permissions = []
     for role in roles.roles:
-        found = await _call(
+        role_details = await _call(
             client, _AUTH + "RoleGet", rpc.AuthRoleGetRequest(role=role), rpc.AuthRoleGetResponse
         )
-        permissions.append((role, [permission.SerializeToString() for permission in found.perm]))
-    owners = []
+        permissions.append((role, [permission.SerializeToString() for permission in role_details.perm]))
+    user_roles = []
     for user in users.users:
-        known = await _call(
+        user_details = await _call(
             client, _AUTH + "UserGet", rpc.AuthUserGetRequest(name=user), rpc.AuthUserGetResponse
         )
-        owners.append((user, list(known.roles)))
-    return secrets.kvs, owners, permissions, [member.id for member in await client.members()]
+        user_roles.append((user, list(user_details.roles)))
+    return secrets.kvs, user_roles, permissions, [member.id for member in await client.members()]
 
 
 async def _call(client: RpcClient, path: str, request: Any, response_type: type[Response]) -> Response:

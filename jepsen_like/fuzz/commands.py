@@ -68,20 +68,22 @@ class _Members:
 
     def error_lines(self, canaries: Canaries | None) -> list[str]:
         """Return the distinct log lines that report an error or leak a secret."""
-        found: Counter[str] = Counter()
+        counts: Counter[str] = Counter()
         for path in self._logs.values():
             for line in path.read_text("utf-8", errors="replace").splitlines():
                 if _ERROR_LINE.search(line) or (canaries is not None and canaries.leaks_in_log(line)):
-                    found[re.sub(r"\d+", "#", line)[:300]] += 1
-        return [f"{count} times in the log: {line}" for line, count in sorted(found.items())]
+                    counts[re.sub(r"\d+", "#", line)[:300]] += 1
+        return [f"{count} times in the log: {line}" for line, count in sorted(counts.items())]
 
     def entries(self) -> int:
         """Return the number of committed log entries."""
         host, port = self.endpoints[0].client
-        return int(_http_json(host, port, "GET", "/debug/vars").get("raft.status", {}).get("commit", 0))
+        variables, _ = _get_json(host, port, "/debug/vars")
+        return int(variables.get("raft.status", {}).get("commit", 0))
 
 
-def _http_json(host: str, port: int, method: str, path: str, body: bytes | None = None) -> Any:
+def _get_json(host: str, port: int, path: str) -> tuple[Any, http.client.HTTPMessage]:
+    """Return the decoded body and the headers of a response. Raise ``TargetFailed`` without a connection."""
     connection = http.client.HTTPConnection(host, port, timeout=10)
     try:
         connection.connect()
@@ -91,24 +93,26 @@ def _http_json(host: str, port: int, method: str, path: str, body: bytes | None 
             "or omit the endpoints to start a temporary cluster."
         ) from None
     try:
-        connection.request(method, path, body)
+        connection.request("GET", path)
         response = connection.getresponse()
-        found = json.loads(response.read())
-        if isinstance(found, list):
-            return found, int(response.getheader("X-Etcd-Cluster-Id") or "0", 16)
-        return found
+        return json.loads(response.read()), response.headers
     finally:
         connection.close()
 
 
 def _target(peer: tuple[str, int]) -> PeerTarget:
     """Query a peer port for the cluster ID and the member IDs."""
-    rows, cluster_id = _http_json(*peer, "GET", "/members")
-    address = f"{peer[0]}:{peer[1]}"
-    ids = [int(row["id"]) for row in rows]
-    here = (int(row["id"]) for row in rows if any(url.endswith(address) for url in row["peerURLs"]))
-    mine = next(here, ids[0])
-    return PeerTarget(cluster_id=cluster_id, member_id=mine, others=tuple(i for i in ids if i != mine))
+    host, port = peer
+    members, headers = _get_json(host, port, "/members")
+    cluster_id = int(headers.get("X-Etcd-Cluster-Id") or "0", 16)
+    ids = [int(member["id"]) for member in members]
+    member_id = ids[0]  # a guess, in case no member advertises this address
+    for member in members:
+        if any(url.endswith(f"{host}:{port}") for url in member["peerURLs"]):
+            member_id = int(member["id"])
+            break
+    others = tuple(other for other in ids if other != member_id)
+    return PeerTarget(cluster_id=cluster_id, member_id=member_id, others=others)
 
 
 def _address(text: str) -> tuple[str, int]:
@@ -127,10 +131,11 @@ def _members(clients: Sequence[str], peers: Sequence[str], flags: Sequence[str])
     if clients:
         addresses: list[tuple[str, int] | None] = [_address(text) for text in peers]
         addresses = addresses or [None] * len(clients)
-        yield _Members([
+        endpoints = [
             Endpoint(_address(client), peer, _target(peer) if peer else None)
             for client, peer in zip(clients, addresses, strict=True)
-        ])  # fmt: skip
+        ]
+        yield _Members(endpoints)
         return
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tercet-fuzz-")))
@@ -201,30 +206,35 @@ def _run(
     canaries: Canaries | None,
 ) -> dict[str, Any]:
     """Run the fuzzer and return the report as plain values."""
-    before = members.rss_bytes()
+    rss_before = members.rss_bytes()
     entries_before = members.entries()
-    begun = time.monotonic()
+    began = time.monotonic()
 
     async def main() -> None:
+        """Run the fuzzer. ``trio.run`` cannot pass it keyword arguments."""
         await fuzz(
-            members.endpoints, seed=seed, numbers=numbers, jobs=jobs, totals=totals,
-            progress=lambda done: bar.update(done, f"{done}/{len(numbers)} streams"),
-            alive=members.exit_report, canaries=canaries,
-        )  # fmt: skip
+            members.endpoints,
+            seed=seed,
+            numbers=numbers,
+            jobs=jobs,
+            totals=totals,
+            progress=lambda sent: bar.update(sent, f"{sent}/{len(numbers)} streams"),
+            exit_report=members.exit_report,
+            canaries=canaries,
+        )
 
     trio.run(main)
-    seconds = time.monotonic() - begun
+    seconds = time.monotonic() - began
     for line in members.error_lines(canaries):
         totals.add_finding(line)
-    dead = members.exit_report()
-    after = [] if dead else members.rss_bytes()
-    entries = 0 if dead else members.entries() - entries_before
-    allowed = GROWTH_BYTES + GROWTH_BYTES_PER_ENTRY * entries
-    for number, (small, large) in enumerate(zip(before, after, strict=False)):
-        if large - small > allowed:
-            totals.add_finding(
-                f"member {number} grew by {_mb(large - small)} MB; the limit is {_mb(allowed)} MB"
-            )
+    has_exited = bool(members.exit_report())
+    rss_after = [] if has_exited else members.rss_bytes()
+    entries = 0 if has_exited else members.entries() - entries_before
+    growth_max = GROWTH_BYTES + GROWTH_BYTES_PER_ENTRY * entries
+    for number, (bytes_before, bytes_after) in enumerate(zip(rss_before, rss_after, strict=False)):
+        growth = bytes_after - bytes_before
+        if growth > growth_max:
+            totals.add_finding(f"member {number} grew by {_mb(growth)} MB; the limit is {_mb(growth_max)} MB")
     return {
         "seed": seed,
         "auth": canaries is not None,
@@ -239,9 +249,9 @@ def _run(
         "witness_reads": totals.witness_reads,
         "witness_slowest_seconds": round(totals.slowest_seconds, 3),
         "committed_entries": entries,
-        "rss_mb_before": [_mb(size) for size in before],
-        "rss_mb_after": [_mb(size) for size in after],
-        "rss_mb_growth_allowed": _mb(allowed),
+        "rss_mb_before": [_mb(size) for size in rss_before],
+        "rss_mb_after": [_mb(size) for size in rss_after],
+        "rss_mb_growth_allowed": _mb(growth_max),
         "findings": totals.findings,
     }
 
@@ -251,9 +261,12 @@ def _mb(size: int) -> float:
 
 
 def _print(report: dict[str, Any]) -> None:
+    """Print the report of ``_run`` for people."""
     kinds: Counter[str] = Counter()
     for kind, count in report["kinds"].items():
-        kinds["/".join(kind.split("/")[:2]).split("-")[0]] += count
+        # For example, "client/http2/flip" counts as "client/http2", and "peer/hello-cut" as "peer/hello".
+        port_and_generator = "/".join(kind.split("/")[:2])
+        kinds[port_and_generator.partition("-")[0]] += count
     click.echo(
         f"seed {report['seed']}: {report['streams']} streams in {report['seconds']} s"
         f" ({report['streams_per_second']} a second), {report['sent_mb']} MB sent\n"

@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from operator import itemgetter
 from pathlib import Path
 from random import SystemRandom
 from typing import Final, NamedTuple
@@ -77,13 +78,14 @@ class _Member:
         if self._target.revision() != self._revision:
             self._fill()
         cost = self._send(data)
-        aftermath = self._send(b"")
+        aftermath = self._send(b"")  # shows whether the member is still busy with the input
         if aftermath.total > CPU_SECONDS_MAX:
             self.close()
             self._start()
         return _Cost(max(0.0, cost.total - self._overhead), max(cost.stall, aftermath.stall))
 
     def _fill(self) -> None:
+        """Write the test data: a lease, and ``_KEYS`` keys that are attached to it."""
         grant = rpc.LeaseGrantRequest(ID=LEASE, TTL=86_400)
         puts = [rpc.PutRequest(key=b"%b%04d" % (KEY_PREFIX, number), lease=LEASE) for number in range(_KEYS)]
         txns = [
@@ -98,13 +100,13 @@ class _Member:
     def _send(self, data: bytes) -> _Cost:
         """Send while discarding responses and checking health, until the member is idle or out of time."""
         unsent = memoryview(data)
-        idle = 0
+        idle_polls = 0
         stall = 0.0
         total = 0.0
         threads = thread_cpu_seconds(self._pid)
         with socket.create_connection(("127.0.0.1", self._target.leader_port)) as sock:
             sock.setblocking(False)
-            while idle < _IDLE_POLLS and total < CPU_SECONDS_MAX:
+            while idle_polls < _IDLE_POLLS and total < CPU_SECONDS_MAX:
                 with suppress(OSError):  # the buffer is full, or the member has closed the connection
                     unsent = unsent[sock.send(unsent) :]
                 stall = max(stall, self._check_health())
@@ -112,11 +114,11 @@ class _Member:
                 with suppress(OSError):  # nothing more has arrived
                     while sock.recv(1 << 20):
                         pass
-                before = threads
+                previous_threads = threads
                 threads = thread_cpu_seconds(self._pid)
-                used = sum(seconds - before.get(thread, 0.0) for thread, seconds in threads.items())
-                idle = idle + 1 if used < _IDLE_SECONDS else 0
-                total = total + used
+                used = sum(seconds - previous_threads.get(thread, 0.0) for thread, seconds in threads.items())
+                idle_polls = idle_polls + 1 if used < _IDLE_SECONDS else 0
+                total += used
         return _Cost(total, stall)
 
     def _check_health(self) -> float:
@@ -131,7 +133,7 @@ def costliest(
     cost_of: Callable[[Pattern], float], seed: int, examples: int, keep: int
 ) -> list[tuple[float, Pattern]]:
     """Try about ``examples`` patterns. Return the ``keep`` costliest of each family, with their costs."""
-    found: dict[str, dict[str, tuple[float, Pattern]]] = {}
+    measured: dict[str, dict[str, tuple[float, Pattern]]] = {}  # by family and description
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
@@ -143,14 +145,18 @@ def costliest(
     )
     @hypothesis.given(PATTERNS)
     def search(pattern: Pattern) -> None:
-        family = found.setdefault(pattern.family, {})
+        family = measured.setdefault(pattern.family, {})
         if pattern.description not in family:
             family[pattern.description] = cost_of(pattern), pattern
-        hypothesis.target(family[pattern.description][0], label=pattern.family)
+        cost, _ = family[pattern.description]
+        hypothesis.target(cost, label=pattern.family)
 
     search()
-    ranked = (sorted(found[name].values(), key=lambda pair: -pair[0]) for name in sorted(found))
-    return [pair for family in ranked for pair in family[:keep]]
+    selected = []
+    for name in sorted(measured):
+        costliest_first = sorted(measured[name].values(), key=itemgetter(0), reverse=True)
+        selected += costliest_first[:keep]
+    return selected
 
 
 @click.command("fuzz-cost")
@@ -175,7 +181,15 @@ def fuzz_cost_command(examples: int, keep: int, limit: float, seed: int | None) 
         ):
             ranked = _search(member, seed, examples, keep)
             click.echo(f"seed {seed}\n{'µs/byte':>8} {'stall ms':>9}  input")
-            stalls = sum(_report(member, cost, pattern, limit) for cost, pattern in ranked)
+            stalls = 0
+            for cost, pattern in ranked:
+                stall_ms = _scaled_stall_ms(member, pattern, limit)
+                flag = "!" if stall_ms > limit else " "
+                click.echo(
+                    f"{cost * 1e6:8.1f} {stall_ms:9.0f}{flag} {pattern.family}: {pattern.description[:200]}"
+                )
+                if stall_ms > limit:
+                    stalls += 1
     except (TargetFailed, OSError, http.client.HTTPException) as error:
         click.echo(f"tercet fuzz-cost: seed {seed}: {error}", err=True)
         sys.exit(2)
@@ -184,6 +198,7 @@ def fuzz_cost_command(examples: int, keep: int, limit: float, seed: int | None) 
 
 
 def _search(member: _Member, seed: int, examples: int, keep: int) -> list[tuple[float, Pattern]]:
+    """Return the costliest patterns on a member, with their CPU seconds per byte. Show a progress bar."""
     tried = 0
 
     def seconds_per_byte(pattern: Pattern) -> float:
@@ -197,13 +212,10 @@ def _search(member: _Member, seed: int, examples: int, keep: int) -> list[tuple[
         return costliest(seconds_per_byte, seed, examples, keep)
 
 
-def _report(member: _Member, cost: float, pattern: Pattern, limit: float) -> bool:
-    """Scale a pattern up, print its row, and return whether it exceeds the limit twice in a row."""
+def _scaled_stall_ms(member: _Member, pattern: Pattern, limit_ms: float) -> float:
+    """Scale a pattern up and return its stall. If that exceeds the limit, return the lower of two."""
     data = pattern.build(SCALED_BYTES)
-    stall = member.measure(data).stall * 1000
-    if stall > limit:
-        stall = min(stall, member.measure(data).stall * 1000)
-    click.echo(
-        f"{cost * 1e6:8.1f} {stall:9.0f}{' !'[stall > limit]} {pattern.family}: {pattern.description[:200]}"
-    )
-    return stall > limit
+    stall_ms = member.measure(data).stall * 1000
+    if stall_ms > limit_ms:
+        stall_ms = min(stall_ms, member.measure(data).stall * 1000)
+    return stall_ms

@@ -18,7 +18,7 @@ from hpack import Encoder
 from hypothesis import strategies as st
 
 from tercet.core.wire.grpc import frame_message
-from tercet.core.wire.http2.frames import PREFACE, settings_frame, window_frame
+from tercet.core.wire.http2.frames import PREFACE, Flag, FrameType, Setting, settings_frame, window_frame
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.gateway import ROUTES
@@ -61,17 +61,22 @@ def grpc_session(path: str, streams: list[bytes]) -> bytes:
     """Return an HTTP/2 connection with one stream per element, which holds framed messages."""
     encoder = Encoder()
     fields = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")]
-    blocks = [encoder.encode(fields), encoder.encode(fields)]  # the second refers to the dynamic table
-    frames = [PREFACE, settings_frame(((4, 1 << 30),)), window_frame(0, 1 << 30)]
+    first_block = encoder.encode(fields)
+    later_block = encoder.encode(fields)  # refers to the dynamic table
+    frames = [PREFACE, settings_frame(((Setting.INITIAL_WINDOW_SIZE, 1 << 30),)), window_frame(0, 1 << 30)]
     for number, data in enumerate(streams):
-        frames.append(frame(1, 4, 2 * number + 1, blocks[number > 0]))
+        stream_id = 2 * number + 1
+        block = first_block if number == 0 else later_block
+        frames.append(frame(FrameType.HEADERS, Flag.END_HEADERS, stream_id, block))
         for first in range(0, len(data), _FRAME_BYTES):
             is_last = first + _FRAME_BYTES >= len(data)
-            frames.append(frame(0, int(is_last), 2 * number + 1, data[first : first + _FRAME_BYTES]))
+            flags = Flag.END_STREAM if is_last else 0
+            frames.append(frame(FrameType.DATA, flags, stream_id, data[first : first + _FRAME_BYTES]))
     return b"".join(frames)
 
 
 def _repeated(unit: bytes, size: int) -> bytes:
+    """Repeat ``unit`` to at most ``size`` bytes, but at least once."""
     return unit * max(1, size // max(1, len(unit)))
 
 
@@ -81,6 +86,7 @@ def _http(method: str, target: str, body: bytes = b"", header: str = "") -> byte
 
 
 def _values(field: Any, depth: int) -> st.SearchStrategy[Any]:
+    """Generate a value for one element of a protobuf field. Messages nest at most ``depth`` levels."""
     if field.message_type is not None:
         return _messages(GetMessageClass(field.message_type), depth - 1)
     if field.enum_type is not None:
@@ -95,13 +101,12 @@ def _values(field: Any, depth: int) -> st.SearchStrategy[Any]:
 
 def _messages(message_class: Any, depth: int = 3) -> st.SearchStrategy[Message]:
     """Generate messages from their descriptor, with values that refer to the member's keys and lease."""
-    fields = {
-        field.name: st.lists(_values(field, depth), min_size=1, max_size=2)
-        if field.is_repeated
-        else _values(field, depth)
-        for field in message_class.DESCRIPTOR.fields
-        if field.message_type is None or (depth and not field.message_type.GetOptions().map_entry)
-    }
+    fields = {}
+    for field in message_class.DESCRIPTOR.fields:
+        if field.message_type is not None and (depth == 0 or field.message_type.GetOptions().map_entry):
+            continue
+        values = _values(field, depth)
+        fields[field.name] = st.lists(values, min_size=1, max_size=2) if field.is_repeated else values
     required = {"key": fields.pop("key")} if "key" in fields else {}
     return st.fixed_dictionaries(required, optional=fields).map(lambda values: message_class(**values))
 
@@ -118,20 +123,21 @@ def _tree(leaf: Message, size: int) -> rpc.TxnRequest:
 def _grpc(path: str, message: Message) -> st.SearchStrategy[Pattern]:
     """Repeat a call, a message within a stream, or the fields within a message (which protobuf merges)."""
     data = message.SerializeToString()
-    framed = frame_message(message.SerializeToString())
-    shapes: dict[str, Callable[[int], list[bytes]]] = {
+    framed = frame_message(data)
+    # By family, a function from a size to the data of each stream.
+    builders: dict[str, Callable[[int], list[bytes]]] = {
         "gRPC calls": lambda size: [framed] * min(_STREAMS_MAX, 1 + size // (len(framed) + 22)),
         "gRPC fields": lambda size: [frame_message(_repeated(data, min(size, _MESSAGE_BYTES_MAX)))],
     }
     if METHODS[path].client_streaming:
-        shapes["gRPC messages"] = lambda size: [_repeated(framed, min(size, _MESSAGE_BYTES_MAX // 2))]
+        builders["gRPC messages"] = lambda size: [_repeated(framed, min(size, _MESSAGE_BYTES_MAX // 2))]
     if path == _TXN:
-        shapes["gRPC nesting"] = lambda size: [
+        builders["gRPC nesting"] = lambda size: [
             frame_message(_tree(message, min(size, _MESSAGE_BYTES_MAX)).SerializeToString())
         ]
-    return st.sampled_from(sorted(shapes)).map(
-        lambda shape: Pattern(
-            shape, f"{path} {to_json(message)}", lambda size: grpc_session(path, shapes[shape](size))
+    return st.sampled_from(sorted(builders)).map(
+        lambda family: Pattern(
+            family, f"{path} {to_json(message)}", lambda size: grpc_session(path, builders[family](size))
         )
     )
 

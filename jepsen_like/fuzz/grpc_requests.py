@@ -18,6 +18,9 @@ __all__ = ["PREFIX", "destructive_request", "garbage", "safe_request"]
 PREFIX: Final = b"fuzz/"
 _KV = "/etcdserverpb.KV/"
 _LEASE = "/etcdserverpb.Lease/"
+# Protobuf's wire types.
+_VARINT: Final = 0
+_LENGTH_DELIMITED: Final = 2
 
 #: Methods that could affect other clients' keys or the cluster. They never receive malformed messages.
 _DANGEROUS: Final = frozenset({
@@ -32,7 +35,7 @@ _GARBAGE_PATHS: Final = tuple(
 )
 
 #: With authentication on, only the methods that need no permission are excluded.
-_GUARDED_PATHS: Final = tuple(
+_GARBAGE_PATHS_WITH_AUTH: Final = tuple(
     path
     for path in sorted(METHODS)
     if path not in ("/etcdserverpb.Maintenance/Alarm", "/etcdserverpb.Maintenance/MoveLeader")
@@ -100,13 +103,23 @@ def _varint(value: int) -> bytes:
     return bytes(out)
 
 
+def _tag(field_number: int, wire_type: int) -> bytes:
+    return _varint(field_number << 3 | wire_type)
+
+
+def _embedded(field_number: int, message: bytes) -> bytes:
+    """Encode a message as a field of another one."""
+    return _tag(field_number, _LENGTH_DELIMITED) + _varint(len(message)) + message
+
+
 def _field(rng: random.Random) -> bytes:
+    """Return a random protobuf field, whose wire type, value or length may be invalid."""
     number = rng.randrange(1, 20)
-    kind = rng.choice((0, 0, 1, 2, 2, 3, 4, 5, 6, 7))
-    tag = _varint(number << 3 | kind)
-    if kind == 0:
+    wire_type = rng.choice((0, 0, 1, 2, 2, 3, 4, 5, 6, 7))
+    tag = _tag(number, wire_type)
+    if wire_type == _VARINT:
         return tag + _varint(rng.choice((0, 1, rng.getrandbits(31), rng.getrandbits(64), 2**69)))
-    if kind == 2:
+    if wire_type == _LENGTH_DELIMITED:
         body = rng.randbytes(rng.randrange(12))
         return tag + _varint(rng.choice((len(body), len(body), len(body) + 1, 2**31, 2**63))) + body
     return tag + rng.randbytes(rng.choice((0, 4, 8)))
@@ -116,14 +129,14 @@ def _nest(field: int, depth: int) -> bytes:
     """Return a message that is nested ``depth`` levels deep."""
     inner = b""
     for _ in range(depth):
-        inner = _varint(field << 3 | 2) + _varint(len(inner)) + inner
+        inner = _embedded(field, inner)
     return inner
 
 
-def garbage(rng: random.Random, *, guarded: bool = False) -> tuple[str, bytes]:
-    """Return a path and a message that is almost certainly invalid. ``guarded``: authentication is on."""
+def garbage(rng: random.Random, *, has_auth: bool = False) -> tuple[str, bytes]:
+    """Return a path and a message that is almost certainly invalid. ``has_auth``: authentication is on."""
     choice = rng.randrange(5)
-    path = rng.choice(_GUARDED_PATHS if guarded else _GARBAGE_PATHS)
+    path = rng.choice(_GARBAGE_PATHS_WITH_AUTH if has_auth else _GARBAGE_PATHS)
     if choice == 0:
         return path, rng.randbytes(rng.randrange(60))
     if choice == 1:
@@ -132,8 +145,8 @@ def garbage(rng: random.Random, *, guarded: bool = False) -> tuple[str, bytes]:
         depth = rng.choice((3, 30, 99, 101, 2000))
         inner = b""
         for _ in range(depth):
-            op = _varint(4 << 3 | 2) + _varint(len(inner)) + inner
-            inner = _varint(2 << 3 | 2) + _varint(len(op)) + op
+            request_op = _embedded(rpc.RequestOp.REQUEST_TXN_FIELD_NUMBER, inner)
+            inner = _embedded(rpc.TxnRequest.SUCCESS_FIELD_NUMBER, request_op)
         return _KV + "Txn", inner
     if choice == 3:
         return path, _nest(rng.randrange(1, 6), rng.choice((5, 99, 101, 2000)))

@@ -58,7 +58,8 @@ def _b64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def _valid(rng: random.Random) -> tuple[str, str]:
+def _valid_json(rng: random.Random) -> tuple[str, str]:
+    """Return the path and the body of a valid gateway request that is safe to mutate."""
     key = _b64(PREFIX + b"%d" % rng.randrange(200))
     bodies: tuple[tuple[str, dict[str, Any]], ...] = (
         ("/kv/put", {"key": key, "value": _b64(rng.randbytes(9)), "lease": rng.choice((0, "7"))}),
@@ -72,9 +73,9 @@ def _valid(rng: random.Random) -> tuple[str, str]:
     return path, json.dumps(body)
 
 
-def _hostile(rng: random.Random, identity: FuzzIdentity) -> tuple[str, str]:
+def _invalid_json(rng: random.Random, identity: FuzzIdentity) -> tuple[str, str]:
     """Return a path and a body with known field names but invalid values."""
-    excluded = _EXCLUDED_WITH_AUTH if identity.aim.guarded else _EXCLUDED
+    excluded = _EXCLUDED_WITH_AUTH if identity.target.has_auth else _EXCLUDED
     paths = [path for path in sorted(ROUTES) if not path.startswith(excluded)]
     fields = (f'"{rng.choice(_FIELDS)}":{rng.choice(_VALUES)}' for _ in range(rng.randrange(1, 4)))
     text = "{" + ",".join(fields) + "}"
@@ -91,6 +92,7 @@ def _deep_txn(rng: random.Random) -> tuple[str, str]:
 
 
 def _post(rng: random.Random, path: str, body: bytes, token: str = "") -> bytes:
+    """Return a POST to the gateway. It may have unusual headers, and its body may be chunked."""
     head = [f"POST {rng.choice(PREFIXES)}{path} HTTP/1.1", "Host: x"]
     if token:
         head.append(f"Authorization: {token}")
@@ -105,6 +107,7 @@ def _post(rng: random.Random, path: str, body: bytes, token: str = "") -> bytes:
 
 
 def _plain_request(rng: random.Random) -> bytes:
+    """Return a request without a body, with a random method, path, version and headers."""
     version = rng.choice(("1.1",) * 6 + ("1.0", "2.0", "9.9", ""))
     head = [f"{rng.choice(_METHODS)} {rng.choice(_PATHS)} HTTP/{version}", "Host: x"]
     while rng.random() < 0.4:
@@ -120,14 +123,14 @@ def http1_stream(rng: random.Random, identity: FuzzIdentity) -> tuple[str, bytes
     if choice < 3:
         return "http1/page", b"".join(_plain_request(rng) for _ in range(rng.choice((1, 1, 1, 3))))
     if choice < 6:
-        path, text = _hostile(rng, identity) if choice < 5 else _deep_txn(rng)
+        path, text = _invalid_json(rng, identity) if choice < 5 else _deep_txn(rng)
         return "http1/json", _post(rng, path, text.encode("utf-8", "surrogatepass"), identity.token(rng))
     if choice < 10:
-        path, text = corpus_json_request(rng, identity.aim)
+        path, text = corpus_json_request(rng, identity.target)
         return "http1/every", _post(rng, path, text.encode(), identity.token(rng))
-    requests = b"".join(
-        _post(rng, path, text.encode(), identity.token(rng))
-        for path, text in (_valid(rng) for _ in range(rng.choice((1, 1, 2))))
-    )
-    done, data = mutate_bytes(rng, requests)
-    return f"http1/{done}", data
+    requests = b""
+    for _ in range(rng.choice((1, 1, 2))):
+        path, text = _valid_json(rng)
+        requests += _post(rng, path, text.encode(), identity.token(rng))
+    mutation, data = mutate_bytes(rng, requests)
+    return f"http1/{mutation}", data

@@ -47,19 +47,21 @@ def _framed(payload: bytes) -> bytes:
 
 def _hello(rng: random.Random, target: PeerTarget) -> Hello:
     """Return a handshake with an unknown sender or another invalid field."""
-    wrong = rng.randrange(5)
+    wrong_field = rng.randrange(5)
     unknown_id = rng.getrandbits(64)
     return Hello(
-        2**31 if wrong == 0 else FORMAT_VERSION,
-        rng.getrandbits(64) if wrong == 1 else target.cluster_id,
-        target.member_id if wrong == 2 else unknown_id,
-        rng.getrandbits(64) if wrong == 3 else target.member_id,
+        2**31 if wrong_field == 0 else FORMAT_VERSION,
+        rng.getrandbits(64) if wrong_field == 1 else target.cluster_id,
+        target.member_id if wrong_field == 2 else unknown_id,
+        rng.getrandbits(64) if wrong_field == 3 else target.member_id,
     )
 
 
-def _frames(rng: random.Random, sender: int, target: PeerTarget) -> list[bytes]:
+def _stale_frames(rng: random.Random, sender: int, target: PeerTarget) -> list[bytes]:
     """Return valid frames, as a member would send them, from a stale term."""
-    entries = tuple(Entry(0, i, rng.randbytes(rng.randrange(30))) for i in range(1, rng.randrange(2, 5)))
+    entries = tuple(
+        Entry(0, index, rng.randbytes(rng.randrange(30))) for index in range(1, rng.randrange(2, 5))
+    )
     to = target.member_id
     batch = Batch((
         HeartbeatRequest(sender=sender, to=to, term=0, leader_commit=0),
@@ -86,7 +88,7 @@ def _implausible(rng: random.Random, sender: int, to: int) -> bytes:
     return encode(Batch((rng.choice(messages),)))
 
 
-def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
+def _bad_payload_frame(rng: random.Random, target: PeerTarget) -> bytes:
     """Return a frame with a correct checksum whose payload is invalid or unexpected."""
     pack = msgspec.msgpack.encode
     foreign: list[Frame] = [HelloAck(1), CallResponse(1, 0, "", b""), Hello(FORMAT_VERSION, 1, 2, 3)]
@@ -109,7 +111,7 @@ def _unframed(rng: random.Random, target: PeerTarget) -> bytes:
     return encode(rng.choice(foreign))
 
 
-def _giant(rng: random.Random) -> bytes:
+def _bad_length_frame(rng: random.Random) -> bytes:
     """Return a frame header with an excessive or false length."""
     length = rng.choice((1025, FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1))
     return struct.pack(">II", length, rng.getrandbits(32)) + rng.randbytes(rng.choice((0, 100, 5000)))
@@ -130,14 +132,14 @@ def peer_stream(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
         head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}".encode()
         return "http", head if rng.random() < 0.5 else mutate_bytes(rng, head)[1]
     if choice == 3:
-        return "giant", MAGIC + _giant(rng)
+        return "giant", MAGIC + _bad_length_frame(rng)
     if choice == 4:
-        return "unframed", MAGIC + _unframed(rng, target)
+        return "unframed", MAGIC + _bad_payload_frame(rng, target)
     hello = encode(_hello(rng, target))
     if choice < 7:
-        return "stranger", MAGIC + hello + b"".join(_frames(rng, rng.getrandbits(63), target))
-    done, data = mutate_bytes(rng, MAGIC + hello, first=rng.choice((0, len(MAGIC))))
-    return f"hello-{done}", data
+        return "stranger", MAGIC + hello + b"".join(_stale_frames(rng, rng.getrandbits(63), target))
+    mutation, data = mutate_bytes(rng, MAGIC + hello, first=rng.choice((0, len(MAGIC))))
+    return f"hello-{mutation}", data
 
 
 def _impostor(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
@@ -145,10 +147,10 @@ def _impostor(rng: random.Random, target: PeerTarget) -> tuple[str, bytes]:
     sender = rng.choice(target.others)
     start = MAGIC + encode(Hello(FORMAT_VERSION, target.cluster_id, sender, target.member_id))
     if rng.random() < 0.3:
-        return "member-giant", start + _giant(rng)
+        return "member-giant", start + _bad_length_frame(rng)
     if rng.random() < 0.5:
-        return "member-unframed", start + _unframed(rng, target)
+        return "member-unframed", start + _bad_payload_frame(rng, target)
     if rng.random() < 0.5:
         return "member-implausible", start + _implausible(rng, sender, target.member_id)
-    done, frames = mutate_bytes(rng, b"".join(_frames(rng, sender, target)))
-    return f"member-{done}", start + frames
+    mutation, frames = mutate_bytes(rng, b"".join(_stale_frames(rng, sender, target)))
+    return f"member-{mutation}", start + frames

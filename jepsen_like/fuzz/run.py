@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+import msgspec
 import trio
 
 from tercet.core.errors import TercetError
-from tercet.core.wire.http2.frames import PREFACE
 from tercet.core.wire.peer import FRAME_BYTES_MAX, MAGIC
 from tercet.net.client.rpc import RpcClient
 from tercet.net.real.world import real_world
@@ -72,16 +72,17 @@ class FuzzTotals:
             self.findings.append(text)
 
 
-def _whole_frames(data: bytes, prefix: int, longest: int, size_of: Callable[[bytes], int]) -> bool:
-    at = 0
-    while at < len(data):
-        if len(data) - at < prefix:
+def _has_whole_frames(data: bytes, *, header_bytes: int, length_bytes: int, payload_max: int) -> bool:
+    """Return whether the data consists of frames whose headers start with the payload's big-endian length."""
+    offset = 0
+    while offset < len(data):
+        if len(data) - offset < header_bytes:
             return False
-        size = size_of(data[at : at + prefix])
-        if size > longest:
+        size = int.from_bytes(data[offset : offset + length_bytes], "big")
+        if size > payload_max:
             return False
-        at += prefix + size
-    return at == len(data)
+        offset += header_bytes + size
+    return offset == len(data)
 
 
 def is_well_formed(port: str, sent: bytes, received: bytes) -> bool:
@@ -89,12 +90,11 @@ def is_well_formed(port: str, sent: bytes, received: bytes) -> bool:
     if not received or received.startswith(b"HTTP/1.1 "):
         return True
     if port == "peer":
-        return sent.startswith(MAGIC) and _whole_frames(
-            received, 8, FRAME_BYTES_MAX, lambda head: int.from_bytes(head[:4], "big")
+        return sent.startswith(MAGIC) and _has_whole_frames(
+            received, header_bytes=8, length_bytes=4, payload_max=FRAME_BYTES_MAX
         )
-    return sent.startswith(PREFACE[:14]) and _whole_frames(
-        received, 9, 1 << 24, lambda head: int.from_bytes(head[:3], "big")
-    )
+    is_http2 = sent.startswith(b"PRI * HTTP/2.0")
+    return is_http2 and _has_whole_frames(received, header_bytes=9, length_bytes=3, payload_max=1 << 24)
 
 
 class _Sender:
@@ -102,7 +102,7 @@ class _Sender:
 
     def __init__(self, endpoints: Sequence[Endpoint], totals: FuzzTotals, canaries: Canaries | None) -> None:
         self._endpoints = endpoints
-        self._tally = totals
+        self._totals = totals
         self._canaries = canaries
 
     async def send(self, stream: ByteStream) -> None:
@@ -116,24 +116,24 @@ class _Sender:
             with trio.fail_after(END_SECONDS):
                 end = await self._exchange(stream, address, received)
         except trio.TooSlowError:
-            self._tally.add_finding(
+            self._totals.add_finding(
                 f"stream {stream.number} ({stream.kind}): the member did not close the connection"
             )
-        except OSError as problem:
+        except OSError as error:
             end = "reset"
-            if isinstance(problem, ConnectionRefusedError):
+            if isinstance(error, ConnectionRefusedError):
                 end = "port closed"
-            elif not isinstance(problem, ConnectionError):
-                self._tally.add_finding(f"stream {stream.number} ({stream.kind}): {problem}")
+            elif not isinstance(error, ConnectionError):
+                self._totals.add_finding(f"stream {stream.number} ({stream.kind}): {error}")
         response = b"".join(received)
         sent = b"".join(stream.chunks)
         if end == "member" and not is_well_formed(stream.port, sent, response):
-            self._tally.add_finding(
+            self._totals.add_finding(
                 f"stream {stream.number} ({stream.kind}): malformed response {response[:80]!r}"
             )
         if self._canaries is not None and self._canaries.leaks(response):
-            self._tally.add_finding(f"stream {stream.number} ({stream.kind}): leaked {response[:200]!r}")
-        totals = self._tally
+            self._totals.add_finding(f"stream {stream.number} ({stream.kind}): leaked {response[:200]!r}")
+        totals = self._totals
         totals.streams += 1
         totals.sent_bytes += len(sent)
         totals.received_bytes += len(response)
@@ -141,25 +141,29 @@ class _Sender:
         totals.ends[end] += 1
 
     async def _exchange(self, stream: ByteStream, address: tuple[str, int], received: list[bytes]) -> str:
-        """Send the stream and apply its ending. Return how the connection ended."""
+        """Send the stream, apply its ending, and collect the response in ``received``.
+
+        Return how the connection ended: "refused" if the member closed it before all was sent, "member" if it
+        closed it after a half-close, and otherwise "sender".
+        """
         with trio.socket.socket() as sock:
             await sock.connect(address)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with trio.open_nursery() as nursery:
                 ended = trio.Event()
                 nursery.start_soon(_receive, sock, received, ended)
-                whole = await _send(sock, stream.chunks)
-                if stream.ending == "half" and whole:
+                has_sent_all = await _send(sock, stream.chunks)
+                if stream.ending == "half" and has_sent_all:
                     with contextlib.suppress(OSError):  # the member closed it first
                         sock.shutdown(socket.SHUT_WR)
                     await ended.wait()
-                elif stream.ending == "wait" or not whole:
+                elif stream.ending == "wait" or not has_sent_all:
                     with trio.move_on_after(WAIT_SECONDS):
                         await ended.wait()
                 elif stream.ending == "reset":
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
                 nursery.cancel_scope.cancel()
-            if not whole:
+            if not has_sent_all:
                 return "refused"
             return "member" if stream.ending == "half" else "sender"
 
@@ -167,16 +171,17 @@ class _Sender:
 async def _send(sock: trio.socket.SocketType, chunks: Sequence[bytes]) -> bool:
     """Send all chunks. Return False if the member closed the connection first."""
     for chunk in chunks:
-        at = 0
-        while at < len(chunk):
+        offset = 0
+        while offset < len(chunk):
             try:
-                at += await sock.send(chunk[at:])
+                offset += await sock.send(chunk[offset:])
             except ConnectionError:
                 return False
     return True
 
 
 async def _receive(sock: trio.socket.SocketType, received: list[bytes], ended: trio.Event) -> None:
+    """Append to ``received`` until the connection ends, and then set ``ended``."""
     try:
         while data := await sock.recv(65536):
             received.append(data)
@@ -195,7 +200,7 @@ class _Witness:
         self._login = login
         self._url = f"http://{endpoint.client[0]}:{endpoint.client[1]}"
         self._prefix = b"witness/%d/" % number
-        self._tally = totals
+        self._totals = totals
         self._number = number
         self._acknowledged: dict[bytes, bytes] = {}
         self.finished = False
@@ -217,22 +222,23 @@ class _Witness:
                 await trio.sleep(WITNESS_SECONDS)
 
     async def _round(self, client: RpcClient, key: bytes, value: bytes) -> None:
-        totals = self._tally
-        begun = trio.current_time()
+        """Put a key and read it back. An error or another value is a finding."""
+        totals = self._totals
+        began = trio.current_time()
         try:
             await client.put(key, value)
             self._acknowledged[key] = value
             totals.witness_writes += 1
-            found = await client.get(key)
+            response = await client.get(key)
             totals.witness_reads += 1
-        except (TercetError, OSError) as problem:
+        except (TercetError, OSError) as error:
             self._acknowledged.pop(key, None)  # its value is now unknown
-            totals.add_finding(f"the well-behaved client of member {self._number} failed: {problem!r}")
+            totals.add_finding(f"the well-behaved client of member {self._number} failed: {error!r}")
             await trio.sleep(0.2)
             return
-        if [kv.value for kv in found.kvs] != [value]:
-            totals.add_finding(f"member {self._number}: expected {value!r} for {key!r}, got {found.kvs!r}")
-        totals.slowest_seconds = max(totals.slowest_seconds, trio.current_time() - begun)
+        if [kv.value for kv in response.kvs] != [value]:
+            totals.add_finding(f"member {self._number}: expected {value!r} for {key!r}, got {response.kvs!r}")
+        totals.slowest_seconds = max(totals.slowest_seconds, trio.current_time() - began)
 
     async def check(self) -> None:
         """Check that every acknowledged write is present."""
@@ -241,21 +247,28 @@ class _Witness:
                 return
             for key, value in self._acknowledged.items():
                 try:
-                    found = await client.get(key)
-                except (TercetError, OSError) as problem:
-                    self._tally.add_finding(f"the final read from member {self._number} failed: {problem!r}")
+                    response = await client.get(key)
+                except (TercetError, OSError) as error:
+                    self._totals.add_finding(f"the final read from member {self._number} failed: {error!r}")
                     return
-                if [kv.value for kv in found.kvs] != [value]:
-                    self._tally.add_finding(
-                        f"lost write: {key!r} was acknowledged as {value!r}, but is {found.kvs!r}"
+                if [kv.value for kv in response.kvs] != [value]:
+                    self._totals.add_finding(
+                        f"lost write: {key!r} was acknowledged as {value!r}, but is {response.kvs!r}"
                     )
+
+    async def check_canaries(self, canaries: Canaries) -> None:
+        """Check that nothing has changed that only root may change."""
+        async with self.client() as client:
+            if await self.try_log_in(client):
+                for change in await canaries.changes(client):
+                    self._totals.add_finding(change)
 
     async def try_log_in(self, client: RpcClient) -> bool:
         """Log in and return whether that succeeded. A failure is a finding."""
         try:
             await client.log_in()
-        except (TercetError, OSError) as problem:
-            self._tally.add_finding(f"login at member {self._number} failed: {problem!r}")
+        except (TercetError, OSError) as error:
+            self._totals.add_finding(f"login at member {self._number} failed: {error!r}")
             return False
         return True
 
@@ -268,7 +281,7 @@ async def fuzz(
     jobs: int,
     totals: FuzzTotals,
     progress: Callable[[int], None],
-    alive: Callable[[], str],
+    exit_report: Callable[[], str],
     canaries: Canaries | None = None,
 ) -> None:
     """Send the streams ``numbers`` of ``seed`` on ``jobs`` concurrent connections, and update ``totals``.
@@ -276,32 +289,38 @@ async def fuzz(
     Args:
         progress: Called after each stream with the number of completed streams.
         canaries: The canaries to plant before authentication is enabled. None: authentication stays off.
-        alive: Called periodically. Returns "", or a description of a dead member, which ends the run.
+        exit_report: Called periodically. Returns "", or a description of a dead member, which ends the run.
     """
-    targets = tuple(e.target for e in endpoints if e.target is not None and e.peer is not None)
+    targets = tuple(
+        endpoint.target for endpoint in endpoints if endpoint.target is not None and endpoint.peer is not None
+    )
     if len(targets) != len(endpoints):
         targets = ()
     sender = _Sender(endpoints, totals, canaries)
     world = real_world("fuzz", write_log=lambda line: None, environment={})
     if canaries is not None:
-        urls = [f"http://{e.client[0]}:{e.client[1]}" for e in endpoints]
+        urls = [f"http://{endpoint.client[0]}:{endpoint.client[1]}" for endpoint in endpoints]
         await canaries.fill(partial(RpcClient, world, urls, request_timeout=10.0))
-    identity, login = (ANONYMOUS, None) if canaries is None else (canaries.identity, canaries.login)
+    identity = ANONYMOUS if canaries is None else canaries.identity
+    login = None if canaries is None else canaries.login
     witnesses = [
         _Witness(world, endpoint, number, totals, login) for number, endpoint in enumerate(endpoints)
     ]
-    todo = iter(numbers)
+    remaining = iter(numbers)
 
     async def worker() -> None:
-        for number in todo:
+        """Send streams until none is left. If a member has exited, stop all workers."""
+        for number in remaining:
             stream = stream_of(seed, number, targets, identity)
             if not targets:
-                stream = _round_robin(stream, len(endpoints))
+                # Without targets, ``stream_of`` does not know how many members there are.
+                stream = msgspec.structs.replace(stream, member=number % len(endpoints))
             await sender.send(stream)
             progress(totals.streams)
-            if (totals.streams % 50 == 0 or totals.ends["port closed"]) and (problem := alive()):
-                if not workers.cancel_scope.cancel_called:
-                    totals.add_finding(f"near stream {number}: {problem}")
+            is_check_due = totals.streams % 50 == 0 or totals.ends["port closed"] > 0
+            if is_check_due and (report := exit_report()):
+                if not workers.cancel_scope.cancel_called:  # only the first worker reports it
+                    totals.add_finding(f"near stream {number}: {report}")
                 workers.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
@@ -310,31 +329,16 @@ async def fuzz(
         async with trio.open_nursery() as workers:
             for _ in range(jobs):
                 workers.start_soon(worker)
-        stopped = workers.cancel_scope.cancel_called
+        is_exit_reported = workers.cancel_scope.cancel_called
         for witness in witnesses:
             witness.finished = True
-    if problem := alive():
-        if not stopped:
-            totals.add_finding(problem)
+    if report := exit_report():
+        if not is_exit_reported:
+            totals.add_finding(report)
         return
     if totals.ends["port closed"]:
         totals.add_finding(f"a port refused {totals.ends['port closed']} connections")
     for witness in witnesses:
         await witness.check()
         if canaries is not None:
-            async with witness.client() as client:
-                changes = await canaries.changes(client) if await witness.try_log_in(client) else []
-                for change in changes:
-                    totals.add_finding(change)
-
-
-def _round_robin(stream: ByteStream, members: int) -> ByteStream:
-    """Assign client streams to members round-robin, for runs without peer endpoints."""
-    return ByteStream(
-        number=stream.number,
-        port=stream.port,
-        member=stream.number % members,
-        kind=stream.kind,
-        chunks=stream.chunks,
-        ending=stream.ending,
-    )
+            await witness.check_canaries(canaries)

@@ -40,13 +40,13 @@ class FuzzTarget(msgspec.Struct, frozen=True, kw_only=True):
     lease: int
     user: str
     role: str
-    guarded: bool  # the sender has no permission, so no method needs to be excluded
+    has_auth: bool  # the sender has no permission, so no method needs to be excluded
 
 
 class FuzzIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The credentials and the target of a run's streams."""
 
-    aim: FuzzTarget
+    target: FuzzTarget
     tokens: tuple[str, ...]  # of users without access to the target; empty: auth is off
 
     def token(self, rng: random.Random) -> str:
@@ -56,11 +56,13 @@ class FuzzIdentity(msgspec.Struct, frozen=True, kw_only=True):
         return rng.choice(self.tokens)
 
 
-_OPEN: Final = FuzzTarget(key=b"fuzz/e", end=b"fuzz0", lease=7, user="nobody", role="nothing", guarded=False)
+_WITHOUT_AUTH: Final = FuzzTarget(
+    key=b"fuzz/e", end=b"fuzz0", lease=7, user="nobody", role="nothing", has_auth=False
+)
 
-ANONYMOUS: Final = FuzzIdentity(aim=_OPEN, tokens=())
+ANONYMOUS: Final = FuzzIdentity(target=_WITHOUT_AUTH, tokens=())
 
-_Make: TypeAlias = Callable[[FuzzTarget, random.Random], Message]
+_Generator: TypeAlias = Callable[[FuzzTarget, random.Random], Message]
 
 
 def _range(target: FuzzTarget, rng: random.Random) -> rpc.RangeRequest:
@@ -96,18 +98,18 @@ def _txn(target: FuzzTarget, rng: random.Random) -> rpc.TxnRequest:
     )
     inner = rpc.TxnRequest(compare=[compare] if rng.random() < 0.5 else [], success=[get], failure=[get])
     nested = rpc.RequestOp(request_txn=inner)
-    shown = rng.choice(([get], [put], [delete], [nested], []))
+    steps = rng.choice(([get], [put], [delete], [nested], []))
     return rpc.TxnRequest(
-        compare=[compare] if not shown or rng.random() < 0.5 else [],
-        success=shown,
-        failure=rng.choice((shown, [])),
+        compare=[compare] if not steps or rng.random() < 0.5 else [],
+        success=steps,
+        failure=rng.choice((steps, [])),
     )
 
 
 def _watch(target: FuzzTarget, rng: random.Random) -> Message:
     create = rpc.WatchCreateRequest(
         key=rng.choice((target.key, b"\0")),
-        range_end=rng.choice((b"", target.end, b"\0")) if target.guarded else target.end,
+        range_end=rng.choice((b"", target.end, b"\0")) if target.has_auth else target.end,
         start_revision=rng.choice((0, 1)),
         prev_kv=True,
         fragment=rng.random() < 0.3,
@@ -150,135 +152,141 @@ _MAINTENANCE = "/etcdserverpb.Maintenance/"
 _AUTH = "/etcdserverpb.Auth/"
 _ELECTION = "/v3electionpb.Election/"
 
-_MAKE: Final[Mapping[str, _Make]] = {
+_GENERATORS: Final[Mapping[str, _Generator]] = {
     _KV + "Range": _range,
     _KV + "RangeStream": _range,
     _KV + "Put": _put,
     _KV + "DeleteRange": _delete,
     _KV + "Txn": _txn,
-    _KV + "Compact": lambda aim, rng: rpc.CompactionRequest(revision=1),
+    _KV + "Compact": lambda target, rng: rpc.CompactionRequest(revision=1),
     "/etcdserverpb.Watch/Watch": _watch,
-    _LEASE + "LeaseGrant": lambda aim, rng: rpc.LeaseGrantRequest(ID=aim.lease, TTL=30),
-    _LEASE + "LeaseRevoke": lambda aim, rng: rpc.LeaseRevokeRequest(ID=aim.lease),
-    _LEASE + "LeaseKeepAlive": lambda aim, rng: rpc.LeaseKeepAliveRequest(ID=aim.lease),
-    _LEASE + "LeaseTimeToLive": lambda aim, rng: rpc.LeaseTimeToLiveRequest(ID=aim.lease, keys=True),
-    _LEASE + "LeaseLeases": lambda aim, rng: rpc.LeaseLeasesRequest(),
-    _CLUSTER + "MemberAdd": lambda aim, rng: rpc.MemberAddRequest(
+    _LEASE + "LeaseGrant": lambda target, rng: rpc.LeaseGrantRequest(ID=target.lease, TTL=30),
+    _LEASE + "LeaseRevoke": lambda target, rng: rpc.LeaseRevokeRequest(ID=target.lease),
+    _LEASE + "LeaseKeepAlive": lambda target, rng: rpc.LeaseKeepAliveRequest(ID=target.lease),
+    _LEASE + "LeaseTimeToLive": lambda target, rng: rpc.LeaseTimeToLiveRequest(ID=target.lease, keys=True),
+    _LEASE + "LeaseLeases": lambda target, rng: rpc.LeaseLeasesRequest(),
+    _CLUSTER + "MemberAdd": lambda target, rng: rpc.MemberAddRequest(
         peerURLs=["http://127.0.0.1:1"], isLearner=rng.random() < 0.5
     ),
-    _CLUSTER + "MemberRemove": lambda aim, rng: rpc.MemberRemoveRequest(ID=_UNKNOWN_MEMBER),
-    _CLUSTER + "MemberUpdate": lambda aim, rng: rpc.MemberUpdateRequest(
+    _CLUSTER + "MemberRemove": lambda target, rng: rpc.MemberRemoveRequest(ID=_UNKNOWN_MEMBER),
+    _CLUSTER + "MemberUpdate": lambda target, rng: rpc.MemberUpdateRequest(
         ID=_UNKNOWN_MEMBER, peerURLs=["http://127.0.0.1:1"]
     ),
-    _CLUSTER + "MemberList": lambda aim, rng: rpc.MemberListRequest(),
-    _CLUSTER + "MemberPromote": lambda aim, rng: rpc.MemberPromoteRequest(ID=_UNKNOWN_MEMBER),
-    _MAINTENANCE + "Alarm": lambda aim, rng: rpc.AlarmRequest(action=rpc.AlarmRequest.GET),
-    _MAINTENANCE + "Status": lambda aim, rng: rpc.StatusRequest(),
-    _MAINTENANCE + "Defragment": lambda aim, rng: rpc.DefragmentRequest(),
-    _MAINTENANCE + "Hash": lambda aim, rng: rpc.HashRequest(),
-    _MAINTENANCE + "HashKV": lambda aim, rng: rpc.HashKVRequest(revision=rng.choice((0, 1, 2**40))),
-    _MAINTENANCE + "Snapshot": lambda aim, rng: rpc.SnapshotRequest(),
-    _MAINTENANCE + "MoveLeader": lambda aim, rng: rpc.MoveLeaderRequest(targetID=_UNKNOWN_MEMBER),
-    _MAINTENANCE + "Downgrade": lambda aim, rng: rpc.DowngradeRequest(version="3.4.0"),
-    _AUTH + "AuthEnable": lambda aim, rng: rpc.AuthEnableRequest(),
-    _AUTH + "AuthDisable": lambda aim, rng: rpc.AuthDisableRequest(),
-    _AUTH + "AuthStatus": lambda aim, rng: rpc.AuthStatusRequest(),
-    _AUTH + "Authenticate": lambda aim, rng: rpc.AuthenticateRequest(
-        name=rng.choice((aim.user, "root")), password=rng.choice(("", "guess"))
+    _CLUSTER + "MemberList": lambda target, rng: rpc.MemberListRequest(),
+    _CLUSTER + "MemberPromote": lambda target, rng: rpc.MemberPromoteRequest(ID=_UNKNOWN_MEMBER),
+    _MAINTENANCE + "Alarm": lambda target, rng: rpc.AlarmRequest(action=rpc.AlarmRequest.GET),
+    _MAINTENANCE + "Status": lambda target, rng: rpc.StatusRequest(),
+    _MAINTENANCE + "Defragment": lambda target, rng: rpc.DefragmentRequest(),
+    _MAINTENANCE + "Hash": lambda target, rng: rpc.HashRequest(),
+    _MAINTENANCE + "HashKV": lambda target, rng: rpc.HashKVRequest(revision=rng.choice((0, 1, 2**40))),
+    _MAINTENANCE + "Snapshot": lambda target, rng: rpc.SnapshotRequest(),
+    _MAINTENANCE + "MoveLeader": lambda target, rng: rpc.MoveLeaderRequest(targetID=_UNKNOWN_MEMBER),
+    _MAINTENANCE + "Downgrade": lambda target, rng: rpc.DowngradeRequest(version="3.4.0"),
+    _AUTH + "AuthEnable": lambda target, rng: rpc.AuthEnableRequest(),
+    _AUTH + "AuthDisable": lambda target, rng: rpc.AuthDisableRequest(),
+    _AUTH + "AuthStatus": lambda target, rng: rpc.AuthStatusRequest(),
+    _AUTH + "Authenticate": lambda target, rng: rpc.AuthenticateRequest(
+        name=rng.choice((target.user, "root")), password=rng.choice(("", "guess"))
     ),
-    _AUTH + "UserAdd": lambda aim, rng: rpc.AuthUserAddRequest(name=aim.user + "2", password="p"),
-    _AUTH + "UserGet": lambda aim, rng: rpc.AuthUserGetRequest(name=rng.choice((aim.user, "root"))),
-    _AUTH + "UserList": lambda aim, rng: rpc.AuthUserListRequest(),
-    _AUTH + "UserDelete": lambda aim, rng: rpc.AuthUserDeleteRequest(name=aim.user),
-    _AUTH + "UserChangePassword": lambda aim, rng: rpc.AuthUserChangePasswordRequest(
-        name=aim.user, password="p"
+    _AUTH + "UserAdd": lambda target, rng: rpc.AuthUserAddRequest(name=target.user + "2", password="p"),
+    _AUTH + "UserGet": lambda target, rng: rpc.AuthUserGetRequest(name=rng.choice((target.user, "root"))),
+    _AUTH + "UserList": lambda target, rng: rpc.AuthUserListRequest(),
+    _AUTH + "UserDelete": lambda target, rng: rpc.AuthUserDeleteRequest(name=target.user),
+    _AUTH + "UserChangePassword": lambda target, rng: rpc.AuthUserChangePasswordRequest(
+        name=target.user, password="p"
     ),
-    _AUTH + "UserGrantRole": lambda aim, rng: rpc.AuthUserGrantRoleRequest(user=aim.user, role=aim.role),
-    _AUTH + "UserRevokeRole": lambda aim, rng: rpc.AuthUserRevokeRoleRequest(name=aim.user, role=aim.role),
-    _AUTH + "RoleAdd": lambda aim, rng: rpc.AuthRoleAddRequest(name=aim.role + "2"),
-    _AUTH + "RoleGet": lambda aim, rng: rpc.AuthRoleGetRequest(role=rng.choice((aim.role, "root"))),
-    _AUTH + "RoleList": lambda aim, rng: rpc.AuthRoleListRequest(),
-    _AUTH + "RoleDelete": lambda aim, rng: rpc.AuthRoleDeleteRequest(role=aim.role),
-    _AUTH + "RoleGrantPermission": lambda aim, rng: rpc.AuthRoleGrantPermissionRequest(
-        name=aim.role, perm=_permission(aim) if rng.random() < 0.8 else None
+    _AUTH + "UserGrantRole": lambda target, rng: rpc.AuthUserGrantRoleRequest(
+        user=target.user, role=target.role
     ),
-    _AUTH + "RoleRevokePermission": lambda aim, rng: rpc.AuthRoleRevokePermissionRequest(
-        role=aim.role, key=aim.key, range_end=aim.end
+    _AUTH + "UserRevokeRole": lambda target, rng: rpc.AuthUserRevokeRoleRequest(
+        name=target.user, role=target.role
     ),
-    "/v3lockpb.Lock/Lock": lambda aim, rng: lock_pb2.LockRequest(
-        name=aim.key, lease=rng.choice((0, aim.lease))
+    _AUTH + "RoleAdd": lambda target, rng: rpc.AuthRoleAddRequest(name=target.role + "2"),
+    _AUTH + "RoleGet": lambda target, rng: rpc.AuthRoleGetRequest(role=rng.choice((target.role, "root"))),
+    _AUTH + "RoleList": lambda target, rng: rpc.AuthRoleListRequest(),
+    _AUTH + "RoleDelete": lambda target, rng: rpc.AuthRoleDeleteRequest(role=target.role),
+    _AUTH + "RoleGrantPermission": lambda target, rng: rpc.AuthRoleGrantPermissionRequest(
+        name=target.role, perm=_permission(target) if rng.random() < 0.8 else None
     ),
-    "/v3lockpb.Lock/Unlock": lambda aim, rng: lock_pb2.UnlockRequest(key=aim.key),
-    _ELECTION + "Campaign": lambda aim, rng: election_pb2.CampaignRequest(
-        name=aim.key, lease=rng.choice((0, aim.lease)), value=b"fuzz"
+    _AUTH + "RoleRevokePermission": lambda target, rng: rpc.AuthRoleRevokePermissionRequest(
+        role=target.role, key=target.key, range_end=target.end
     ),
-    _ELECTION + "Proclaim": lambda aim, rng: election_pb2.ProclaimRequest(leader=_leader(aim), value=b"fuzz"),
-    _ELECTION + "Leader": lambda aim, rng: election_pb2.LeaderRequest(name=aim.key[:-1]),
-    _ELECTION + "Observe": lambda aim, rng: election_pb2.LeaderRequest(name=aim.key[:-1]),
-    _ELECTION + "Resign": lambda aim, rng: election_pb2.ResignRequest(leader=_leader(aim)),
+    "/v3lockpb.Lock/Lock": lambda target, rng: lock_pb2.LockRequest(
+        name=target.key, lease=rng.choice((0, target.lease))
+    ),
+    "/v3lockpb.Lock/Unlock": lambda target, rng: lock_pb2.UnlockRequest(key=target.key),
+    _ELECTION + "Campaign": lambda target, rng: election_pb2.CampaignRequest(
+        name=target.key, lease=rng.choice((0, target.lease)), value=b"fuzz"
+    ),
+    _ELECTION + "Proclaim": lambda target, rng: election_pb2.ProclaimRequest(
+        leader=_leader(target), value=b"fuzz"
+    ),
+    _ELECTION + "Leader": lambda target, rng: election_pb2.LeaderRequest(name=target.key[:-1]),
+    _ELECTION + "Observe": lambda target, rng: election_pb2.LeaderRequest(name=target.key[:-1]),
+    _ELECTION + "Resign": lambda target, rng: election_pb2.ResignRequest(leader=_leader(target)),
     "/tercetpb.Machines/Call": _machine_call,
-    "/tercetpb.Machines/CallMany": lambda aim, rng: machines_pb2.CallManyRequest(
-        calls=[_machine_calls(aim, rng) for _ in range(rng.randrange(3))]
+    "/tercetpb.Machines/CallMany": lambda target, rng: machines_pb2.CallManyRequest(
+        calls=[_machine_calls(target, rng) for _ in range(rng.randrange(3))]
     ),
     "/tercetpb.Machines/OpenSession": _machine_call,
-    "/tercetpb.Machines/Events": lambda aim, rng: machines_pb2.EventsRequest(
-        machine=_machine_call(aim, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
+    "/tercetpb.Machines/Events": lambda target, rng: machines_pb2.EventsRequest(
+        machine=_machine_call(target, rng).machine, after=rng.randrange(3), wait_ms=rng.randrange(2)
     ),
-    "/tercetpb.Machines/Subscription": lambda aim, rng: machines_pb2.SubscriptionRequest(
-        machine=_machine_call(aim, rng).machine,
+    "/tercetpb.Machines/Subscription": lambda target, rng: machines_pb2.SubscriptionRequest(
+        machine=_machine_call(target, rng).machine,
         name="fuzz",
         action=rng.choice(machines_pb2.SubscriptionRequest.Action.values()),
-        held=machines_pb2.Held(key=aim.key, create_revision=rng.randrange(3)),
+        held=machines_pb2.Held(key=target.key, create_revision=rng.randrange(3)),
         position=rng.randrange(3),
     ),
-    "/tercetpb.Machines/Inspect": lambda aim, rng: machines_pb2.InspectRequest(
-        machine=_machine_call(aim, rng).machine,
+    "/tercetpb.Machines/Inspect": lambda target, rng: machines_pb2.InspectRequest(
+        machine=_machine_call(target, rng).machine,
         part=rng.choice(machines_pb2.InspectRequest.Part.values()),
         limit=rng.randrange(3),
         after=rng.choice(("", "1", "1.5/61")),
     ),
-    "/tercetpb.Machines/Export": lambda aim, rng: machines_pb2.ExportRequest(
-        machine=_machine_call(aim, rng).machine
+    "/tercetpb.Machines/Export": lambda target, rng: machines_pb2.ExportRequest(
+        machine=_machine_call(target, rng).machine
     ),
-    "/tercetpb.Machines/Manage": lambda aim, rng: machines_pb2.ManageRequest(
+    "/tercetpb.Machines/Manage": lambda target, rng: machines_pb2.ManageRequest(
         kind=rng.choice(machines_pb2.ManageRequest.Kind.values()),
         id=rng.randrange(3),
         machine="imported",
         schema=b"\x92\x01\x80",  # version 1, no fields
-        rows=[machines_pb2.MachineRow(key=aim.key, value=b"fuzz")],
+        rows=[machines_pb2.MachineRow(key=target.key, value=b"fuzz")],
     ),
-    "/tercetpb.Machines/List": lambda aim, rng: machines_pb2.ListMachinesRequest(),
-    "/tercetpb.Machines/ChangeTimers": lambda aim, rng: machines_pb2.ChangeTimersRequest(
+    "/tercetpb.Machines/List": lambda target, rng: machines_pb2.ListMachinesRequest(),
+    "/tercetpb.Machines/ChangeTimers": lambda target, rng: machines_pb2.ChangeTimersRequest(
         machine="counter", names=["timer"], cancel=rng.random() < 0.5
     ),
-    "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
-    "/tercetpb.Traffic/Top": lambda aim, rng: traffic_pb2.TopRequest(),
-    "/tercetpb.ClusterHealth/Reports": lambda aim, rng: cluster_health_pb2.ReportsRequest(),
-    "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),
-    "/grpc.health.v1.Health/List": lambda aim, rng: health_pb2.HealthListRequest(),
-    "/grpc.health.v1.Health/Watch": lambda aim, rng: health_pb2.HealthCheckRequest(),
+    "/tercetpb.Machines/ResetTime": lambda target, rng: machines_pb2.ResetTimeRequest(),
+    "/tercetpb.Traffic/Top": lambda target, rng: traffic_pb2.TopRequest(),
+    "/tercetpb.ClusterHealth/Reports": lambda target, rng: cluster_health_pb2.ReportsRequest(),
+    "/grpc.health.v1.Health/Check": lambda target, rng: health_pb2.HealthCheckRequest(service=target.user),
+    "/grpc.health.v1.Health/List": lambda target, rng: health_pb2.HealthListRequest(),
+    "/grpc.health.v1.Health/Watch": lambda target, rng: health_pb2.HealthCheckRequest(),
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": _reflection,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _reflection,
 }
-assert set(_MAKE) == set(METHODS)
+assert set(_GENERATORS) == set(METHODS)
 
 #: Methods that would harm a cluster without authentication.
-_GUARDED_ONLY: Final = (_CLUSTER + "MemberAdd",)
-_PATHS: Final = tuple(sorted(_MAKE))
+_ONLY_WITH_AUTH: Final = (_CLUSTER + "MemberAdd",)
+_PATHS: Final = tuple(sorted(_GENERATORS))
 _ROUTES: Final = tuple(sorted(ROUTES))
 
 
-def _allowed(path: str, target: FuzzTarget) -> bool:
-    return target.guarded or path not in _GUARDED_ONLY
+def _is_safe(path: str, target: FuzzTarget) -> bool:
+    return target.has_auth or path not in _ONLY_WITH_AUTH
 
 
 def corpus_request(rng: random.Random, target: FuzzTarget) -> tuple[str, bytes]:
     """Return the path of a random method and a serialized request for it."""
-    path = rng.choice([path for path in _PATHS if _allowed(path, target)])
-    return path, _MAKE[path](target, rng).SerializeToString()
+    path = rng.choice([path for path in _PATHS if _is_safe(path, target)])
+    return path, _GENERATORS[path](target, rng).SerializeToString()
 
 
 def corpus_json_request(rng: random.Random, target: FuzzTarget) -> tuple[str, str]:
     """Return a random gateway path, without its prefix, and a JSON request for it."""
-    route = rng.choice([route for route in _ROUTES if _allowed(ROUTES[route], target)])
-    return route, to_json(_MAKE[ROUTES[route]](target, rng))
+    route = rng.choice([route for route in _ROUTES if _is_safe(ROUTES[route], target)])
+    return route, to_json(_GENERATORS[ROUTES[route]](target, rng))

@@ -10,7 +10,6 @@ member, because a sender that can do that is a member.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -49,9 +48,8 @@ def _random_bytes(rng: random.Random, identity: FuzzIdentity) -> tuple[str, byte
     return "random", rng.randbytes(rng.choice((0, 1, 8, 24, 300, 5000)))
 
 
-_CLIENT: Final[tuple[tuple[int, Callable[[random.Random, FuzzIdentity], tuple[str, bytes]]], ...]] = (
-    (1, _random_bytes), (6, http2_stream), (5, http1_stream),
-)  # fmt: skip
+#: The generators of streams for a client port, with their weights.
+_CLIENT_WEIGHTS: Final = {_random_bytes: 1, http2_stream: 6, http1_stream: 5}
 
 
 def _chunks(rng: random.Random, data: bytes) -> tuple[bytes, ...]:
@@ -77,8 +75,8 @@ def stream_of(
     if port == "peer":
         kind, data = peer_stream(rng, targets[member])
     else:
-        make = rng.choices([row[1] for row in _CLIENT], [row[0] for row in _CLIENT])[0]
-        kind, data = make(rng, identity)
+        (generate,) = rng.choices(list(_CLIENT_WEIGHTS), weights=list(_CLIENT_WEIGHTS.values()))
+        kind, data = generate(rng, identity)
     ending = rng.choice(_ENDINGS)
     return ByteStream(
         number=number,

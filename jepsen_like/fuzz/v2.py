@@ -84,6 +84,7 @@ def v2_requests(rng: random.Random) -> bytes:
 
 
 def _request(rng: random.Random) -> bytes:
+    """Return one request: usually for a key, with random parameters in its URL or its body."""
     if rng.random() < 0.1:
         return f"GET {rng.choice(_PATHS)} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     levels = rng.choice((1, 2, 3, 3, 300))

@@ -146,7 +146,7 @@ def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(
             await super().fill(open_client)
             async with open_client(login=self.login) as client:
                 await client.log_in()
-                self.identity = FuzzIdentity(aim=self.aim, tokens=(client.metadata[0][1],))
+                self.identity = FuzzIdentity(target=self.target, tokens=(client.metadata[0][1],))
 
     # With any other ending, the sender may close the connection before a busy member has responded.
     monkeypatch.setattr(
@@ -159,7 +159,7 @@ def test_fuzzer_detects_leaks_and_modifications_given_a_root_token(
         trio.run(
             partial(
                 fuzz_members, endpoints, seed=8, numbers=range(150), jobs=1, totals=totals,
-                progress=lambda done: None, alive=lambda: "",
+                progress=lambda done: None, exit_report=lambda: "",
                 canaries=RootCanaries("0123456789abcdef01234567"),
             )
         )  # fmt: skip
@@ -179,7 +179,7 @@ def test_canary_is_detected_in_raw_bytes_and_base64(shift: int) -> None:
 
 def test_fuzzer_covers_every_grpc_method_and_gateway_route() -> None:
     canaries, rng = Canaries("0" * 24), random.Random(1)
-    assert {corpus_request(rng, canaries.aim)[0] for _ in range(2000)} == set(METHODS)
-    assert {corpus_json_request(rng, canaries.aim)[0] for _ in range(2000)} == set(ROUTES)
-    left_out = set(METHODS) - {corpus_request(rng, ANONYMOUS.aim)[0] for _ in range(2000)}
+    assert {corpus_request(rng, canaries.target)[0] for _ in range(2000)} == set(METHODS)
+    assert {corpus_json_request(rng, canaries.target)[0] for _ in range(2000)} == set(ROUTES)
+    left_out = set(METHODS) - {corpus_request(rng, ANONYMOUS.target)[0] for _ in range(2000)}
     assert left_out == {"/etcdserverpb.Cluster/MemberAdd"}
