@@ -75,6 +75,7 @@ def _sessions_from_applied_rows() -> Iterator[None]:
 
 
 def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, bytes | Failure]:
+    """Forget the stored result of each call whose session row has not been applied yet."""
     known = _known(self, name, calls)
     session = self._user(name).sessions.get(calls.session)
     applied = vars(self._rows)["applied"].groups.get(SESSIONS, ())
