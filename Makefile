@@ -222,10 +222,10 @@ inventory: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.jepsen_like.inventory
 
 lab-matrix: $(VENV)/.dev-installed
-	$(BIN)/python -m tests.reports.lab.matrix $(MATRIX_ARGS)
+	$(BIN)/python -m tests.support.reports.lab.matrix $(MATRIX_ARGS)
 
 lab-mutants: $(VENV)/.dev-installed
-	$(BIN)/python -m tests.reports.lab.mutants $(MUTANTS_ARGS)
+	$(BIN)/python -m tests.support.reports.lab.mutants $(MUTANTS_ARGS)
 
 # `build` makes the wheel from the sdist, so a file that the sdist lacks is missing from the wheel too.
 dist:
@@ -283,7 +283,7 @@ lab-grading: $(VENV)/.dev-installed
 	LAB_GRADING=1 $(BIN)/pytest -q tests/reports/lab/test_grader.py -k 100_submissions
 
 soak: $(VENV)/.run-installed
-	$(BIN)/python -m tests.e2e.soak $(SOAK_ARGS)
+	$(BIN)/python -m tests.support.e2e.soak $(SOAK_ARGS)
 
 fuzz-cost: $(VENV)/.dev-installed
 	$(BIN)/tercet fuzz-cost
@@ -304,7 +304,7 @@ hypothesis-zoo: $(VENV)/.run-installed
 	$(BIN)/python -m tercet.jepsen_like.zoo.hypothesis_search $(ZOO_ARGS)
 
 simulate-zoo: $(VENV)/.run-installed
-	$(BIN)/python -m tests.sim.search.systems $(ZOO_ARGS)
+	$(BIN)/python -m tests.support.sim.search.systems $(ZOO_ARGS)
 
 # Without Debian's python3-venv, venv fails and leaves an interpreter without pip, which the next run must not use.
 $(VENV)/bin/python:
@@ -360,10 +360,10 @@ etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 
 # Go's build cache already has most of their packages from the server.
 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37: | $(TOOLS)/bin/etcd37
-	@tests/e2e/build_etcd.sh $(ETCD_37) $@ $(@F:37=)
+	@tests/support/e2e/build_etcd.sh $(ETCD_37) $@ $(@F:37=)
 
 $(TOOLS)/bin/etcd%:
-	@tests/e2e/build_etcd.sh $(ETCD_$*) $@
+	@tests/support/e2e/build_etcd.sh $(ETCD_$*) $@
 
 $(TOOLS)/python-etcd3/.installed:
 	$(PYTHON) -m venv $(TOOLS)/python-etcd3

@@ -2,7 +2,7 @@
 
 A ``World`` bundles one member's clock, network, disk, randomness and probe. Drivers receive it as an argument
 and must not use ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or sockets directly
-(``tests/test_layout.py`` enforces this). ``net.real`` implements the ports for production and
+(``tests/project/test_layout.py`` enforces this). ``net.real`` implements the ports for production and
 ``sim.world.world`` for simulation; ``tests/contract`` runs one suite against both.
 """
 

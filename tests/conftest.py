@@ -22,10 +22,10 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from .durations import Durations
-from .leaks import LeakCheck
-from .seeds import StoredSeeds
-from .shuffle import Shuffle
+from tests.seeds import StoredSeeds
+from tests.support.plugins.durations import Durations
+from tests.support.plugins.leaks import LeakCheck
+from tests.support.plugins.shuffle import Shuffle
 
 #: The programs that `make test` installs.
 BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
@@ -33,7 +33,7 @@ BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
 #: Groups of files that must not run concurrently. The first run documented commands verbatim on fixed ports.
 #: The others start eight clusters at a time.
 SERIAL = {
-    "usual ports": ("tests/test_readme.py", "tests/test_runbooks.py"),
+    "usual ports": ("tests/docs/test_readme.py", "tests/docs/test_runbooks.py"),
     "recorders": ("tests/golden/",),
 }
 
@@ -42,7 +42,13 @@ MARKERS = {
     "sim": ("tests of the simulator and campaigns", ("tests/sim/", "tests/jepsen_like/", "examples/")),
     "e2e": (
         "tests that start real servers, command-line programs or a browser",
-        ("tests/e2e/", "tests/golden/", "tests/upstream/", "tests/test_readme.py", "tests/test_runbooks.py"),
+        (
+            "tests/e2e/",
+            "tests/golden/",
+            "tests/upstream/",
+            "tests/docs/test_readme.py",
+            "tests/docs/test_runbooks.py",
+        ),
     ),
     "ecosystem": (
         "tests with software that `make test` does not install; platform fallbacks, guides and long searches",
@@ -53,21 +59,21 @@ MARKERS = {
             "tests/e2e/test_platforms.py",
             "tests/e2e/test_third_party_clients.py",
             "tests/golden/test_tercetctl_v2.py",
-            "tests/jepsen_like/test_dask_pool.py",
+            "tests/jepsen_like/campaign/test_dask_pool.py",
             # These execute a whole guide.
-            "tests/e2e/test_deploy_guide.py",
-            "tests/test_examples.py",
-            "tests/test_find_a_bug.py",
-            "tests/test_runbooks.py",
-            "tests/test_tutorial.py",
-            "tests/test_web_application.py",
+            "tests/docs/test_deploy_guide.py",
+            "tests/docs/test_examples.py",
+            "tests/docs/test_find_a_bug.py",
+            "tests/docs/test_runbooks.py",
+            "tests/docs/test_tutorial.py",
+            "tests/docs/test_web_application.py",
             # These run long searches.
             "tests/e2e/test_fuzz.py",
-            "tests/jepsen_like/test_branch_coverage.py::test_campaign_",
-            "tests/jepsen_like/test_campaign.py",
-            "tests/jepsen_like/test_driver_bugs.py",
-            "tests/jepsen_like/test_false_alarms.py",
-            "tests/jepsen_like/test_features.py",
+            "tests/jepsen_like/campaign/test_branch_coverage.py::test_campaign_",
+            "tests/jepsen_like/campaign/test_campaign.py",
+            "tests/jepsen_like/mutations/test_driver_bugs.py",
+            "tests/jepsen_like/campaign/test_false_alarms.py",
+            "tests/jepsen_like/workloads/features/test_features.py",
             "tests/sim/search/test_placement.py",
             "tests/sim/search/test_search.py",
             "tests/jepsen_like/testing/test_strategies.py",
@@ -88,7 +94,7 @@ MARKERS = {
             "tests/core/raft/test_leader_lease.py",
             "tests/core/raft/test_membership.py",
             "tests/core/raft/test_reconfiguration.py",
-            "tests/core/test_wal.py",
+            "tests/core/wal/test_wal.py",
             "tests/net/auth/test_matrix.py",
             "tests/net/cli/ctl/test_import_time.py",
             "tests/net/client/blocks/",

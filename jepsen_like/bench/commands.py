@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["bench"]
 
-_HISTORIES = Path("tests/jepsen_like/histories")
+_HISTORIES = Path("tests/jepsen_like/checkers/histories")
 _INSTALL_HINTS = {
     "etcd37": "In a checkout, `make bench` builds it. Otherwise install etcd 3.7 and pass --against PATH.",
     "etcd": "On Debian: apt-get install etcd-server",

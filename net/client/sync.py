@@ -1,7 +1,7 @@
 """The synchronous client: ``net.client.bridges.blocking_bridge`` applied to ``Client``, and its static types.
 
 Nothing here implements an operation. The method declarations exist only for type checkers and editors;
-``tests/test_sync_client_types.py`` compares them with the async classes.
+``tests/net/client/test_sync_client_types.py`` compares them with the async classes.
 """
 
 # mypy: disable-error-code="empty-body, no-overload-impl"

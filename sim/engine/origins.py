@@ -1,7 +1,7 @@
 """Determine whose code a frame runs, by the name of its module.
 
-This is the only module that lists packages for that purpose; ``tests/test_layout.py`` checks that. The
-functions take the ``__name__`` in a frame's globals, which can be missing or any object.
+This is the only module that lists packages for that purpose; ``tests/project/test_layout.py`` checks that.
+The functions take the ``__name__`` in a frame's globals, which can be missing or any object.
 ``sim.testbed.own_code`` further divides the code under test into the user's own code and its dependencies.
 """
 

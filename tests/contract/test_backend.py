@@ -12,7 +12,7 @@ import trio
 from tercet.core.errors import Corruption
 from tercet.net.world import World
 
-from .conftest import Machine, happens_during
+from tests.support.contract.machines import Machine, happens_during
 
 
 def test_committed_rows_persist_across_reopen(machine: Machine) -> None:

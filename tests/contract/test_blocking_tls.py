@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from ..net.tls.certificates import Authority
-from .conftest import on_both_systems
+from tests.support.contract.machines import on_both_systems
+from tests.support.net.tls.certificates import Authority
 
 
 def contexts(days: tuple[int, int] = (-1, 30)) -> tuple[ssl.SSLContext, ssl.SSLContext]:

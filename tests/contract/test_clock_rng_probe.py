@@ -7,7 +7,7 @@ import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine
+from tests.support.contract.machines import Machine
 
 
 def test_sleep_lasts_at_least_its_duration(machine: Machine) -> None:

@@ -14,8 +14,8 @@ import pytest
 from tercet.net import world as interfaces
 from tercet.net.world import World
 
-from ..simulated_host import run_in_world
-from .conftest import Body, Machine
+from tests.support.contract.machines import Body, Machine
+from tests.support.simulated_host import run_in_world
 
 #: The callers of a ``World`` implement these protocols; the host does not.
 _NOT_OF_THE_HOST = (interfaces.Receiver, interfaces.UserCall)

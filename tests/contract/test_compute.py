@@ -7,7 +7,7 @@ import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine, happens_during
+from tests.support.contract.machines import Machine, happens_during
 
 
 def test_run_returns_result(machine: Machine) -> None:

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import on_both_systems
-from .test_sockets import fails
+from tests.support.contract.errors import fails
+from tests.support.contract.machines import on_both_systems
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="compares the simulation with Linux")
 

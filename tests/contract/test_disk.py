@@ -10,7 +10,7 @@ import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine, happens_during
+from tests.support.contract.machines import Machine, happens_during
 
 
 def test_file_reads_back_writes_at_offsets(machine: Machine) -> None:

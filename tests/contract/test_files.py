@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import on_both_systems
-from .test_sockets import fails
+from tests.support.contract.errors import fails
+from tests.support.contract.machines import on_both_systems
 
 
 @on_both_systems

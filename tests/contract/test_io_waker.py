@@ -10,8 +10,8 @@ import trio
 
 from tercet.net.world import World
 
-from .conftest import Machine
-from .test_network import pair
+from tests.support.contract.machines import Machine
+from tests.support.contract.streams import pair
 
 
 def test_sleep_lasts_until_another_task_wakes_it(machine: Machine) -> None:

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from tercet.net.world import World
 
-from .conftest import Machine
+from tests.support.contract.machines import Machine
 
 
 def test_lines_follow_those_of_an_earlier_process(machine: Machine) -> None:

@@ -16,7 +16,8 @@ import pytest
 import trio
 import trio.testing
 
-from .conftest import on_both_systems
+from tests.support.contract.errors import fails
+from tests.support.contract.machines import on_both_systems
 
 Socket = trio.socket.SocketType
 HOST = "127.0.0.1"
@@ -56,13 +57,6 @@ def contract(body: Callable[[Sockets], Awaitable[None]]) -> Callable[..., None]:
             await body(sockets)
 
     return on_both_systems(lambda: trio.run(run))
-
-
-@contextmanager
-def fails(code: int) -> Iterator[None]:
-    with pytest.raises(OSError) as raised:
-        yield
-    assert raised.value.errno == code
 
 
 @pytest.mark.costly

@@ -14,7 +14,7 @@ import pytest
 
 from tercet.sim.host_os.databases import sqlite_vfs
 
-from .conftest import on_both_systems
+from tests.support.contract.machines import on_both_systems
 
 pytestmark = pytest.mark.skipif(
     sqlite_vfs.load_library() is None, reason="this Python hides SQLite's symbols"

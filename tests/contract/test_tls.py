@@ -15,9 +15,9 @@ from tercet.net.tls.listener import TlsListener
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import Connection, World
 
-from ..net.tls.certificates import Authority, Pair
-from .conftest import Machine
-from .test_network import Stream, port_of, receive_exactly
+from tests.support.contract.machines import Machine
+from tests.support.contract.streams import Stream, port_of, receive_exactly
+from tests.support.net.tls.certificates import Authority, Pair
 
 SEVERAL_RECORDS = bytes(range(256)) * 1200
 

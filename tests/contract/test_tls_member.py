@@ -15,8 +15,8 @@ from tercet.net.member import RunningMember, run_member
 from tercet.net.tls.settings import ClientTls, TlsSettings
 from tercet.net.world import World
 
-from ..net.tls.certificates import Authority
-from .conftest import Machine
+from tests.support.contract.machines import Machine
+from tests.support.net.tls.certificates import Authority
 
 
 @pytest.mark.costly

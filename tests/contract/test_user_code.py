@@ -9,7 +9,7 @@ import pytest
 
 from tercet.net.world import UserJob, World
 
-from .conftest import Machine
+from tests.support.contract.machines import Machine
 
 
 @dataclass

@@ -17,7 +17,7 @@ from tercet.core.v2.values import Expiry, Write
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .auth.machine import AuthMachine
+from tests.support.core.auth.machine import AuthMachine
 
 ACTIVATE, DEACTIVATE, GET = rpc.AlarmRequest.ACTIVATE, rpc.AlarmRequest.DEACTIVATE, rpc.AlarmRequest.GET
 PUT = rpc.RequestOp(request_put=rpc.PutRequest(key=b"a"))

@@ -13,7 +13,7 @@ from tercet.core.mvcc.record import Record
 from tercet.core.raft.types import Entry, SnapshotMeta
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .memory_rows import MemoryRows
+from tests.support.core.memory_rows import MemoryRows
 
 #: One operation per revision, from revision 2. Lowercase letters are puts, uppercase ones deletions.
 HISTORY = "abaabBcaAacc"

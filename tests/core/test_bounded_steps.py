@@ -18,7 +18,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.faults.knobs import override_knobs
 
-from .steps import calls_per_step
+from tests.support.core.steps import calls_per_step
 
 COUNT, PAGE, LEASE = 900, 10, 7
 #: A page may cost this many function calls. ``COUNT`` operations in one step would cost more.

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tercet.core import group
 from tercet.core.group import Group
 
-from ..allocations import held_bytes
+from tests.support.allocations import held_bytes
 
 KEYS = st.integers(0, 80).map(lambda number: b"%d" % number)
 BOUNDS = st.none() | KEYS

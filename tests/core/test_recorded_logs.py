@@ -24,8 +24,8 @@ from tercet.core.raft.types import Entry, EntryKind, decode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import V2Error
 
-from .applied_body import body_of
-from .recorded_workload import entries
+from tests.support.core.applied_body import body_of
+from tests.support.core.recorded_workload import entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
 NAMES = {one.value: one.name for one in Command} | {number: name for name, number in AUTH_COMMANDS.items()}

@@ -22,7 +22,7 @@ from tercet.core.v2.values import Node, Write
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .machine_writes import next_writes
+from tests.support.core.machine_writes import next_writes
 
 
 def entry(machine: Machine, kind: int, request: Message | msgspec.Struct | bytes = b"") -> Entry:

@@ -20,7 +20,7 @@ from tercet.core.trace import (
     verify,
 )
 
-from .traced_cluster import TracedCluster, small_history
+from tests.support.core.traced_cluster import TracedCluster, small_history
 
 
 @pytest.fixture(scope="module")

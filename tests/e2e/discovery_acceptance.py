@@ -13,9 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from .discovery_programs import SERVICES, TOOLS, Programs, get, put_all, put_services, rolling_restart
-from .etcd_servers import cluster_of
-from .processes import HOST, Cluster, free_ports, wait_until
+from tests.support.e2e.discovery_programs import (
+    SERVICES,
+    TOOLS,
+    Programs,
+    get,
+    put_all,
+    put_services,
+    rolling_restart,
+)
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import HOST, Cluster, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("dig", "haproxy", "dnsperf")
 

@@ -20,7 +20,7 @@ from tercet.net.storage.wal import Storage
 from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
 
-from .processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from ..conftest import missing_program
-from ..net.tls.certificates import Authority
-from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
+from tests.conftest import missing_program
+from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
+from tests.support.net.tls.certificates import Authority
+from tests.support.paths import TOOLS
 
-HERE = Path(__file__).parent
-TOOLS = HERE.parent.parent / ".tools"
 _FLAGS = ("--bcrypt-cost", "4")
 _ROOT = ("--user", "root:rpw")
 _ALICE = ("--user", "alice:apw")

@@ -18,8 +18,17 @@ from pathlib import Path
 
 import pytest
 
-from ..conftest import missing_program
-from .processes import HOST, TIMEOUT, Cluster, Member, environment, free_ports, set_failpoint, wait_until
+from tests.conftest import missing_program
+from tests.support.e2e.processes import (
+    HOST,
+    TIMEOUT,
+    Cluster,
+    Member,
+    environment,
+    free_ports,
+    set_failpoint,
+    wait_until,
+)
 
 
 def run(*args: str, cwd: Path) -> subprocess.CompletedProcess[str]:

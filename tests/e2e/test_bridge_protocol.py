@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -32,7 +31,8 @@ from hypothesis.stateful import (
 
 import tercet
 
-from .processes import TIMEOUT, Cluster
+from tests.support.e2e.processes import TIMEOUT, Cluster
+from tests.support.paths import SUPPORT
 
 OPERATIONS = ("get", "transaction", "lock", "next")
 _numbers = count()
@@ -54,7 +54,7 @@ class Program:
         self.locks: set[str] = set()
         self.closed: set[str] = set()
         self.undelivered = {"sync": deque[str](), "asyncio": deque[str]()}
-        script = Path(__file__).with_name("bridge_application.py")
+        script = SUPPORT / "e2e" / "bridge_application.py"
         self.process = subprocess.Popen(
             [sys.executable, script, cluster.endpoints, str(TIMEOUT), self.prefix],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True,

@@ -11,9 +11,9 @@ import pytest
 
 import tercet
 
-from .processes import TIMEOUT, Cluster
-from .shop_machine import FLAGS, Ordered, Shop, order_request
-from .test_machine_inspection import ctl, order
+from tests.support.e2e.processes import TIMEOUT, Cluster
+from tests.support.e2e.shop_commands import ctl, order
+from tests.support.e2e.shop_machine import FLAGS, Ordered, Shop, order_request
 
 
 @pytest.fixture

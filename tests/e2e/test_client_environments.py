@@ -22,7 +22,7 @@ from tercet.core.rpc_errors import EMPTY_KEY, Status
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.net.client.bridges.trio_thread import ClientClosed, Stalled, TrioThread
 
-from .processes import TIMEOUT, Cluster, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 PRELUDE = """
 import asyncio, os, sys, tercet

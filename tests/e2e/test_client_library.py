@@ -13,8 +13,8 @@ import trio
 
 import tercet
 
-from .etcd_servers import SERVERS, cluster_of
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
+from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
 Recipe = Callable[[tercet.Client, str], AbstractAsyncContextManager[tercet.LockHandle]]
 

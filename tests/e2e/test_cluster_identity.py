@@ -14,9 +14,10 @@ import tercet
 from tercet.jepsen_like.real.port_reservation import HOST
 from tercet.net.real.launch import member_flags
 
-from ..conftest import missing_program
-from .etcd_servers import SERVERS, cluster_of
-from .processes import TIMEOUT, Cluster, Member, environment, free_ports, wait_until
+from tests.conftest import missing_program
+from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, free_ports, wait_until
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.costly
 
@@ -85,9 +86,9 @@ def test_connect_and_top_without_arguments_use_only_the_default_local_cluster(tm
     namespace = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec"]
     if subprocess.run([*namespace, "ip link set lo up"], capture_output=True).returncode:
         missing_program("this host does not allow a network namespace")
-    script = f'ip link set lo up; "$0" -m {__package__}.default_endpoints "$1"'
+    script = 'ip link set lo up; "$0" -m tests.support.e2e.default_endpoints "$1"'
     done = subprocess.run(
         [*namespace, script, sys.executable, str(tmp_path)],
-        cwd=Path(__file__).parents[2], env=environment(), capture_output=True, text=True, timeout=4 * TIMEOUT,
+        cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=4 * TIMEOUT,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

@@ -15,7 +15,7 @@ import pytest
 
 from tercet.core.wal import SEGMENT_BYTES
 
-from .processes import HOST, TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, wait_until
 
 OPEN_FILES = 192
 IDLE = 200  # idle connections per member

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from ..reports.browser import Browser
-from .console_page import TEXT, click, log_in, put, put_v2
-from .processes import TERCET, Cluster, wait_until
+from tests.support.e2e.console_page import TEXT, click, log_in, put, put_v2
+from tests.support.e2e.processes import TERCET, Cluster, wait_until
+from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
 

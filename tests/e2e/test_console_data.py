@@ -21,8 +21,7 @@ from hypothesis import strategies as st
 
 import tercet
 
-from ..reports.browser import Browser
-from .console_page import (
+from tests.support.e2e.console_page import (
     CONTENT,
     FRESHNESS,
     OUTCOME,
@@ -41,7 +40,8 @@ from .console_page import (
     stored,
     visit,
 )
-from .processes import TIMEOUT, Cluster, Member
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member
+from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
 

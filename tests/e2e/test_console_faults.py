@@ -12,8 +12,7 @@ import pytest
 
 from tercet.core import rpc_errors
 
-from ..reports.browser import Browser
-from .console_page import (
+from tests.support.e2e.console_page import (
     CONTENT,
     FRESHNESS,
     OUTCOME,
@@ -29,8 +28,9 @@ from .console_page import (
     stored,
     visit,
 )
-from .processes import Cluster, Member, wait_until
-from .shop_machine import FLAGS, order_request
+from tests.support.e2e.processes import Cluster, Member, wait_until
+from tests.support.e2e.shop_machine import FLAGS, order_request
+from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
 

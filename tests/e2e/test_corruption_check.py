@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from .processes import Cluster, Member, wait_until
-from .test_state_machines import ctl
+from tests.support.e2e.machine_commands import ctl
+from tests.support.e2e.processes import Cluster, Member, wait_until
 
 SOURCE = """
 import tercet

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, wait_until
 
 CLIENTS = 16
 

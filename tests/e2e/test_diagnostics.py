@@ -18,7 +18,7 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_serv
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
 
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
 PARENT_ID = "b7ad6b7169203331"

@@ -16,9 +16,17 @@ from click.testing import CliRunner
 from tercet.net.cli.ctl import top
 from tercet.net.real.launch import TERCET, member_flags
 
-from ..conftest import missing_program
-from ..net.tls.certificates import Authority
-from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, wait_until
+from tests.conftest import missing_program
+from tests.support.e2e.processes import (
+    CTL,
+    CTL_TIMEOUT_FLAGS,
+    HOST,
+    TIMEOUT,
+    Cluster,
+    environment,
+    wait_until,
+)
+from tests.support.net.tls.certificates import Authority
 
 NO_CERTIFICATE = "the member requires a client certificate: pass --cert and --key"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import TIMEOUT, Cluster, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 SIZE = 3
 

@@ -11,8 +11,8 @@ import dns.message
 import dns.query
 import pytest
 
-from .discovery_programs import SERVICES, Programs, documented, put_all, put_services
-from .processes import HOST, Cluster, free_ports, wait_until
+from tests.support.e2e.discovery_programs import SERVICES, Programs, documented, put_all, put_services
+from tests.support.e2e.processes import HOST, Cluster, free_ports, wait_until
 
 
 @pytest.fixture(scope="module")

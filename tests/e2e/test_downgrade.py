@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
 
 
 def downgrade(member: Member, body: str) -> str:

@@ -14,8 +14,8 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from .etcd_servers import cluster_of
-from .processes import HOST, Member
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import HOST, Member
 
 pytestmark = pytest.mark.ecosystem
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, wait_until
+from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 

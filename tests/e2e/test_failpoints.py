@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, TIMEOUT, Cluster, free_ports, set_failpoint, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, free_ports, set_failpoint, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 

@@ -24,9 +24,9 @@ import tercet
 from tercet.jepsen_like.real.port_reservation import HOST
 from tercet.net.real.launch import spawn
 
-from .processes import TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.paths import ROOT, SUPPORT
 
-ROOT = Path(__file__).parents[2]
 RESTARTS = int(os.environ.get("TERCET_FASTAPI_RESTARTS", "4"))
 REQUESTS_PER_RESTART = 56
 CLIENTS = 6
@@ -41,7 +41,7 @@ class Server:
         self._log = directory / f"uvicorn-{self.port}.log"
         self._environment = environment() | {
             "ETCDCTL_ENDPOINTS": endpoints,
-            "PYTHONPATH": f"{directory}{os.pathsep}{Path(__file__).parent}",
+            "PYTHONPATH": f"{directory}{os.pathsep}{SUPPORT / 'e2e'}",
             "EVENTS": str(directory / "events"),
         }
         self.process = self._spawn()

@@ -29,7 +29,7 @@ from tercet.jepsen_like.fuzz.streams import stream_of
 from tercet.net.client.rpc import RpcClient
 from tercet.net.server.gateway.gateway import ROUTES
 
-from .processes import HOST, Cluster, Member, environment
+from tests.support.e2e.processes import HOST, Cluster, Member, environment
 
 IDS = (1, 2, 3)
 TARGETS = tuple(

@@ -14,8 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from ..net.tls.certificates import Authority
-from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.e2e.processes import (
+    CTL_TIMEOUT_FLAGS,
+    HOST,
+    TIMEOUT,
+    Cluster,
+    environment,
+    free_ports,
+    wait_until,
+)
+from tests.support.net.tls.certificates import Authority
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 

@@ -16,8 +16,8 @@ import pytest
 
 import tercet
 
-from .processes import TIMEOUT, Cluster, environment, wait_until
-from .test_state_machines import ctl
+from tests.support.e2e.machine_commands import ctl
+from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
 
 _SOURCE = """import ctypes, os, tercet
 class Harmful(tercet.StateMachine):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import TIMEOUT, environment
+from tests.support.e2e.processes import TIMEOUT, environment
 
 CAMPAIGN = ("campaign", "run", "--seeds", "1..100000", "--seconds", "0.2", "--nodes", "1", "--json")
 RUNS = ("sim", "run", "--seeds", "1..100000", "--seconds", "0.2", "--nodes", "1")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -13,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from ..reports.browser import Browser
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
-from .shop_machine import FLAGS, order_request
+from tests.support.e2e.processes import TIMEOUT, Cluster
+from tests.support.e2e.shop_commands import ctl, order, run
+from tests.support.e2e.shop_machine import FLAGS, order_request
+from tests.support.reports.browser import Browser
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "state-machine-operations.md").read_text()
 MARKUP = "<img src=x onerror=\"document.title='taken'\">"
@@ -30,29 +29,12 @@ def start(directory: Path, size: int) -> Cluster:
     return cluster
 
 
-def order(member: Member, *arguments: object) -> None:
-    wait_until(
-        "shop is active", lambda: member.http("/v3/machine/call", {"machine": "shop", "method": "sold"})
-    )
-    assert member.http("/v3/machine/call", order_request(*arguments)) is not None
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with start(tmp_path_factory.mktemp("shop"), 3) as running:
         order(running.members[0], "ann", "tea", 2, 7200)
         order(running.members[0], "bob", "jam", 3, 3600)
         yield running
-
-
-def run(program: str, *arguments: str) -> str:
-    command = [str(Path(sys.executable).with_name(program)), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, env=environment())
-    return done.stdout + done.stderr
-
-
-def ctl(cluster: Cluster, line: str) -> str:
-    return run("tercetctl", *CTL_TIMEOUT_FLAGS, "--endpoints", cluster.members[-1].endpoint, *line.split())
 
 
 def test_guide_commands_work_on_a_member_without_the_class(cluster: Cluster) -> None:

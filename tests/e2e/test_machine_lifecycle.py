@@ -9,7 +9,7 @@ from pathlib import Path
 
 import tercet
 
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment, wait_until
+from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment, wait_until
 
 SOURCE = """
 import tercet

@@ -14,9 +14,9 @@ from tercet.net.client.rpc import open_client
 from tercet.net.real.world import real_world
 from tercet.net.server.services.write_queue import BACKLOG_BYTES
 
-from .processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
-from .reconfigurations import catch_up, grow, move_leaders, replace
-from .write_load import Report
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
+from tests.support.e2e.reconfigurations import catch_up, grow, move_leaders, replace
+from tests.support.e2e.write_load import Report
 
 NO_STRICT_RECONFIG = "--strict-reconfig-check=false"
 LARGE = 1_400_000  # value size in bytes

@@ -10,8 +10,8 @@ import pytest
 
 from tercet.core import __version__
 
-from .etcd_servers import cluster_of
-from .processes import TIMEOUT, Cluster, wait_until
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 pytestmark = pytest.mark.needs("etcdctl")
 OPERATIONS = Path(__file__).parent.parent.parent / "docs" / "operations.md"

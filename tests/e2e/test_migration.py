@@ -12,9 +12,9 @@ import pytest
 
 from tercet.net.real.launch import TERCET
 
-from .etcd_servers import cluster_of
-from .processes import TIMEOUT, UTL, Cluster
-from .test_etcd_differential import KEYS, Server
+from tests.support.e2e.differential import KEYS, Server
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import TIMEOUT, UTL, Cluster
 
 pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.ecosystem]
 

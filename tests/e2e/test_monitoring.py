@@ -28,9 +28,9 @@ from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import open_client
 from tercet.net.real.world import real_world
 
-from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
-from .shop_machine import FLAGS, order_request
-from .systemd_units import run_backup
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TERCET, Cluster, free_ports, wait_until
+from tests.support.e2e.shop_machine import FLAGS, order_request
+from tests.support.e2e.systemd_units import run_backup
 
 pytestmark = pytest.mark.needs("prometheus", "promtool", "prometheus-node-exporter")
 
@@ -127,7 +127,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, stuck: Path) -> Iterator[C
     (directory / "failing.py").write_text(FAILING)
     flags += ["--machine", f"{directory}/failing.py:Failing"]
     made = Cluster(directory, 3, flags=flags, peer_scheme="https")
-    made.members[2].program = ["env", f"STUCK_DISK={stuck}", sys.executable, "-m", "tests.e2e.slow_disk"]
+    made.members[2].program = [
+        "env",
+        f"STUCK_DISK={stuck}",
+        sys.executable,
+        "-m",
+        "tests.support.e2e.slow_disk",
+    ]
     with made:
         yield made
 

@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from ..conftest import missing_program
-from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.conftest import missing_program
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 PATRONI = Path(__file__).parent.parent.parent / ".tools" / "patroni" / "bin"
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"))

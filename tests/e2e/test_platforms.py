@@ -25,10 +25,10 @@ import pytest
 import tercet
 from tercet.net.common import portable
 
-from .processes import wait_until
-from .test_cluster_command import Launcher, port  # noqa: F401
+from tests.support.e2e.launcher import Launcher, port  # noqa: F401
+from tests.support.e2e.processes import wait_until
+from tests.support.paths import ROOT, SUPPORT
 
-ROOT = Path(__file__).parents[2]
 STUBS = Path(mypy.__file__).parent / "typeshed" / "stdlib"
 MODULES = {
     "os": ["os/__init__"], "socket": ["socket", "_socket"], "signal": ["signal"], "select": ["select"],
@@ -216,7 +216,7 @@ def pretend(platform: str, monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
         "syncs": str(directory / "syncs"),
     }
     monkeypatch.setenv("OTHER_PLATFORM", json.dumps(settings))
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent / "other_platform"), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT / "e2e" / "other_platform"), prepend=os.pathsep)
     if platform == "win32":
         monkeypatch.setenv("PYTHONIOENCODING", "cp1252")
 

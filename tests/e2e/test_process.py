@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 
 READY = "ready to serve client requests"
 

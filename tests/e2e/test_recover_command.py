@@ -11,7 +11,7 @@ import pytest
 from tercet.net.cli.ctl.definitions.etcdutl import ETCDUTL
 from tercet.net.cli.ctl.run import run_program
 
-from .processes import TIMEOUT, Cluster
+from tests.support.e2e.processes import TIMEOUT, Cluster
 
 
 def test_command_rejects_mistakes_and_recovers_the_newest_directory(

@@ -15,8 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from ..net.tls.certificates import Authority
-from .processes import CTL_TIMEOUT_ENV, HOST, TIMEOUT, Cluster, Member, environment, free_ports, wait_until
+from tests.support.e2e.processes import (
+    CTL_TIMEOUT_ENV,
+    HOST,
+    TIMEOUT,
+    Cluster,
+    Member,
+    environment,
+    free_ports,
+    wait_until,
+)
+from tests.support.net.tls.certificates import Authority
 
 
 def flip(path: Path, text: bytes) -> None:

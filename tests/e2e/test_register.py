@@ -17,8 +17,8 @@ import pytest
 from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.run import run_program
 
-from .discovery_programs import TERCETCTL
-from .processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.e2e.discovery_programs import TERCETCTL
+from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
 
 KEY = "c2VydmljZXMvam9iLzEwLjAuMC4xOjgw"  # services/job/10.0.0.1:80
 #: Prints its process ID and each signal that it gets, and exits with status 7 after SIGUSR2.

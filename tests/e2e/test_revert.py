@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from .etcd_servers import SERVERS, cluster_of
-from .processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
+from tests.support.e2e.etcd_servers import SERVERS, cluster_of
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
 pytestmark = pytest.mark.costly
 

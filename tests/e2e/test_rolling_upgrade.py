@@ -18,8 +18,8 @@ import pytest
 
 from tercet.core.apply_version import SUPPORTED, describe
 
-from . import next_build
-from .processes import TIMEOUT, Cluster, Member, wait_until
+from tests.support.e2e import next_build
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, wait_until
 
 OLD_VERSION, OLD_RANGE = SUPPORTED[-1], describe(SUPPORTED)
 OLD_BUILD = [sys.executable, "-m", "tercet"]

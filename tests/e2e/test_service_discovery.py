@@ -16,10 +16,17 @@ from click.testing import CliRunner
 
 from tercet.net.discovery.command import dns
 
-from ..net.tls.certificates import Authority
-from .discovery_programs import SERVICES, Programs, get, put_all, put_services, rolling_restart
-from .etcd_servers import cluster_of
-from .processes import HOST, Cluster, free_ports, wait_until
+from tests.support.e2e.discovery_programs import (
+    SERVICES,
+    Programs,
+    get,
+    put_all,
+    put_services,
+    rolling_restart,
+)
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import HOST, Cluster, free_ports, wait_until
+from tests.support.net.tls.certificates import Authority
 
 pytestmark = pytest.mark.needs("dig", "haproxy", "prometheus")
 #: Flags of ``register`` with which a slow host causes no deregistration.

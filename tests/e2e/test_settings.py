@@ -18,8 +18,8 @@ from tercet.net.proxies.commands import gateway
 from tercet.net.proxies.grpc.command import grpc_proxy
 from tercet.net.server.http.parser import BODY_BYTES_MAX
 
-from .etcd_servers import cluster_of
-from .processes import HOST, TIMEOUT, Cluster, Member, free_ports
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, Member, free_ports
 
 #: Defaults that differ on purpose, or that etcd's help does not give in the flag's syntax.
 OTHER_DEFAULTS = {

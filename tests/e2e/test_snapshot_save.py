@@ -7,10 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from ..reports.browser import Browser
-from .console_page import click, expect, expect_text, put, visit
-from .etcd_servers import cluster_of
-from .processes import CTL, CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, Member, environment, free_ports
+from tests.support.e2e.console_page import click, expect, expect_text, put, visit
+from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.processes import (
+    CTL,
+    CTL_TIMEOUT_FLAGS,
+    HOST,
+    TIMEOUT,
+    Cluster,
+    Member,
+    environment,
+    free_ports,
+)
+from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.costly
 

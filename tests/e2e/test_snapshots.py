@@ -22,7 +22,7 @@ from tercet.core.mvcc.record import value_of
 from tercet.net.real.world import real_world
 from tercet.net.startup.restore import RestoreError, RestoreOptions, restore
 
-from .processes import TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, wait_until
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .soak import COLORS, RESOURCES, Sample, verdicts
+from tests.support.e2e.soak import COLORS, RESOURCES, Sample, verdicts
 
 
 @pytest.mark.parametrize(

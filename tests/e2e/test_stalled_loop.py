@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import TIMEOUT, Cluster, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 STALL_MESSAGE = "the event loop has stalled for 3 s"
 #: A build with a bug: applying a Put never ends.

@@ -8,7 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from .processes import CTL_TIMEOUT_ENV, TIMEOUT, Cluster, Member, environment, free_ports, wait_until
+from tests.support.e2e.processes import (
+    CTL_TIMEOUT_ENV,
+    TIMEOUT,
+    Cluster,
+    Member,
+    environment,
+    free_ports,
+    wait_until,
+)
 
 #: Paths that the first start of a member creates in its data directory, in order.
 _FIRST_START_PATHS = ("member", "member/wal/lock", "member/wal/*.wal", "member/backend*")

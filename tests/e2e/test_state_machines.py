@@ -24,7 +24,8 @@ import pytest
 import tercet
 from tercet.jepsen_like.workloads.features.machines.exactly_once import Change, Meter, Undone
 
-from .processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, Member, environment, wait_until
+from tests.support.e2e.machine_commands import ctl
+from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
 
 GUIDE = Path(__file__).parents[2] / "docs" / "state-machines.md"
 
@@ -36,20 +37,6 @@ def machine(tmp_path: Path) -> str:
     assert code is not None
     (tmp_path / "counter.py").write_text(code[1])
     return f"{tmp_path}/counter.py:Counter"
-
-
-def ctl(member: Member, *args: str) -> str:
-    command = [
-        sys.executable,
-        "-m",
-        "tercet.net.cli.ctl",
-        *CTL_TIMEOUT_FLAGS,
-        "--endpoints",
-        member.endpoint,
-        *args,
-    ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, env=environment())
-    return done.stdout + done.stderr
 
 
 def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, machine: str) -> None:

@@ -18,7 +18,7 @@ import trio
 
 import tercet
 
-from .processes import TIMEOUT, Cluster
+from tests.support.e2e.processes import TIMEOUT, Cluster
 
 TTL = 60  # seconds; long enough that a busy host loses no lease
 

@@ -14,7 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from .processes import CTL, CTL_TIMEOUT_ENV, TIMEOUT, UTL, Cluster, environment, free_ports, wait_until
+from tests.support.e2e.processes import (
+    CTL,
+    CTL_TIMEOUT_ENV,
+    TIMEOUT,
+    UTL,
+    Cluster,
+    environment,
+    free_ports,
+    wait_until,
+)
 
 
 @pytest.fixture(scope="module")

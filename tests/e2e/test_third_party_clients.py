@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from ..conftest import missing_program
-from ..net.tls.certificates import Authority
-from .processes import HOST, Cluster
+from tests.conftest import missing_program
+from tests.support.e2e.processes import HOST, Cluster
+from tests.support.net.tls.certificates import Authority
+from tests.support.paths import SUPPORT, TOOLS
 
-HERE = Path(__file__).parent
-TOOLS = HERE.parent.parent / ".tools"
+SCRIPTS = SUPPORT / "e2e"
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_python_etcd3_works(cluster: Cluster) -> None:
     python = TOOLS / "python-etcd3" / "bin" / "python"
     if not python.exists():
         missing_program("PyPI's etcd3 is not installed; run `make tools`")
-    out = run(str(python), str(HERE / "python_etcd3_client.py"), HOST, str(cluster.members[1].client_port))
+    out = run(str(python), str(SCRIPTS / "python_etcd3_client.py"), HOST, str(cluster.members[1].client_port))
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
@@ -96,7 +96,7 @@ def test_python_etcd3_works_with_certificates_and_a_password(guarded: SecuredClu
         missing_program("PyPI's etcd3 is not installed; run `make tools`")
     port = str(guarded.cluster.members[1].client_port)
     out = run(
-        str(python), str(HERE / "python_etcd3_client.py"), HOST, port, *guarded.user, *guarded.certificates
+        str(python), str(SCRIPTS / "python_etcd3_client.py"), HOST, port, *guarded.user, *guarded.certificates
     )
     lines = out.splitlines()
     assert "ok wrong password" in lines
@@ -108,7 +108,7 @@ def test_python_aetcd_works(cluster: Cluster) -> None:
     python = TOOLS / "patroni" / "bin" / "python"
     if not python.exists():
         missing_program("PyPI's aetcd is not installed; run `make tools`")
-    out = run(str(python), str(HERE / "python_aetcd_client.py"), HOST, str(cluster.members[2].client_port))
+    out = run(str(python), str(SCRIPTS / "python_aetcd_client.py"), HOST, str(cluster.members[2].client_port))
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
@@ -117,7 +117,7 @@ def test_python_aetcd_works_with_a_password(guarded: SecuredCluster) -> None:
     if not python.exists():
         missing_program("PyPI's aetcd is not installed; run `make tools`")
     port = str(guarded.cluster.members[2].client_port)
-    lines = run(str(python), str(HERE / "python_aetcd_client.py"), HOST, port, *guarded.user).splitlines()
+    lines = run(str(python), str(SCRIPTS / "python_aetcd_client.py"), HOST, port, *guarded.user).splitlines()
     assert "ok wrong password" in lines
     assert lines.count("ok permission denied") == 2
     assert lines[-1] == "ok a released lock is free"
@@ -127,7 +127,9 @@ def test_openstack_etcd3gw_works(cluster: Cluster) -> None:
     python = TOOLS / "etcd3gw" / "bin" / "python"
     if not python.exists():
         missing_program("PyPI's etcd3gw is not installed; run `make tools`")
-    out = run(str(python), str(HERE / "python_etcd3gw_client.py"), HOST, str(cluster.members[0].client_port))
+    out = run(
+        str(python), str(SCRIPTS / "python_etcd3gw_client.py"), HOST, str(cluster.members[0].client_port)
+    )
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
@@ -136,7 +138,7 @@ def test_node_etcd3_works(cluster: Cluster) -> None:
     module = TOOLS / "node" / "node_modules" / "etcd3"
     if not module.exists():
         missing_program("npm's etcd3 is not installed; run `make tools`")
-    out = run("node", str(HERE / "node_etcd3_client.js"), str(module), cluster.endpoints)
+    out = run("node", str(SCRIPTS / "node_etcd3_client.js"), str(module), cluster.endpoints)
     assert out.splitlines()[-1] == "ok lock"
 
 
@@ -145,7 +147,7 @@ def test_node_etcd3_works_with_certificates_and_a_password(guarded: SecuredClust
     module = TOOLS / "node" / "node_modules" / "etcd3"
     if not module.exists():
         missing_program("npm's etcd3 is not installed; run `make tools`")
-    script, hosts = str(HERE / "node_etcd3_client.js"), guarded.cluster.endpoints
+    script, hosts = str(SCRIPTS / "node_etcd3_client.js"), guarded.cluster.endpoints
     lines = run("node", script, str(module), hosts, *guarded.user, *guarded.certificates).splitlines()
     assert sum(line.startswith("ok permission: ") for line in lines) == 1
     assert sum(line.startswith("ok password: ") for line in lines) == 1

@@ -13,8 +13,16 @@ import trio
 
 import tercet
 
-from ..net.tls.certificates import Authority, Pair
-from .processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.e2e.processes import (
+    CTL_TIMEOUT_FLAGS,
+    HOST,
+    TIMEOUT,
+    Cluster,
+    environment,
+    free_ports,
+    wait_until,
+)
+from tests.support.net.tls.certificates import Authority, Pair
 
 pytestmark = pytest.mark.needs("etcdctl")
 

@@ -12,8 +12,8 @@ import trio
 
 import tercet
 
-from ..reports.browser import Browser
-from .processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
+from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster
+from tests.support.reports.browser import Browser
 
 TEXT = "document.getElementById('view').innerText"
 MARKUP = "<img src=x onerror=alert(1)>"

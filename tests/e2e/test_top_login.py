@@ -14,7 +14,7 @@ from tercet.net.cli.ctl import top
 from tercet.net.cli.ctl.blocking_client import call_once
 from tercet.net.cli.ctl.settings import Settings
 
-from .processes import TIMEOUT, Cluster, wait_until
+from tests.support.e2e.processes import TIMEOUT, Cluster, wait_until
 
 
 @pytest.fixture(scope="module")

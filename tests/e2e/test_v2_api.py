@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from ..conftest import missing_program
-from .processes import HOST, TIMEOUT, Cluster, wait_until
+from tests.conftest import missing_program
+from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, wait_until
+from tests.support.paths import SUPPORT, TOOLS
 
-HERE = Path(__file__).parent
-TOOLS = HERE.parent.parent / ".tools"
+SCRIPTS = SUPPORT / "e2e"
 WRITERS, WATCHERS = 12, 4
 PAUSE = 0.01  # seconds between the requests of one writer
 FLAGS = ("--enable-v2",)
@@ -40,7 +40,7 @@ def assert_succeeds(*command: str | Path) -> None:
 @pytest.mark.parametrize("script", ["python_etcd_client.py", "python_celery_task.py"])
 @pytest.mark.ecosystem
 def test_python_v2_clients_work(cluster: Cluster, script: str) -> None:
-    assert_succeeds(sys.executable, HERE / script, HOST, str(cluster.members[1].client_port))
+    assert_succeeds(sys.executable, SCRIPTS / script, HOST, str(cluster.members[1].client_port))
 
 
 @pytest.mark.needs("node")
@@ -49,7 +49,7 @@ def test_node_v2_client_works(cluster: Cluster) -> None:
     if not module.exists():
         missing_program("npm's node-etcd is not installed; run `make tools`")
     urls = ",".join(f"http://{member.endpoint}" for member in cluster.members)
-    assert_succeeds("node", HERE / "node_etcd_client.js", module, urls)
+    assert_succeeds("node", SCRIPTS / "node_etcd_client.js", module, urls)
 
 
 @pytest.mark.ecosystem
@@ -61,7 +61,7 @@ def test_vip_manager_moves_the_address_with_the_leader(tmp_path: Path) -> None:
     unshare = ["unshare", "-n", "-r"]
     if subprocess.run([*unshare, "true"], stderr=subprocess.DEVNULL).returncode:
         pytest.skip("this host does not allow creating a network namespace")
-    assert_succeeds(*unshare, "sh", HERE / "vip_manager.sh", sys.executable, manager, tmp_path)
+    assert_succeeds(*unshare, "sh", SCRIPTS / "vip_manager.sh", sys.executable, manager, tmp_path)
 
 
 def v2_request(

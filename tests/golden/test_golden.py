@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from .recorder.normal import Norm
-from .replay import (
+from tests.support.golden.recorder.normal import Norm
+from tests.support.golden.replay import (
     DOC_TEST_PORTS,
-    HERE,
     PORT_OFFSETS,
     RECORDINGS,
     RECORDINGS_34,
@@ -50,7 +49,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def disagreements() -> dict[str, str]:
     """Return the cases in which Tercet intentionally differs from etcd, with the reasons."""
-    found: dict[str, str] = json.loads((HERE / "disagreements.json").read_text())
+    found: dict[str, str] = json.loads(Path(__file__).with_name("disagreements.json").read_text())
     return found
 
 

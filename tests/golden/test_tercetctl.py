@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .replay import differences, link_with_etcd_name, replay
+from tests.support.golden.replay import differences, link_with_etcd_name, replay
 
 #: `m3_help` covers every help text.
 GROUPS = (

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .replay import RECORDINGS_34, differences, link_with_etcd_name, replay
+from tests.support.golden.replay import RECORDINGS_34, differences, link_with_etcd_name, replay
 
 GROUPS = ("c2_cluster", "c2_down", "m2_auth", "m2_keys", "m2_watch", "m2_help")
 

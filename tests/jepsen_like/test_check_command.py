@@ -21,7 +21,7 @@ from tercet.jepsen_like.history.format import encode
 from tercet.jepsen_like.history.synthetic import etcd_history
 from tercet.reports.run.report import render_history_report
 
-from ..reports.test_story_page import page_lines, terminal_lines
+from tests.support.reports.run.story_lines import page_lines, terminal_lines
 
 Check: TypeAlias = Callable[..., tuple[str, str]]
 

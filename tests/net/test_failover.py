@@ -15,8 +15,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
-from .test_membership import cut, leader_of, url
+from tests.support.net.membership import cut, leader_of, url
+from tests.support.simulated_cluster import in_cluster
 
 #: A simulated cluster would draw these at random.
 DEFAULTS: dict[str, Any] = {"pre_vote": True, "read_only_lease": False}

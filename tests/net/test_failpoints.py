@@ -11,7 +11,7 @@ from tercet.net.failpoints import ETCD_FAILPOINTS, FailPoints
 from tercet.net.server.http.handlers import Request
 from tercet.net.world import World
 
-from ..simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 @pytest.mark.parametrize(("terms", "naps"), [

@@ -20,7 +20,7 @@ from tercet.net.statemachine.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
 

@@ -24,19 +24,10 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster, run_checked
+from tests.support.net.leaders import leader_of
+from tests.support.simulated_cluster import in_cluster, run_checked
 
 TIMEOUT = 60.0  # seconds; guards against hangs
-
-
-async def leader_of(sim: SimWorld, cluster: Cluster, among: tuple[str, ...] = ()) -> str:
-    """Wait up to 10 s of virtual time for a leader with a quorum."""
-    for _ in range(200):
-        name = cluster.leader()
-        if name is not None and (not among or name in among):
-            return name
-        await sim.sleep(0.05)
-    raise AssertionError("no leader within 10 s")
 
 
 def test_three_members_elect_leader_and_all_serve_requests() -> None:

@@ -22,63 +22,29 @@ from tercet.net.startup.bootstrap import BootstrapResult, plan_start
 from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
+from tests.support.net.membership import (
+    LOOSE,
+    add,
+    cut,
+    ids,
+    leader_of,
+    log_count,
+    move_leader,
+    promote,
+    remove,
+    url,
+    write,
+)
+from tests.support.simulated_cluster import in_cluster
 
-LOOSE = {"strict_reconfig_check": False}
 SMALL = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
-
-
-async def leader_of(sim: SimWorld, cluster: Cluster, other_than: str = "") -> str:
-    for _ in range(400):
-        name = cluster.leader()
-        if name not in (None, other_than):
-            assert name is not None
-            return name
-        await sim.sleep(0.05)
-    raise AssertionError("no leader within 20 s")
-
-
-def url(name: str) -> str:
-    return f"http://{name}:2379"
 
 
 def urls(names: Sequence[str]) -> tuple[str, ...]:
     return tuple(url(name) for name in names)
-
-
-async def ids(client: RpcClient) -> dict[str, int]:
-    """Return member IDs by peer URL host, which also covers unstarted members."""
-    return {member.peer_urls[0].split("/")[2].split(":")[0]: member.id for member in await client.members()}
-
-
-async def add(client: RpcClient, name: str, *, learner: bool = False) -> None:
-    await client.add_member([f"http://{name}:2380"], learner=learner)
-
-
-async def remove(client: RpcClient, name: str) -> None:
-    await client.remove_member((await ids(client))[name])
-
-
-async def promote(client: RpcClient, name: str) -> None:
-    await client.promote_member((await ids(client))[name])
-
-
-async def enable_auth(client: RpcClient) -> None:
-    """Enable authentication, with the administrator ``LOGIN``."""
-    await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=LOGIN[0], password=LOGIN[1]))
-    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN[0], role="root"))
-    await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
-
-
-async def move_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
-    leader = await leader_of(sim, cluster)
-    async with cluster.client(f"mover-{leader}-{name}", (url(leader),)) as client:
-        request = rpc.MoveLeaderRequest(targetID=(await ids(client))[name])
-        await client.call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse.FromString)
 
 
 async def wait_converged(sim: SimWorld, cluster: Cluster, names: Sequence[str]) -> None:
@@ -101,26 +67,10 @@ async def wait_converged(sim: SimWorld, cluster: Cluster, names: Sequence[str]) 
     raise AssertionError(f"{names} do not agree: {responses}")
 
 
-async def write(client: RpcClient, done: list[int], count: int = 10_000, pause: float = 0.0) -> None:
-    """Put distinct keys and append the acknowledged numbers to ``done``."""
-    for number in range(count):
-        await client.world.clock.sleep(pause)
-        try:
-            await client.put(b"n%06d" % number, b"v" * 100, timeout=2)
-        except (OutcomeUnknown, RpcError):
-            continue
-        done.append(number)
-
-
 async def assert_all_present(client: RpcClient, done: list[int]) -> None:
     found = await client.get(b"n", range_end=b"o", timeout=10)
     there = {kv.key for kv in found.kvs}
     assert done and [number for number in done if b"n%06d" % number not in there] == []
-
-
-def cut(sim: SimWorld, one: str, others: Sequence[str], amount: int = 1) -> None:
-    for link in [*sim.network.links([one], others), *sim.network.links(others, [one])]:
-        link.cut += amount
 
 
 @pytest.mark.costly
@@ -495,11 +445,6 @@ def test_snapshot_transfer_resumes_after_connection_reset() -> None:
         assert log_count(sim, away, "receiving database snapshot") == 1, "it must not restart"
 
     in_cluster(test, **SMALL)
-
-
-def log_count(sim: SimWorld, name: str, message: str) -> int:
-    """Count how often a member has logged the message since its last start."""
-    return sum(line[2] == message for line in sim.world_for(name).probe.lines)  # type: ignore[attr-defined]
 
 
 @pytest.mark.costly

@@ -16,8 +16,8 @@ from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster, run_checked
-from .test_membership import cut, leader_of
+from tests.support.net.membership import cut, leader_of
+from tests.support.simulated_cluster import in_cluster, run_checked
 
 PROMISE_FILE = "/data/member/vote-promise"
 

@@ -19,8 +19,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
-from .test_member import leader_of
+from tests.support.net.leaders import leader_of
+from tests.support.simulated_cluster import in_cluster
 
 KEY = base64.b64encode(b"k").decode()
 SERIALIZABLE = json.dumps({"key": KEY, "serializable": True})

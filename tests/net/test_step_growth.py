@@ -39,8 +39,8 @@ from tercet.sim.world.backend import SimBackend
 from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
-from .test_membership import add
+from tests.support.net.membership import add
+from tests.support.simulated_cluster import in_cluster
 
 SMALL, LARGE = 30, 150
 KNOBS = {

@@ -14,8 +14,8 @@ from tercet.net.dial import Dialer
 from tercet.net.http_client import http_request
 from tercet.net.telemetry.repeated_warning import WARNING_INTERVAL
 
-from ..e2e.processes import Cluster, wait_until
-from .client.world import ClusterEnv, with_cluster
+from tests.support.e2e.processes import Cluster, wait_until
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 pytestmark = pytest.mark.costly
 

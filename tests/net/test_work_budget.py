@@ -8,7 +8,7 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.net.work_budget import SLICE_SECONDS, STEPS_MAX, WorkBudget
 from tercet.net.world import World
 
-from ..simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 def steps_per_iteration(tasks: int, steps: int, step_seconds: float) -> list[int]:

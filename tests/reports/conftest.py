@@ -6,7 +6,7 @@ import pytest
 
 from tercet.core.trace import Trace, read_trace
 
-from ..core.traced_cluster import small_history
+from tests.support.core.traced_cluster import small_history
 
 
 @pytest.fixture(scope="session")

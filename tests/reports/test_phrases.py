@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,32 +10,14 @@ import pytest
 from tercet.core.raft import RULES
 from tercet.core.trace import Header, Trace
 from tercet.reports.ablations import WITHOUT
-from tercet.reports.i18n import Phrase, catalog, extract_numbers, render_phrase
+from tercet.reports.i18n import catalog, extract_numbers, render_phrase
 from tercet.reports.trace.view import View, view_of
 from tercet.sim.model.transcript import Transcript
 
+from tests.support.reports.phrases import untranslated, view_templates
+
 ROOT = Path(__file__).parents[2]
 TRANSCRIPTS = sorted((ROOT / "tests/core/transcripts").glob("raft_*.txt"))
-
-
-def templates(phrase: Phrase | int, *, outer: bool = True) -> Iterator[str]:
-    """Yield the templates in a phrase. A plain string counts only at the top level."""
-    if isinstance(phrase, tuple):
-        yield str(phrase[0])
-        for part in phrase[1:]:
-            yield from templates(part, outer=False)
-    elif outer:
-        yield str(phrase)
-
-
-def view_templates(view: View) -> Iterator[str]:
-    for step in view.steps:
-        for phrase in (step.title, *step.details, *step.differences):
-            yield from templates(phrase)
-        for why, _ in step.rejections:  # the details come from the core and are not translated
-            yield str(why[1] if isinstance(why, tuple) else why)
-    for flight in view.flights:
-        yield from templates(flight.text)
 
 
 def transcript_view(file: Path) -> View:
@@ -46,10 +27,6 @@ def transcript_view(file: Path) -> View:
         head = block.split("\n----")[0].split("\n")
         transcript.run([line for line in head if line and not line.startswith("#")])
     return view_of(Trace(Header(world="transcript"), tuple(transcript.env.records), False))
-
-
-def untranslated(found: set[str]) -> set[str]:
-    return found - catalog("zh").keys()
 
 
 @pytest.mark.costly

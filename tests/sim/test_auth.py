@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
-from typing import Any
 
 import pytest
 import trio
@@ -12,36 +11,12 @@ import trio
 from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import METHODS
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
-
-
-async def call_unary(client: RpcClient, method: str, request: Any) -> Any:
-    """Make a unary call."""
-    path = f"/etcdserverpb.{method}"
-    return await client.call(path, request, METHODS[path].response.FromString)
-
-
-async def make_users(client: RpcClient) -> None:
-    """Create root, and alice with full access to a/."""
-    for name in ("root", "alice"):
-        await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=f"{name}'s"))
-    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    await call_unary(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="a"))
-    grant = rpc.AuthRoleGrantPermissionRequest(name="a")
-    grant.perm.permType, grant.perm.key, grant.perm.range_end = 2, b"a/", b"a0"  # type: ignore[assignment]
-    await call_unary(client, "Auth/RoleGrantPermission", grant)
-    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="alice", role="a"))
-
-
-def user(sim: SimWorld, host: str, name: str, *endpoints: str) -> RpcClient:
-    """Return a client for a user that logs in again whenever its token is invalid."""
-    sim.host(host)
-    return open_client(sim.world_for(host), endpoints, login=(name, f"{name}'s"))
+from tests.support.sim.users import call_unary, make_users, user
+from tests.support.simulated_cluster import in_cluster
 
 
 async def hashes(sim: SimWorld, cluster: Cluster) -> list[int]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from . import toy
+from tests.support.sim import toy
 
 SEEDS = (0, 7, 123_456_789)
 SOURCE = Path(__file__).parents[2] / "src"

@@ -10,7 +10,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 UPDATE = "/etcdserverpb.Cluster/MemberUpdate"
 

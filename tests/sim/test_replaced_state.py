@@ -10,8 +10,8 @@ from tercet.core.raft.types import SnapshotMeta
 from tercet.net.node.node import Node
 from tercet.sim.faults.catalog import Fault
 
-from ..seeds import Scan
-from .load import run
+from tests.seeds import Scan
+from tests.support.sim.load import run
 
 
 @pytest.mark.costly

@@ -24,8 +24,8 @@ from tercet.sim.run import run_simulation
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import run_checked
-from . import load
+from tests.support.sim import load
+from tests.support.simulated_cluster import run_checked
 
 
 @pytest.mark.costly

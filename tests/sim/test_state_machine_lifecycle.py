@@ -18,7 +18,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
-from ..simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 #: Compact the log early, so that a new member needs a snapshot.
 SHORT_LOG = {"snapshot_count": 20, "snapshot_catchup_entries": 3}

@@ -22,7 +22,7 @@ from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation
 
-from ..simulated_cluster import Expected, run_checked
+from tests.support.simulated_cluster import Expected, run_checked
 
 OLD = apply_version.SUPPORTED[-1]
 NEW = OLD + 1

@@ -10,9 +10,9 @@ from tercet.core.command import Command, encode_command
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import internal_pb2, rpc_pb2
 
-from ..conftest import missing_program
 from . import suite
 from .convert_wal import request_of
+from tests.conftest import missing_program
 
 ROBUSTNESS = "TestRobustnessRegression/Issue1"
 

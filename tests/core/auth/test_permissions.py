@@ -15,8 +15,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import internal_pb2 as internal
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..steps import error_of
-from .machine import AuthMachine
+from tests.support.core.auth.machine import AuthMachine
+from tests.support.core.steps import error_of
 
 _DENIED = rpc_errors.PERMISSION_DENIED
 

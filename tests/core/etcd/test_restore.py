@@ -19,7 +19,7 @@ from tercet.core.members import MemberView
 from tercet.core.mvcc.chunks import data_in
 from tercet.core.mvcc.record import Record, make_record
 
-from .test_snapshot import FULL, history, load, plain, save
+from tests.support.core.etcd.snapshots import FULL, history, load, plain, save
 
 MEMBERS = [
     MemberView(7, "a", ("http://a:1",)),

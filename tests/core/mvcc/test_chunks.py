@@ -30,7 +30,7 @@ from tercet.core.mvcc.chunks import (
 )
 from tercet.core.mvcc.record import Record
 
-from ..memory_rows import MemoryRows
+from tests.support.core.memory_rows import MemoryRows
 
 
 def record(revision: int, sub: int = 0, data: bytes = b"data") -> Record:

@@ -21,7 +21,7 @@ from tercet.core.mvcc.ranges import serve_range
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from ..applied_body import body_of
+from tests.support.core.applied_body import body_of
 
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 KEYS = 40

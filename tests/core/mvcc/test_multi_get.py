@@ -14,7 +14,7 @@ from tercet.core.mvcc.multi_get import as_multi_get
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .test_requests import KvMachine, delete_op, nested, put_op, range_op
+from tests.support.core.mvcc.kv_machine import KvMachine, delete_op, nested, put_op, range_op
 
 GET = range_op(b"a")
 GETS = st.builds(

@@ -24,7 +24,7 @@ from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.varint import encode_varint
 
-from ...allocations import held_bytes
+from tests.support.allocations import held_bytes
 
 
 def put(store: Store, *keys: bytes, value: bytes = b"v") -> None:

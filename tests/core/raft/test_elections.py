@@ -17,7 +17,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.election import election_timeout
 
-from .nodes import Node, follower, leader, sent
+from tests.support.core.raft.nodes import Node, follower, leader, sent
 
 
 def test_vote_in_the_current_term_is_persisted_before_it_is_sent() -> None:

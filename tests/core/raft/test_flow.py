@@ -20,7 +20,7 @@ from tercet.core.raft import (
     Unreachable,
 )
 
-from .nodes import Node, leader, progress_of, sent
+from tests.support.core.raft.nodes import Node, leader, progress_of, sent
 
 
 def pipelining(**settings: object) -> Node:

@@ -37,7 +37,7 @@ from tercet.core.raft.leader_lease import promise_ms, valid
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.model.disk import Disk
 
-from .nodes import Node, leader, sent
+from tests.support.core.raft.nodes import Node, leader, sent
 
 IDS = (1, 2, 3)
 _TICK, _DELIVER, _FAULT = range(3)

@@ -18,7 +18,7 @@ from tercet.core.raft import (
     VoteRequest,
 )
 
-from .nodes import (
+from tests.support.core.raft.nodes import (
     cluster,
     follower,
     leader,

@@ -36,7 +36,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.quorum import VoteResult, vote_result
 
-from .nodes import (
+from tests.support.core.raft.nodes import (
     Node,
     entries_of,
     follower,

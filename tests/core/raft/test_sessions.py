@@ -39,7 +39,7 @@ from tercet.core.raft import (
 from tercet.core.raft.heartbeats import known_commit
 from tercet.core.trace import Header, TraceEncoder, read_trace, verify
 
-from .nodes import Node, entries_of, follower, leader, sent
+from tests.support.core.raft.nodes import Node, entries_of, follower, leader, sent
 
 
 def joiner(session: int) -> Node:

@@ -36,7 +36,7 @@ from tercet.core.raft import (
 )
 from tercet.core.raft.log import log_of
 
-from .nodes import Node, entries_of, follower, leader, sent
+from tests.support.core.raft.nodes import Node, entries_of, follower, leader, sent
 
 VOTERS = (1, 2, 3)
 META = SnapshotMeta(5, 3, VOTERS)

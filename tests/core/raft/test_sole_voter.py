@@ -20,7 +20,7 @@ from tercet.core.raft import (
     restart,
 )
 
-from .nodes import Node
+from tests.support.core.raft.nodes import Node
 
 LEARNER = (Change(ChangeKind.ADD_LEARNER, 2),)
 

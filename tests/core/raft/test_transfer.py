@@ -20,7 +20,7 @@ from tercet.core.raft import (
     restart,
 )
 
-from .nodes import Node, entries_of, leader, sent
+from tests.support.core.raft.nodes import Node, entries_of, leader, sent
 
 
 def leader_of_three(*, election_ticks: int = 10) -> Node:

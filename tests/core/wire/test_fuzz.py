@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .fuzz_wire import fuzz
+from tests.support.core.wire.fuzz_wire import fuzz
 
 
 def test_server_survives_fuzzed_sessions() -> None:

@@ -22,8 +22,8 @@ from tercet.core.wire.http2.streams import (
     UnaryRequest,
 )
 
-from . import fuzz_wire
-from .http2_tools import (
+from tests.support.core.wire import fuzz_wire
+from tests.support.core.wire.http2_tools import (
     DATA,
     GOAWAY,
     HEADERS,

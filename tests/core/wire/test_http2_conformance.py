@@ -10,7 +10,7 @@ import pytest
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, ErrorCode, settings_frame
 
-from .http2_tools import (
+from tests.support.core.wire.http2_tools import (
     CONTINUATION,
     DATA,
     GOAWAY,

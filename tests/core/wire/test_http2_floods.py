@@ -12,7 +12,7 @@ from tercet.core.wire.http2.frames import ErrorCode, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits, TokenBucket
 from tercet.core.wire.http2.streams import UnaryRequest
 
-from .http2_tools import (
+from tests.support.core.wire.http2_tools import (
     CONTINUATION,
     DATA,
     GOAWAY,

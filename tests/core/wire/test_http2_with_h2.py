@@ -22,7 +22,7 @@ from tercet.core.wire.http2.streams import (
     UnaryRequest,
 )
 
-from .http2_tools import PUT, ROUTES, WATCH, fields
+from tests.support.core.wire.http2_tools import PUT, ROUTES, WATCH, fields
 
 
 @dataclass

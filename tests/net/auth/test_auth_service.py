@@ -13,8 +13,8 @@ from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.tls.settings import TlsSettings
 
-from ..server.service_harness import FakeCall
-from .harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.server.service_harness import FakeCall
 
 _GET = rpc.RangeRequest(key=b"a/x")
 _ANONYMOUS = (3, "etcdserver: user name is empty")

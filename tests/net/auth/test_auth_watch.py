@@ -7,7 +7,7 @@ import trio
 
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
-from .harness import AuthHarness, with_auth_harness
+from tests.support.net.auth.harness import AuthHarness, with_auth_harness
 
 _PREFIX = "rpc error: code = "
 

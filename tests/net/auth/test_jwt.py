@@ -17,8 +17,8 @@ from tercet.net.auth.jwt import JwtTokens
 from tercet.net.auth.tokens import parse_options
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
-from .harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.simulated_host import run_in_world
 
 Keys = tuple[bytes, bytes]  # public, private
 

@@ -24,8 +24,8 @@ from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
 from tercet.net.server.services import renewals
 
-from ..server.services.test_lease import start_renewals
-from .harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.auth.harness import PASSWORDS, AuthHarness, with_auth_harness
+from tests.support.net.server.services.renewals import start_renewals
 
 _Z = rpc.RangeRequest(key=b"z/x")
 _Z_SERIALIZABLE = rpc.RangeRequest(key=b"z/x", serializable=True)

@@ -11,7 +11,7 @@ import trio
 from tercet.net.auth.passwords import Passwords
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 T = TypeVar("T")
 

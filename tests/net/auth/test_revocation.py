@@ -18,8 +18,8 @@ from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.caller import Caller
 
-from ..server.service_harness import FakeCall
-from .harness import AuthHarness, with_auth_harness
+from tests.support.net.auth.harness import AuthHarness, with_auth_harness
+from tests.support.net.server.service_harness import FakeCall
 
 _RANGE = rpc.RangeRequest(key=b"a/x")
 _REVOCATIONS: dict[str, Message] = {

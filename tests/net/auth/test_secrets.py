@@ -20,7 +20,7 @@ from tercet.net.real.world import real_world
 from tercet.net.telemetry.metrics import Metrics
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 _PASSWORD = "a password that nobody else uses"
 _WRONG = "another password, mistyped"

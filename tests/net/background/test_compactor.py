@@ -13,7 +13,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.compactor import Compactor
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 HOUR = 3600.0
 

@@ -20,7 +20,7 @@ from tercet.net.config import MemberConfig
 from tercet.net.member import run_member
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 class Member:

@@ -15,7 +15,7 @@ from tercet.net.background.version_monitor import VersionMonitor
 from tercet.net.node.node import Limits
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 class Member:

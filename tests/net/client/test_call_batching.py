@@ -15,7 +15,7 @@ from tercet.net.server.machines.leader import Leader
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.operator import call_unary
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 class Ledger(tercet.StateMachine):

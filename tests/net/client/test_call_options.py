@@ -23,7 +23,7 @@ from tercet.net.statemachine import transaction
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import RESPONSE_FULL
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 @dataclass

@@ -22,8 +22,8 @@ from tercet.net.member import run_member
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.sim.faults.operator import call_unary
 
-from .test_watch_resume import disconnect, restore_snapshot, save_snapshot
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.interruptions import disconnect, restore_snapshot, save_snapshot
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 pytestmark = pytest.mark.costly
 

@@ -16,8 +16,8 @@ import trio.abc
 import tercet
 from tercet.net.real.world import RealNetwork
 
-from ...e2e.processes import TIMEOUT, free_ports
-from ..tls.certificates import Authority
+from tests.support.e2e.processes import TIMEOUT, free_ports
+from tests.support.net.tls.certificates import Authority
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 def set_round_trip(env: ClusterEnv, seconds: float) -> None:

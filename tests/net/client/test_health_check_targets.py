@@ -21,7 +21,7 @@ from tercet import HealthCheck
 from tercet.net.client.recipes.health import HealthMonitor
 from tercet.net.real.client_world import client_world
 
-from ..tls.certificates import Authority
+from tests.support.net.tls.certificates import Authority
 
 
 class Server(ThreadingHTTPServer):

@@ -11,7 +11,7 @@ import tercet
 from tercet.net.client.rpc import RpcClient
 from tercet.net.world import World
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 def test_lease_keys_are_deleted_when_the_body_exits() -> None:

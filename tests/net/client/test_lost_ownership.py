@@ -13,7 +13,7 @@ from tercet.net.client.recipes import ownership
 from tercet.net.client.rpc import RpcClient
 from tercet.net.client.rpc.watch import Watch
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 #: Seconds; long, so that no expiry explains what a test observes.
 TTL = 60

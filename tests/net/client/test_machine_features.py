@@ -17,8 +17,8 @@ from tercet.net.statemachine import sessions, transaction
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.evaluator import call_runner
 
-from ...snippets import run_snippet
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.snippets import run_snippet
 
 GUIDE = Path(__file__).parents[3] / "docs" / "state-machine-features.md"
 

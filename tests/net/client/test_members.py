@@ -9,8 +9,8 @@ from tercet.net.client.rpc import open_client
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.simulated_host import run_in_world
 
 LOOSE = {"strict_reconfig_check": False}
 

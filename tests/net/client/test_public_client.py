@@ -17,7 +17,7 @@ from tercet.net.client.rpc.errors import ConnectionLost
 from tercet.net.world import CURRENT_WORLD, World
 from tercet.sim.cluster import SIGNED_TOKENS
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 def test_results_have_the_string_type_of_the_key() -> None:

@@ -11,7 +11,7 @@ import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc import open_client
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 def test_barrier_parties_enter_and_leave_together() -> None:

@@ -13,7 +13,7 @@ import tercet
 from tercet.net.client.recipes.registry import Registration
 from tercet.net.statemachine.definition import definition_of
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 @dataclass

@@ -12,7 +12,7 @@ from tercet.net.statemachine.arguments import json_decoder_for
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.operator import call_unary
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 class Counter(tercet.StateMachine):

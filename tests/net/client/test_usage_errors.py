@@ -16,7 +16,7 @@ from tercet.net.client.recipes.barrier import PARTIES_MAX
 from tercet.net.client.txn_builder import Key
 from tercet.net.statemachine.definition import definition_of
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 @dataclass

@@ -15,14 +15,12 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.mutations.client_watches import IGNORES_RESTORE, NO_PROGRESS
 from tercet.net.client.rpc.watch import PROGRESS_SECONDS, orders_requested_progress
 from tercet.net.server.services import watch as watch_service
-from tercet.net.startup.restore import RestoreOptions, restore
-from tercet.net.world import World
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.interruptions import SAME_TOKEN, disconnect, restore_snapshot, save_snapshot
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 Item = TypeVar("Item")
 OLD_ETCD = {"reported_version": "3.4.23"}
-SAME_TOKEN = "etcd-cluster"  # a restore with it keeps the cluster ID
 
 
 async def next_within(setting: ClusterEnv, items: AsyncIterator[Item], seconds: float = 15) -> Item | None:
@@ -33,37 +31,6 @@ async def next_within(setting: ClusterEnv, items: AsyncIterator[Item], seconds: 
 
 async def write_elsewhere(db: tercet.Client, count: int) -> int:
     return [await db.put("elsewhere", "", idempotent=True) for _ in range(count)][-1]
-
-
-def disconnect(setting: ClusterEnv, member: str = "n1") -> None:
-    setting.sim.network.reset_between(setting.sim.host("app"), setting.sim.host(member))
-
-
-async def save_snapshot(db: tercet.Client) -> bytes:
-    call = (await db._client.connection()).start("/etcdserverpb.Maintenance/Snapshot", db._client.metadata)
-    call.send(b"", end=True)
-    snapshot = b""
-    while (message := await call.receive()) is not None:
-        snapshot += rpc.SnapshotResponse.FromString(message).blob
-    return snapshot
-
-
-async def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOKEN) -> None:
-    """Replace the only member with one that is restored from ``snapshot``."""
-    setting.simulation.start_new_history()
-    setting.cluster.reconfigure("n1", initial_cluster_token=token)
-    config = setting.cluster.config("n1")
-    options = RestoreOptions(
-        name="n1", data_dir=config.data_dir, initial_cluster=config.initial_cluster,
-        initial_cluster_token=token, initial_advertise_peer_urls=config.initial_advertise_peer_urls,
-    )  # fmt: skip
-
-    async def program(world: World) -> None:
-        world.disk.write_atomic("/backup.db", snapshot)
-        await restore(world, "/backup.db", options)
-
-    await setting.sim.start("n1", program).done.wait()
-    setting.cluster.start_one("n1")
 
 
 # Compaction.

@@ -23,7 +23,7 @@ from tercet.jepsen_like.real.port_reservation import held_ports
 from tercet.sim.faults.operator import LOGIN
 from tercet.sim.world.host import CURRENT_PROCESS
 
-from ..test_membership import enable_auth
+from tests.support.net.membership import enable_auth
 
 
 class Counter(tercet.StateMachine):

@@ -25,8 +25,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..node_bench import TIMEOUT, Bench, on_bench, put
+from tests.support.net.node_bench import TIMEOUT, Bench, on_bench, put
+from tests.support.simulated_cluster import in_cluster
 
 LIMIT = 10_000
 VALUE = 2_000

@@ -7,7 +7,7 @@ from tercet.core.raft.types import AppendRequest, HeartbeatRequest, Message
 from tercet.core.rpc_errors import RpcError
 from tercet.net.node.commit_notify import DELAY_ITERATIONS, CommitNotifier
 
-from ..node_bench import Bench, on_bench, put
+from tests.support.net.node_bench import Bench, on_bench, put
 
 
 def notice(commit: int, *, to: int = 2, quiet: bool = True, lost: bool = False) -> HeartbeatRequest:

@@ -15,8 +15,8 @@ from tercet.net.node.cooperative import restarting
 from tercet.net.world import World
 from tercet.sim.faults.knobs import override_knobs
 
-from ...simulated_host import run_in_world
-from ..server.service_harness import FakeCall, ServiceHarness
+from tests.support.net.server.service_harness import FakeCall, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 KEYS = 3 * PAGE_KEYS
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)

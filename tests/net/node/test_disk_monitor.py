@@ -14,7 +14,7 @@ from tercet.net.server.http.health import HealthChecks
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 HUNG_NS = 30_000_000_000  # an fsync takes 15 to 45 s
 Test = Callable[[SimWorld, Cluster, str], Awaitable[None]]

@@ -8,7 +8,7 @@ from tercet.core.raft.types import Entry, HardState, SnapshotMeta
 from tercet.net.node.persist import Persister, SnapshotInstaller
 from tercet.net.world import Clock, World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 class Log:

@@ -18,7 +18,7 @@ from tercet.net.node.node import Limits, Node
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 Test = Callable[[SimWorld, Cluster, str, list[str]], Awaitable[None]]
 

@@ -10,8 +10,8 @@ from tercet.core.raft.state import Transition
 from tercet.core.raft.types import Tick
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
-from ..node_bench import Bench
+from tests.support.net.node_bench import Bench
+from tests.support.simulated_host import run_in_world
 
 
 @pytest.mark.parametrize(("change", "message"), [

@@ -31,7 +31,7 @@ from tercet.core.wire.peer import (
     encode,
 )
 
-from .test_transport import CLUSTER, harness
+from tests.support.net.peers.harness import CLUSTER, harness
 
 
 def append(*entries: Entry, prev: int = 3) -> AppendRequest:

@@ -9,7 +9,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster, run_checked
+from tests.support.simulated_cluster import in_cluster, run_checked
 
 
 def address_url(sim: SimWorld, name: str) -> str:

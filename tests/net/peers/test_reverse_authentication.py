@@ -18,7 +18,7 @@ from tercet.net.tls.settings import TlsSettings
 from tercet.net.world import Connection, Listener, World
 from tercet.sim.simulation import Simulation
 
-from ..tls.certificates import Authority
+from tests.support.net.tls.certificates import Authority
 
 SIGNED = TlsSettings(cert_file="/cert", key_file="/key")
 MUTUAL = SIGNED._replace(trusted_ca_file="/ca")

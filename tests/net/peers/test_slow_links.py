@@ -10,18 +10,12 @@ from tercet.net.peers.transport import Peer, Peers
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..test_membership import leader_of, log_count, url
+from tests.support.net.membership import log_count, url
+from tests.support.net.peers.links import LOST, leader_and_follower
+from tests.support.simulated_cluster import in_cluster
 
 VALUE = b"x" * 20_000
 PUTS = 60
-LOST = "lost connection to peer"
-
-
-async def leader_and_follower(sim: SimWorld, cluster: Cluster) -> tuple[str, str]:
-    leader = await leader_of(sim, cluster)
-    await sim.sleep(2)  # until all members are connected
-    return leader, next(name for name in cluster.names if name != leader)
 
 
 def peer_of(cluster: Cluster, name: str, other: str) -> Peer:

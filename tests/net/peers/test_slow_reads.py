@@ -9,9 +9,9 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.engine.engine import SECOND
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..test_membership import log_count, url
-from .test_slow_links import LOST, leader_and_follower
+from tests.support.net.membership import log_count, url
+from tests.support.net.peers.links import LOST, leader_and_follower
+from tests.support.simulated_cluster import in_cluster
 
 NARROW_BYTES_PER_SECOND = 1_000_000
 

@@ -25,7 +25,7 @@ from tercet.net.proxies.grpc.relay import Relay
 from tercet.net.proxies.grpc.server import ProxyConfig, run_proxy
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 SPACE = Namespace(b"ns/")
 KV = "/etcdserverpb.KV/"

@@ -10,7 +10,7 @@ from tercet.net.proxies.tcp import DIAL_SECONDS, TcpProxy
 from tercet.net.world import Connection, Listener, World
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 RETRY_SECONDS = 60.0
 

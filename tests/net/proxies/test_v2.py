@@ -22,8 +22,8 @@ from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ...simulated_host import run_in_world
+from tests.support.simulated_cluster import in_cluster
+from tests.support.simulated_host import run_in_world
 
 PROXY = "http://localhost:99"
 CONFIG = MemberConfig(

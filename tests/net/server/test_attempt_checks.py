@@ -14,7 +14,7 @@ from tercet.net.statemachine.attempts import Attempts
 from tercet.net.statemachine.layout import PendingRows
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 LEADER, SILENT = 1, 2
 

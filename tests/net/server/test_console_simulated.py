@@ -16,27 +16,13 @@ from tercet.reports.trace.view import View
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..test_membership import leader_of
-from .http_harness import Client
-
-CONSOLE_HEADER = "X-Tercet-Console: 1"
+from tests.support.net.membership import leader_of
+from tests.support.net.server.console_requests import request
+from tests.support.simulated_cluster import in_cluster
 
 
 async def get(sim: SimWorld, name: str, path: str, *headers: str) -> tuple[int, dict[str, str], bytes]:
     return await request(sim, name, "GET", path, b"", *headers)
-
-
-async def request(
-    sim: SimWorld, name: str, method: str, path: str, body: bytes, *headers: str
-) -> tuple[int, dict[str, str], bytes]:
-    connection = await sim.world_for("laptop").net.connect(name, 2379)
-    try:
-        client = Client(connection)
-        await client.send(method, path, body, CONSOLE_HEADER, *headers)
-        return await client.response()
-    finally:
-        connection.close()
 
 
 async def cluster_status(sim: SimWorld, name: str) -> dict[str, Any]:

@@ -29,10 +29,10 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ...simulated_host import run_in_world
-from .http_harness import Client
-from .service_harness import ServiceHarness
+from tests.support.net.server.http_harness import Client
+from tests.support.net.server.service_harness import ServiceHarness
+from tests.support.simulated_cluster import in_cluster
+from tests.support.simulated_host import run_in_world
 
 
 def test_every_route_has_the_documented_access_rule() -> None:

@@ -24,10 +24,10 @@ from tercet.net.server.services.snapshots import VIEWS_MAX
 from tercet.net.world import Connection, InlineCompute, World
 from tercet.sim.faults.knobs import override_knobs
 
-from ...simulated_host import run_in_world
-from ..auth.harness import AuthHarness, with_auth_harness
-from .service_harness import ServiceHarness
-from .stub_server import Services
+from tests.support.net.auth.harness import AuthHarness, with_auth_harness
+from tests.support.net.server.service_harness import ServiceHarness
+from tests.support.net.server.stub_server import Services
+from tests.support.simulated_host import run_in_world
 
 CALLS, STEPS = 400, 20
 

@@ -17,7 +17,7 @@ from tercet.net.server.gateway.gateway import Gateway
 from tercet.net.server.http.connection import make_http1_handler
 from tercet.net.server.http.parser import BODY_BYTES_MAX
 
-from .http_harness import Methods, Node, serve_http
+from tests.support.net.server.http_harness import Methods, Node, serve_http
 
 
 def request(path: str, body: bytes = b"{}", *headers: str, method: str = "POST", host: str = "x") -> bytes:

@@ -13,7 +13,7 @@ import trio
 from tercet.core import rpc_errors
 from tercet.net.call import StreamCall, UnaryCall
 
-from .stub_server import Services, echo, echo_stream, serving
+from tests.support.net.server.stub_server import Services, echo, echo_stream, serving
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"

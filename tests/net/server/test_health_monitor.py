@@ -11,7 +11,7 @@ from tercet.net.world import World
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.simulation import Simulation
 
-from ...simulated_cluster import run_checked
+from tests.support.simulated_cluster import run_checked
 
 pytestmark = pytest.mark.costly
 

@@ -5,39 +5,16 @@ from __future__ import annotations
 import contextlib
 import json
 from base64 import b64encode
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 import trio
 
 from tercet.core.machine import Alarm
 from tercet.core.rpc_errors import TIMEOUT
-from tercet.net.config import MemberConfig
-from tercet.net.real.world import real_world
-from tercet.net.server.http.connection import make_http1_handler
 from tercet.net.server.http.parser import BODY_BYTES_MAX, ProtocolError, RequestParser
 
-from .http_harness import Client, Machine, Methods, Node, serve_http
-
-
-@asynccontextmanager
-async def serving(
-    node: Node, methods: Methods | None, version: str = "3.4.35", streams: int = 0
-) -> AsyncIterator[Callable[[], Awaitable[Client]]]:
-    """Start a server and yield a connect function."""
-    config = MemberConfig(reported_version=version, max_concurrent_streams=streams)
-    world = real_world("n1", log_level="error", environment={})
-    async with serve_http(world, make_http1_handler(node, config, methods)) as connect:
-        yield connect
-
-
-async def fetch(node: Node, method: str, path: str, body: bytes = b"", version: str = "3.4.35") -> Any:
-    async with serving(node, Methods(), version) as connect:
-        client = await connect()
-        await client.send(method, path, body)
-        return await client.response()
+from tests.support.net.server.http_harness import Machine, Methods, Node
+from tests.support.net.server.http_requests import fetch, serving
 
 
 async def test_version_and_unknown_paths() -> None:

@@ -13,7 +13,7 @@ from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler, make_metrics_handler
 from tercet.net.server.http.cors import host_name
 
-from .http_harness import Client, Methods, Node, serve_http
+from tests.support.net.server.http_harness import Client, Methods, Node, serve_http
 
 
 @asynccontextmanager

@@ -16,8 +16,8 @@ from tercet.net.real.world import real_world
 from tercet.net.server.gateway.json_codec import InputError, documents, from_json
 from tercet.net.server.http.connection import make_http1_handler
 
-from .http_harness import Methods, Node
-from .test_http import fetch, serving
+from tests.support.net.server.http_harness import Methods, Node
+from tests.support.net.server.http_requests import fetch, serving
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/nope", 404), ("/v3/kv/put", 405), ("/nope", 404)])

@@ -15,8 +15,8 @@ from tercet.net.server.http.parser import Head
 from tercet.net.server.http.protocol import HttpProtocol, InlineHandler, SendBody
 from tercet.net.world import Connection, World
 
-from ...simulated_host import run_in_world
-from .http_harness import Methods, Node
+from tests.support.net.server.http_harness import Methods, Node
+from tests.support.simulated_host import run_in_world
 
 HEAD = b"Host: x\r\nUser-Agent: y\r\n"
 

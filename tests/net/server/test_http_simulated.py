@@ -13,8 +13,8 @@ from tercet.net.server.http.handlers import Handlers, Request, Response
 from tercet.net.server.http.protocol import IDLE_SECONDS
 from tercet.net.world import Connection, World
 
-from ...simulated_host import run_in_world
-from .http_harness import Methods, Node
+from tests.support.net.server.http_harness import Methods, Node
+from tests.support.simulated_host import run_in_world
 
 
 async def _serve(world: World, nursery: trio.Nursery) -> Connection:

@@ -19,8 +19,8 @@ from tercet.net.real.world import real_world
 from tercet.net.server.grpc.metrics import grpc_samples
 from tercet.net.server.limits import ServerLimits, server_limits
 
-from .stub_server import Services, serving
-from .test_mux import _client
+from tests.support.net.server.raw_client import raw_client
+from tests.support.net.server.stub_server import Services, serving
 
 MAX_CONCURRENT_STREAMS = 3
 
@@ -103,7 +103,7 @@ async def test_metrics_count_started_calls_by_grpc_type() -> None:
         await call.receive()
 
     services = Services({put: pending.append}, {watch: wait, snapshot: end, own: wait})
-    async with serving(services) as (server, address), _client(address) as client:
+    async with serving(services) as (server, address), raw_client(address) as client:
         first = await client.begin(put)
         await client.begin(put)
         await client.begin(watch, end=False)

@@ -28,9 +28,9 @@ from tercet.net.statemachine.shape import shape_of, table_shape
 from tercet.net.statemachine.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 
-from ...core.steps import calls_per_step
-from ...e2e.shop_machine import Shop
-from ..client.world import ClusterEnv, with_cluster
+from tests.support.core.steps import calls_per_step
+from tests.support.e2e.shop_machine import Shop
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 OPTIONS = {"machines": (definition_of(Shop),), "bcrypt_cost": 4}
 PARTS = {"items": {"field": "d"}, "timers": {"part": "TIMERS"}, "events": {"part": "EVENTS"}}

@@ -7,11 +7,7 @@ import gc
 import socket
 import struct
 import weakref
-from collections.abc import Callable
 
-import h2.config
-import h2.connection
-import h2.events
 import pytest
 import trio
 import trio.testing
@@ -20,7 +16,7 @@ from hpack import Encoder
 
 from tercet.core.errors import Corruption
 from tercet.core.rpc_errors import KEY_NOT_FOUND
-from tercet.core.wire.grpc import MessageReader, frame_message
+from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.frames import PREFACE, settings_frame
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.net.call import StreamCall, UnaryCall, UnaryTask
@@ -37,92 +33,19 @@ from tercet.net.server.mux import ClientServer
 from tercet.net.server.pipeline import PipelinedStream, RequestBatch
 from tercet.net.world import Connection, World
 
-from ...core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
-from .http_harness import Methods, Node
-from .stub_server import Services, echo, echo_stream, serving
+from tests.support.core.wire.http2_tools import DATA, GOAWAY, HEADERS, Frame, frame, split_frames
+from tests.support.net.server.http_harness import Methods, Node
+from tests.support.net.server.raw_client import Client, raw_client
+from tests.support.net.server.stub_server import Services, echo, echo_stream, serving
 
 PUT = "/etcdserverpb.KV/Put"
 WATCH = "/etcdserverpb.Watch/Watch"
 
 
-class Client:
-    """A single-connection gRPC client built on ``h2``."""
-
-    def __init__(self, transport: Connection) -> None:
-        self.transport = transport
-        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
-        self.h2.initiate_connection()
-        self.data: dict[int, bytes] = {}
-        self.status: dict[int, dict[str, str]] = {}
-        self.ended: list[int] = []
-        self.goaways: list[tuple[int, int]] = []
-        self.acknowledge = True
-
-    async def begin(
-        self, path: str, *more: tuple[str, str], message: bytes | None = b"hello", end: bool = True
-    ) -> int:
-        stream_id = self.h2.get_next_available_stream_id()
-        fields = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "test")]
-        fields += [("content-type", "application/grpc"), ("te", "trailers"), *more]
-        self.h2.send_headers(stream_id, fields)
-        if message is not None:
-            data = frame_message(message)
-            while len(data) > 16000:
-                self.h2.send_data(stream_id, data[:16000])
-                data = data[16000:]
-            self.h2.send_data(stream_id, data, end_stream=end)
-        await self.push()
-        return stream_id
-
-    async def push(self) -> None:
-        await self.transport.send_all(self.h2.data_to_send())
-
-    async def pump(self) -> bool:
-        """Process one read. Return False at EOF."""
-        data = await self.transport.receive(65536)
-        for event in self.h2.receive_data(data):
-            if isinstance(event, h2.events.DataReceived):
-                self.data[event.stream_id] = self.data.get(event.stream_id, b"") + event.data
-                if self.acknowledge:
-                    self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-            elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
-                named = {bytes(k).decode(): bytes(v).decode() for k, v in event.headers}
-                self.status.setdefault(event.stream_id, {}).update(named)
-            elif isinstance(event, h2.events.StreamEnded):
-                self.ended.append(event.stream_id)
-            elif isinstance(event, h2.events.ConnectionTerminated):
-                self.goaways.append((int(event.error_code or 0), int(event.last_stream_id or 0)))
-        with contextlib.suppress(OSError):
-            await self.push()
-        return bool(data)
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(90):
-            while not condition():
-                assert await self.pump(), "the connection ended"
-
-    async def finish(self, stream_id: int) -> tuple[str, list[bytes]]:
-        """Wait for a call to end and return its status and messages."""
-        await self.until(lambda: stream_id in self.ended)
-        messages = MessageReader(1 << 30, "").feed(self.data.get(stream_id, b""))
-        return self.status[stream_id]["grpc-status"], messages
-
-
-@contextlib.asynccontextmanager
-async def _client(address: str):  # type: ignore[no-untyped-def]
-    host, _, port = address.rpartition(":")
-    world = real_world("front-client", write_log=lambda line: None)
-    transport = await world.net.connect(host, int(port))
-    try:
-        yield Client(transport)
-    finally:
-        transport.close()
-
-
 async def test_unary_calls_and_streams_share_a_connection() -> None:
     async with (
         serving(Services({PUT: echo}, {WATCH: echo_stream})) as (_, address),
-        _client(address) as client,
+        raw_client(address) as client,
     ):
         watch = await client.begin(WATCH, message=b"one", end=False)
         put = await client.begin(PUT, message=b"x" * 30_000)
@@ -137,7 +60,7 @@ async def test_closed_connection_is_freed_without_the_garbage_collector(reset: b
     gc.disable()
     try:
         async with serving(Services({PUT: echo}, {WATCH: echo_stream})) as (server, address):
-            async with _client(address) as client:
+            async with raw_client(address) as client:
                 await client.begin(WATCH, end=False)
                 await client.finish(await client.begin(PUT))
                 [connection] = map(weakref.ref, server._connections)
@@ -161,7 +84,7 @@ async def test_response_after_the_connection_has_ended_is_dropped() -> None:
     pending: list[UnaryCall] = []
     async with serving(Services({PUT: pending.append})) as (server, address):
         with trio.fail_after(90):
-            async with _client(address) as client:
+            async with raw_client(address) as client:
                 await client.begin(PUT)
                 while not pending:
                     await trio.testing.wait_all_tasks_blocked(0.01)
@@ -175,7 +98,7 @@ async def test_response_after_the_connection_has_ended_is_dropped() -> None:
 
 async def test_handler_may_respond_later_and_only_the_first_response_counts() -> None:
     pending: list[UnaryCall] = []
-    async with serving(Services({PUT: pending.append})) as (server, address), _client(address) as client:
+    async with serving(Services({PUT: pending.append})) as (server, address), raw_client(address) as client:
         first = await client.begin(PUT)
         second = await client.begin(PUT, ("token", "abc"))
         with trio.fail_after(90):
@@ -197,7 +120,7 @@ async def test_exception_in_a_stream_handler_fails_only_that_call() -> None:
     async def stream(call: StreamCall) -> None:
         raise errors[await call.receive() or b""].with_traceback(None)
 
-    async with serving(Services({PUT: echo}, {WATCH: stream})) as (_, address), _client(address) as client:
+    async with serving(Services({PUT: echo}, {WATCH: stream})) as (_, address), raw_client(address) as client:
         for message, status in [(b"key", "3"), (b"junk", "13"), (b"bug", "13")]:
             assert (await client.finish(await client.begin(WATCH, message=message)))[0] == status
         assert (await client.finish(await client.begin(PUT)))[0] == "0"
@@ -214,7 +137,7 @@ async def test_task_of_an_abandoned_unary_call_is_cancelled(cause: str) -> None:
         finally:
             ended.set()
 
-    async with serving(Services({PUT: UnaryTask(block)})) as (_, address), _client(address) as client:
+    async with serving(Services({PUT: UnaryTask(block)})) as (_, address), raw_client(address) as client:
         stream_id = await client.begin(PUT, ("grpc-timeout", "300m" if cause == "deadline" else "1H"))
         await started.wait()
         if cause == "reset":
@@ -235,7 +158,7 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
             ended.set()
 
     services = Services({PUT: lambda call: None}, {WATCH: stream})
-    async with serving(services) as (server, address), _client(address) as client:
+    async with serving(services) as (server, address), raw_client(address) as client:
         await client.begin(PUT, ("grpc-timeout", "1H"))  # must not delay the earlier deadlines
         short = ("grpc-timeout", "20m")
         for path in (PUT, WATCH):
@@ -251,7 +174,7 @@ async def test_expired_deadline_fails_unary_calls_and_streams() -> None:
 async def test_pipelined_stream_serves_requests_at_once_and_responds_in_order_until_an_error() -> None:
     held: list[RequestBatch] = []
     services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
-    async with serving(services) as (server, address), _client(address) as client:
+    async with serving(services) as (server, address), raw_client(address) as client:
         stream_id = await client.begin(WATCH, message=b"first", end=False)
         client.h2.send_data(stream_id, frame_message(b"next") * 1500, end_stream=True)
         await client.finish(await client.begin(PUT))
@@ -282,7 +205,7 @@ async def test_pipelined_stream_serves_requests_at_once_and_responds_in_order_un
 async def test_pipelined_stream_serves_requests_but_keeps_their_window_while_responses_are_unread() -> None:
     held: list[RequestBatch] = []
     services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
-    async with serving(services) as (server, address), _client(address) as client:
+    async with serving(services) as (server, address), raw_client(address) as client:
         stream_id = await client.begin(WATCH, message=None)
         for _ in range(3):
             client.h2.send_data(stream_id, frame_message(b"x"))
@@ -302,7 +225,7 @@ async def test_pipelined_stream_accepts_a_burst_of_short_requests_in_separate_fr
     held: list[RequestBatch] = []
     count = 2 * Http2Limits().nuisance_burst
     services = Services({PUT: echo}, {WATCH: PipelinedStream(held.append)})
-    async with serving(services) as (_, address), _client(address) as client:
+    async with serving(services) as (_, address), raw_client(address) as client:
         stream_id = await client.begin(WATCH, message=None)
         for _ in range(count):
             client.h2.send_data(stream_id, frame_message(b"lease"))
@@ -314,7 +237,7 @@ async def test_pipelined_stream_is_scheduled_apart_from_the_unread_responses_of_
     """Otherwise a lease expires while its renewal waits for the ``ReadScheduler`` to authorize it."""
     calls: list[UnaryCall] = []
     services = Services({PUT: calls.append}, {WATCH: PipelinedStream(calls.append)})
-    async with serving(services) as (_, address), _client(address) as client:
+    async with serving(services) as (_, address), raw_client(address) as client:
         await client.begin(WATCH, end=False)
         await client.finish(await client.begin("/unknown"))
         await client.begin(PUT)
@@ -335,7 +258,7 @@ async def test_stream_reset_cancels_the_handler() -> None:
         finally:
             cancelled.set()
 
-    async with serving(Services(stream={WATCH: stream})) as (_, address), _client(address) as client:
+    async with serving(Services(stream={WATCH: stream})) as (_, address), raw_client(address) as client:
         stream_id = await client.begin(WATCH, end=False)
         with trio.fail_after(90):
             await started.wait()
@@ -355,7 +278,7 @@ async def test_disconnect_cancels_streams_and_discards_late_responses() -> None:
             cancelled.set()
 
     async with serving(Services({PUT: pending.append}, {WATCH: stream})) as (server, address):
-        async with _client(address) as client:
+        async with raw_client(address) as client:
             await client.begin(WATCH, end=False)
             await client.begin(PUT)
             with trio.fail_after(90):
@@ -378,7 +301,7 @@ async def test_fragmented_http1_request_reaches_the_http1_handler() -> None:
 
     async with serving(Services({PUT: echo}), http1=http1) as (_, address):
         for cut in (1, 3, 30):
-            async with _client(address) as client:
+            async with raw_client(address) as client:
                 data = b"PRINT / HTTP/1.1\r\nhost: x\r\n\r\n"
                 await client.transport.send_all(data[:cut])
                 await trio.testing.wait_all_tasks_blocked()
@@ -391,7 +314,7 @@ async def test_fragmented_http1_request_reaches_the_http1_handler() -> None:
 
 
 async def test_fragmented_preface_is_detected_as_http2() -> None:
-    async with serving(Services({PUT: echo})) as (_, address), _client(address) as client:
+    async with serving(Services({PUT: echo})) as (_, address), raw_client(address) as client:
         hello = client.h2.data_to_send()
         for cut in (hello[:2], hello[2:20], hello[20:]):
             await client.transport.send_all(cut)
@@ -417,7 +340,7 @@ async def test_handler_exception_closes_the_connection_unless_it_is_fatal(shared
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ConnectionLimiter(world, "client", 10).accept_loop, listener, serve)
             for path in ("fault", "fault", "bad"):
-                async with _client(listener.address) as client:
+                async with raw_client(listener.address) as client:
                     await client.transport.send_all(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                     with trio.fail_after(90), contextlib.suppress(OSError):
                         assert await client.transport.receive(10) == b""
@@ -433,7 +356,7 @@ async def test_disk_error_in_a_handler_is_not_mistaken_for_a_disconnect() -> Non
         call.reply(call.message)
 
     with pytest.raises(ExceptionGroup) as stopped:
-        async with serving(Services({PUT: read})) as (_, address), _client(address) as client:
+        async with serving(Services({PUT: read})) as (_, address), raw_client(address) as client:
             assert await client.finish(await client.begin(PUT)) == ("0", [b"hello"])
             await client.begin(PUT, message=b"damaged")
             with trio.fail_after(90):
@@ -444,7 +367,7 @@ async def test_disk_error_in_a_handler_is_not_mistaken_for_a_disconnect() -> Non
 
 async def test_client_that_sends_nothing_is_disconnected() -> None:
     limits = ServerLimits(first_bytes_seconds=0.05)
-    async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
+    async with serving(Services(), limits=limits) as (_, address), raw_client(address) as client:
         with trio.fail_after(90):
             assert await client.transport.receive(10) == b""
 
@@ -462,7 +385,7 @@ async def test_client_that_connects_during_startup_gets_the_server_preface() -> 
 @pytest.mark.parametrize("size", [3, 20, len(PREFACE), len(PREFACE) + 5])
 async def test_client_that_stalls_in_the_preface_is_disconnected(size: int) -> None:
     limits = ServerLimits(first_bytes_seconds=0.05)
-    async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
+    async with serving(Services(), limits=limits) as (_, address), raw_client(address) as client:
         await client.transport.send_all((PREFACE + settings_frame(()))[:size])
         # After a pause of the host, the server closes before it has read the bytes, which causes a reset.
         with trio.fail_after(90), contextlib.suppress(ConnectionResetError):
@@ -487,7 +410,7 @@ async def _raw_frames(transport: Connection) -> list[Frame]:
 
 async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
     pending: list[UnaryCall] = []
-    async with serving(Services({PUT: pending.append})) as (server, address), _client(address) as client:
+    async with serving(Services({PUT: pending.append})) as (server, address), raw_client(address) as client:
         await _raw_request(client.transport)
         with trio.fail_after(90):
             while not pending:
@@ -507,7 +430,10 @@ async def test_drain_lets_accepted_calls_finish_and_then_closes() -> None:
 
 @pytest.mark.parametrize("seconds", [0.0, 0.2])
 async def test_drain_timeout_closes_and_reports_the_last_accepted_stream(seconds: float) -> None:
-    async with serving(Services({PUT: lambda call: None})) as (server, address), _client(address) as client:
+    async with (
+        serving(Services({PUT: lambda call: None})) as (server, address),
+        raw_client(address) as client,
+    ):
         await _raw_request(client.transport)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.drain, seconds)
@@ -527,7 +453,7 @@ async def test_stream_sender_blocks_on_a_slow_client() -> None:
     limits = ServerLimits(stream_queue_bytes=100_000)
     async with (
         serving(Services(stream={WATCH: stream}), limits=limits) as (_, address),
-        _client(address) as client,
+        raw_client(address) as client,
     ):
         client.acknowledge = False
         stream_id = await client.begin(WATCH)
@@ -548,7 +474,7 @@ async def test_long_stream_continues_without_window_updates() -> None:
         for _ in range(40):
             await call.send(bytes(300_000))
 
-    async with serving(Services(stream={WATCH: stream})) as (_, address), _client(address) as client:
+    async with serving(Services(stream={WATCH: stream})) as (_, address), raw_client(address) as client:
         await _send_call(client, WATCH, wide=True)
         received = 0
         with trio.fail_after(90):
@@ -559,7 +485,7 @@ async def test_long_stream_continues_without_window_updates() -> None:
 async def test_client_that_stalls_on_a_large_response_is_disconnected() -> None:
     limits = ServerLimits(stall_seconds=0.05, keepalive_seconds=0.05, keepalive_timeout=90.0)
     large = Services({PUT: lambda call: call.reply(bytes(9 << 20))})
-    async with serving(large, limits=limits) as (_, address), _client(address) as client:
+    async with serving(large, limits=limits) as (_, address), raw_client(address) as client:
         await _send_call(client, PUT, wide=False)
         with trio.fail_after(90), contextlib.suppress(OSError):
             while await client.transport.receive(1 << 20):
@@ -589,7 +515,10 @@ async def test_client_that_does_not_read_is_paused_and_then_disconnected(reads_l
 
     stall = 60.0 if reads_later else 0.05
     limits = ServerLimits(pause_bytes=100_000, stall_seconds=stall, http2=Http2Limits())
-    async with serving(Services({PUT: big}), limits=limits) as (server, address), _client(address) as client:
+    async with (
+        serving(Services({PUT: big}), limits=limits) as (server, address),
+        raw_client(address) as client,
+    ):
         huge = settings_frame(((4, 2**31 - 1),)) + struct.pack(">HBBBII", 0, 4, 8, 0, 0, 2**30)
         encoder = client.h2.encoder
         await client.transport.send_all(PREFACE + huge)
@@ -627,7 +556,7 @@ async def test_calls_and_bytes_are_counted_for_the_metrics() -> None:
         call.reply(call.message)
 
     services = Services({PUT: handle}, {WATCH: echo_stream})
-    async with serving(services) as (server, address), _client(address) as client:
+    async with serving(services) as (server, address), raw_client(address) as client:
         for message in (b"key", b"a", b"b"):
             await client.finish(await client.begin(PUT, message=message))
         watch = await client.begin(WATCH, end=False)

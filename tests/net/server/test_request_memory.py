@@ -40,7 +40,7 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.faults.slow_work import dial
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 WINDOW, VALUE, CONNECTION_BYTES, MEMBER_BYTES = 1000, 5000, 11_000, 21_000
 #: The puts that the pool admits, given what each gets for free, and the two that may exceed it.

@@ -21,7 +21,7 @@ from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.faults.slow_work import grpc_without_window
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 
 class Notes(tercet.StateMachine):

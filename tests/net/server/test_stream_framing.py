@@ -10,8 +10,8 @@ import pytest
 from tercet.net.server.gateway import json_stream
 from tercet.net.world import Connection
 
-from .http_harness import Client
-from .test_response_memory import JSON_WATCH, KEYS, REQUESTS, Member, on_member, post
+from tests.support.net.server.http_harness import Client
+from tests.support.net.server.large_responses import JSON_WATCH, KEYS, REQUESTS, Member, on_member, post
 
 #: With its previous values, deleting all keys gives one response that takes many steps to convert.
 DELETION_WATCH = JSON_WATCH.replace('"start_revision": 2', f'"start_revision": {KEYS + 2}')

@@ -29,9 +29,9 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ...simulated_host import run_in_world
-from .test_console_simulated import request as http_request
+from tests.support.net.server.console_requests import request as http_request
+from tests.support.simulated_cluster import in_cluster
+from tests.support.simulated_host import run_in_world
 
 TOP = "/tercetpb.Traffic/Top"
 PUT = "/etcdserverpb.KV/Put"

@@ -14,8 +14,8 @@ from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
 from tercet.net.server.http.connection import make_http1_handler
 
-from .http_harness import Client, Methods, Node, serve_http
-from .service_harness import ServiceHarness
+from tests.support.net.server.http_harness import Client, Methods, Node, serve_http
+from tests.support.net.server.service_harness import ServiceHarness
 
 
 class Browser:

@@ -13,8 +13,18 @@ from tercet.sim.faults.operator import LOGIN
 from tercet.sim.world.link import Link
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..test_membership import LOOSE, add, cut, enable_auth, leader_of, move_leader, promote, url, write
+from tests.support.net.membership import (
+    LOOSE,
+    add,
+    cut,
+    enable_auth,
+    leader_of,
+    move_leader,
+    promote,
+    url,
+    write,
+)
+from tests.support.simulated_cluster import in_cluster
 
 pytestmark = pytest.mark.costly
 

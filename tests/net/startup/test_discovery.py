@@ -17,7 +17,7 @@ from tercet.net.world import Listener, World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 
 def with_discovery_service(test: Callable[[World], Awaitable[None]]) -> None:

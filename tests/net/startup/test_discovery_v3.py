@@ -12,7 +12,7 @@ from tercet.net.startup.discovery_base import DiscoveryState
 from tercet.net.startup.discovery_v3 import V3Discovery
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 def test_wait_returns_when_watch_revision_is_compacted() -> None:

@@ -10,7 +10,7 @@ from tercet.net.startup.recovery_hints import recovery_steps
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from .disasters import get, in_unchecked_cluster, put, reboot
+from tests.support.net.startup.disasters import get, in_unchecked_cluster, put, reboot
 
 pytestmark = pytest.mark.costly
 

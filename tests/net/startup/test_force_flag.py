@@ -13,7 +13,7 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from .disasters import (
+from tests.support.net.startup.disasters import (
     SETTLE_SECONDS,
     disconnect,
     get,

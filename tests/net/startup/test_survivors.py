@@ -13,7 +13,15 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from .disasters import SETTLE_SECONDS, get, in_unchecked_cluster, member_names, put, reboot, warnings_of
+from tests.support.net.startup.disasters import (
+    SETTLE_SECONDS,
+    get,
+    in_unchecked_cluster,
+    member_names,
+    put,
+    reboot,
+    warnings_of,
+)
 
 pytestmark = pytest.mark.costly
 

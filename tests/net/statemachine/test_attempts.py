@@ -24,7 +24,7 @@ from tercet.net.statemachine.layout import Timer
 from tercet.net.statemachine.requests import Action, Calls, Request
 from tercet.net.statemachine.timers import TIMER_FAILURES_MAX, suspended_count
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 class Jobs(tercet.StateMachine):

@@ -12,7 +12,7 @@ import pytest
 
 from tercet import StateMachine, command, query
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 IMPORTS = """
 import abc, collections, dataclasses, decimal, functools, itertools, logging, pathlib, re, types

@@ -26,10 +26,18 @@ from tercet.net.statemachine.shape import Shape
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 
-from ..client.world import ClusterEnv, with_cluster
-from .harness import Harness
-from .test_conversions import CENTS, Euros, deploy, release, run
-from .test_lifecycle import export, importing, logged, options, rename, send, send_rows
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.operations import (
+    export,
+    importing,
+    logged,
+    options,
+    rename,
+    send,
+    send_rows,
+)
+from tests.support.net.statemachine.releases import CENTS, Euros, deploy, release, run
 
 Paid: Any = make_dataclass("Paid", [("method", Literal["card"])])
 WiderPaid: Any = make_dataclass("Paid", [("method", Literal["card", "cash"])])

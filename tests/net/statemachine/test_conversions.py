@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 from collections import Counter
 from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime
@@ -18,85 +17,29 @@ import pytest
 import trio
 
 import tercet
-from tercet.core.mvcc.incremental import finish
-from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.server.http.health import CHECKS, HealthChecks
 from tercet.net.statemachine.attempts import FAILURES_MAX, GIVEN_UP
 from tercet.net.statemachine.errors import Failure
-from tercet.net.statemachine.inspection import inspect
 from tercet.net.statemachine.layout import SCHEMAS
 from tercet.net.statemachine.schema import stored_schemas
 
-from .harness import Harness, world_for_broken_class
-
-Table: Any = tercet.Table
-
-
-def release(fields: dict[str, Any], version: int = 1, **members: Any) -> type[Any]:
-    """Return a class named shop. Its command ``run`` executes the function that ``run`` below has queued."""
-
-    def run(self: Any) -> Any:
-        return _QUEUED.pop()(self)
-
-    namespace = {"__annotations__": fields, "run": tercet.command(run), **members}
-    return type("Shop", (tercet.StateMachine,), namespace, version=version)
-
-
-_QUEUED: list[Any] = []
-
-
-def run(harness: Harness, function: Any) -> Any:
-    _QUEUED.append(function)
-    return harness.call("run")
-
-
-def read(harness: Harness, name: str = "data") -> Any:
-    def plain(self: Any) -> Any:
-        value = getattr(self, name)
-        value = dict(value) if isinstance(value, tercet.Table) else value
-        return json.loads(msgspec.json.encode(value, enc_hook=dict))
-
-    return run(harness, plain)
-
-
-def conversion(kind: type, version: int, function: Any) -> Any:
-    return tercet.convert(kind, to_version=version)(staticmethod(lambda old: function(old)))
-
-
-def deploy(harness: Harness, machine: type[Any]) -> None:
-    assert problem(harness, machine) == harness.deploy(machine) == ""
-
-
-def problem(harness: Harness, machine: type[Any]) -> str:
-    return harness.why_unreadable(machine)
-
-
-def rewrites(harness: Harness) -> list[rpc.InspectedRewrite]:
-    return list(finish(inspect(harness.member.custom.groups, rpc.InspectRequest(machine="shop"))).rewrites)
-
-
-@dataclass(frozen=True)
-class Euros:
-    price: int
-
-
-@dataclass(frozen=True)
-class Cents:
-    price: int
-
-
-def to_cents(old: dict[str, Any]) -> dict[str, Any]:
-    return {"price": old["price"] * 100}
-
-
-CENTS = {"to_cents": conversion(Cents, 2, to_cents)}
-
-
-def filled(count: int) -> Harness:
-    harness = Harness(release({"data": Table[int, Euros]}))
-    run(harness, lambda self: self.data.update({number: Euros(number) for number in range(count)}))
-    return harness
+from tests.support.net.statemachine.harness import Harness, world_for_broken_class
+from tests.support.net.statemachine.releases import (
+    CENTS,
+    Cents,
+    Euros,
+    Table,
+    conversion,
+    deploy,
+    filled,
+    problem,
+    read,
+    release,
+    rewrites,
+    run,
+    to_cents,
+)
 
 
 def test_rewrite_continues_on_each_leader_and_converts_each_item_once() -> None:

@@ -18,7 +18,7 @@ import tercet
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine.definition import definition_of
 
-from .harness import world_for_broken_class
+from tests.support.net.statemachine.harness import world_for_broken_class
 
 GUIDE = Path(__file__).parents[3] / "docs" / "state-machines.md"
 HOURS_8 = 8 * 3600

@@ -12,7 +12,7 @@ import trio
 import tercet
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 
-from .harness import world_for_broken_class
+from tests.support.net.statemachine.harness import world_for_broken_class
 
 SECRET = "987654"
 

@@ -20,7 +20,7 @@ from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.layout import SESSIONS, EventLog
 from tercet.net.statemachine.requests import Action, Calls
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 class Unprintable(BaseException):

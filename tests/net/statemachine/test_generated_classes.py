@@ -28,7 +28,7 @@ import tercet
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 
-from .harness import Harness, world_for_broken_class
+from tests.support.net.statemachine.harness import Harness, world_for_broken_class
 
 
 class Level(IntEnum):

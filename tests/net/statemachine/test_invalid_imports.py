@@ -18,8 +18,8 @@ from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
 from tercet.net.statemachine.schema import Step, Stored
 from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
-from ..client.world import ClusterEnv, with_cluster
-from .service import send
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.statemachine.service import send
 
 _Row: TypeAlias = rpc.MachineRow
 _OPTIONS: Final = {"machines": (definition_of(StockC),)}

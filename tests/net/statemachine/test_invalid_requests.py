@@ -17,8 +17,8 @@ from tercet.net.statemachine.requests import IDEMPOTENCY_KEY_BYTES_MAX
 from tercet.net.statemachine.schema import Schema, Stored
 from tercet.net.statemachine.shape import Shape
 
-from ..client.world import ClusterEnv, with_cluster
-from .service import send
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.statemachine.service import send
 
 Manage: TypeAlias = rpc.ManageRequest
 

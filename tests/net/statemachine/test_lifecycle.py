@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 
 import pytest
 import trio
@@ -20,7 +18,6 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2
 from tercet.core.wire.proto.machines_pb2 import (
-    ExportRequest,
     ExportResponse,
     MachineRow,
     ManageRequest,
@@ -29,13 +26,21 @@ from tercet.core.wire.proto.machines_pb2 import (
 from tercet.net.server.services.machine_export import export_messages
 from tercet.net.statemachine import lifecycle
 from tercet.net.statemachine.conversion import stamp_prefix
-from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.export_file import DamagedExport, ExportReader, ExportWriter
 from tercet.net.statemachine.table_keys import KeyCodec
 from tercet.sim.faults.operator import call_unary
 
-from ..client.world import ClusterEnv, with_cluster
-from .harness import Harness
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.operations import (
+    export,
+    importing,
+    logged,
+    options,
+    rename,
+    send,
+    send_rows,
+)
 
 
 @dataclass
@@ -77,21 +82,9 @@ class Unrelated(tercet.StateMachine):
     total: str = ""
 
 
-def options(*machines: type[tercet.StateMachine], **more: Any) -> dict[str, Any]:
-    return {"machines": tuple(map(definition_of, machines)), "bcrypt_cost": 4, **more}
-
-
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "ROWS_MAX", 5)
-
-
-async def send(db: tercet.Client, request: ManageRequest) -> ManageResponse:
-    response = await db._client.call(
-        "/tercetpb.Machines/Manage", request, ManageResponse.FromString, idempotent=True
-    )
-    request.has_started = True
-    return response
 
 
 async def run(db: tercet.Client, request: ManageRequest) -> ManageResponse:
@@ -100,41 +93,8 @@ async def run(db: tercet.Client, request: ManageRequest) -> ManageResponse:
     return response
 
 
-def rename(old: str, new: str, number: int = 1, **more: Any) -> ManageRequest:
-    return ManageRequest(kind="RENAME", id=number, source=old, machine=new, **more)
-
-
 def delete(name: str, number: int = 2) -> ManageRequest:
     return ManageRequest(kind="DELETE", id=number, machine=name)
-
-
-async def export(db: tercet.Client, name: str) -> tuple[ExportResponse, list[MachineRow]]:
-    call = (await db._client.connection()).start("/tercetpb.Machines/Export", db._client.metadata)
-    call.send(ExportRequest(machine=name).SerializeToString(), end=True)
-    responses = []
-    while (message := await call.receive()) is not None:
-        responses.append(ExportResponse.FromString(message))
-    return responses[0], [row for one in responses for row in one.rows]
-
-
-def importing(first: ExportResponse, name: str, number: int = 3, **more: Any) -> ManageRequest:
-    fields = {"schema": first.schema, "row_count": first.row_count, "checksum": "c", **more}
-    return ManageRequest(kind="IMPORT", id=number, machine=name, **fields)
-
-
-async def send_rows(db: tercet.Client, request: ManageRequest, rows: list[MachineRow]) -> ManageResponse:
-    """Continue an import until ``rows`` are stored. It ends if these are all."""
-    while not (response := await send(db, request)).is_done:
-        if not response.is_deleting and response.rows_stored == len(rows) < request.row_count:
-            break
-        request.offset, request.is_last = response.rows_stored, not response.is_deleting
-        del request.rows[:]
-        request.rows.extend(rows[request.offset :][:5])
-    return response
-
-
-def logged(setting: ClusterEnv, host: str, part: str) -> Iterator[tuple[str, dict[str, object]]]:
-    return ((text, dict(fields)) for _, _, text, fields in setting.sim.host(host).lines if part in text)
 
 
 @pytest.mark.costly

@@ -22,7 +22,7 @@ from tercet.net.statemachine.codec import Codec
 from tercet.net.statemachine.errors import Failure, typed_error_of
 from tercet.net.statemachine.shape import shape_of
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 T = TypeVar("T")
 

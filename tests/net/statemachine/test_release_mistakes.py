@@ -16,8 +16,8 @@ from tercet.net.real.user_code import ThreadedUserCode
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.layout import EVENTS_MAX, EventLog
 
-from .harness import Harness
-from .test_conversions import (
+from tests.support.net.statemachine.harness import Harness
+from tests.support.net.statemachine.releases import (
     CENTS,
     Cents,
     Euros,

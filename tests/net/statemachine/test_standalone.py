@@ -18,7 +18,7 @@ import pytest
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 @dataclass

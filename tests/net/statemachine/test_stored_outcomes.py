@@ -20,7 +20,7 @@ from tercet.net.statemachine.evaluator.batch import Progress
 from tercet.net.statemachine.requests import Action, Calls, Options, Request
 from tercet.net.statemachine.sessions import DROPPED
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 class Desk(tercet.StateMachine):

@@ -27,7 +27,7 @@ from tercet.net.statemachine.evaluator.batch import Progress
 from tercet.net.statemachine.requests import Calls, Request
 from tercet.net.statemachine.table_keys import KeyCodec
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 class SortedDict(dict[int, list[int]]):

@@ -11,7 +11,7 @@ import pytest
 
 import tercet
 
-from .harness import Harness
+from tests.support.net.statemachine.harness import Harness
 
 
 def record(*fields: Any, frozen: bool = False) -> type:

@@ -10,7 +10,7 @@ from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 
 @pytest.mark.costly

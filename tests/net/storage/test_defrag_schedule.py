@@ -14,7 +14,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.knobs import override_knobs
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 _SERVICE = "/etcdserverpb.Maintenance/"
 _KEYS = 40

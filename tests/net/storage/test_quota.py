@@ -14,8 +14,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.storage.quota import DEFAULT_QUOTA_BYTES, Quota, put_cost, txn_cost
 from tercet.net.world import World
 
-from ...simulated_host import run_in_world
-from ..server.service_harness import FakeMember, ServiceHarness
+from tests.support.net.server.service_harness import FakeMember, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 
 class Member:

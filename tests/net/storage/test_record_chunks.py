@@ -35,7 +35,7 @@ from tercet.net.storage.committer import Committer, CommitterConfig
 from tercet.net.storage.record_chunks import ChunkCommit, ValueReader
 from tercet.net.storage.wal import Storage
 
-from .test_committer import ME, TERM, FakeNode
+from tests.support.net.storage.fake_node import ME, TERM, FakeNode
 
 
 class Stored:

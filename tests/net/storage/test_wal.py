@@ -20,7 +20,7 @@ from tercet.net.world import World
 from tercet.sim.world.disk_port import DiskPort
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 ME = Identity(cluster_id=0xC1, member_id=0xA1)
 SMALL = 16 << 10

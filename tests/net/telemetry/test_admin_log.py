@@ -12,8 +12,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from ..test_membership import add, remove
+from tests.support.net.membership import add, remove
+from tests.support.simulated_cluster import in_cluster
 
 SECRET = "correct horse"
 _RAISE = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=0xAB, alarm=rpc.NOSPACE)

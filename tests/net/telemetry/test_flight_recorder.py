@@ -16,7 +16,7 @@ from tercet.net.real.world import real_world
 from tercet.net.telemetry import flight_recorder as recording
 from tercet.net.telemetry.flight_recorder import FlightRecorder, is_heartbeat
 
-from ...core.traced_cluster import small_history
+from tests.support.core.traced_cluster import small_history
 
 Row = tuple[Event | None, Effects, RaftState]
 

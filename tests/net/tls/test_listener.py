@@ -22,7 +22,7 @@ from tercet.net.tls.settings import CIPHERS, ClientTls, TlsError, TlsSettings, o
 from tercet.net.tls.verify import CertificateRejected, check_remote, check_revoked, matches_host
 from tercet.net.world import Connection, World
 
-from .certificates import Authority, Pair
+from tests.support.net.tls.certificates import Authority, Pair
 
 MODERN = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
 OTHER = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"

@@ -13,7 +13,7 @@ from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import view_of
 
-from .catalog import CATALOG, OTHER_NAME, correct_styles
+from tests.support.reports.lab.catalog import CATALOG, OTHER_NAME, correct_styles
 
 HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").read_text())
 PART = {part.name: part for part in PARTS}

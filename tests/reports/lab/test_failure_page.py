@@ -17,9 +17,10 @@ from tercet.reports.lab.explain import failure_play, failure_text
 from tercet.reports.player.page import Play, render_page
 from tercet.sim.model.lab import LAB_WORLD
 
-from ..browser import Browser, needs_browser
+from tests.support.paths import SUPPORT
+from tests.support.reports.browser import Browser, needs_browser
 
-FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
+FIGURE_2 = (SUPPORT / "reports/lab/figure2.py").read_text()
 
 
 @pytest.fixture(scope="module")

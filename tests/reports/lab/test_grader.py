@@ -20,9 +20,10 @@ from click.testing import CliRunner
 from tercet.net.common.portable import process_activity
 from tercet.reports.lab.commands import lab
 
-from ...e2e.processes import wait_until
+from tests.support.e2e.processes import wait_until
+from tests.support.paths import SUPPORT
 
-FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
+FIGURE_2 = (SUPPORT / "reports/lab/figure2.py").read_text()
 MAIN = "from helpers import Raft as Base\nclass Raft(Base): pass\n"
 COMMAND = [sys.executable, "-m", "tercet", "lab", "grade"]
 

@@ -13,9 +13,10 @@ from tercet.reports.lab import parts
 from tercet.reports.lab.commands import lab
 from tercet.sim.model.lab import student_code
 
-from .catalog import CATALOG, REFERENCE
+from tests.support.paths import SUPPORT
+from tests.support.reports.lab.catalog import CATALOG, REFERENCE
 
-FIGURE_2 = (Path(__file__).parent / "figure2.py").read_text()
+FIGURE_2 = (SUPPORT / "reports/lab/figure2.py").read_text()
 ProgramWriter = Callable[..., Path]
 
 

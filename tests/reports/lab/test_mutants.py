@@ -8,8 +8,8 @@ import tomllib
 import pytest
 from click.testing import CliRunner
 
-from . import mutants
-from .catalog import HERE
+from tests.support.reports.lab import mutants
+from tests.support.reports.lab.catalog import HERE
 
 
 def test_every_listed_mutant_exists_and_has_a_reason() -> None:

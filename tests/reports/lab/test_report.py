@@ -15,7 +15,7 @@ from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import STATE_CHANGE
 from tercet.sim.model.lab.validation import check_entry
 
-from .catalog import CATALOG, OTHER_NAME
+from tests.support.reports.lab.catalog import CATALOG, OTHER_NAME
 
 STALE_READ = "stale rejection confirms a read"
 

@@ -9,7 +9,7 @@ import pytest
 
 from tercet.reports.lab.parts import LENIENT_SEEDS, PARTS, RUNS, find_failure
 
-from .catalog import CATALOG
+from tests.support.reports.lab.catalog import CATALOG
 
 DOCS = Path(__file__).parents[3] / "docs"
 

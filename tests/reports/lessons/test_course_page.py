@@ -11,8 +11,8 @@ from tercet.reports.lessons.lesson import course
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, render_page
 
-from ..browser import Browser, needs_browser
-from ..player_page import PAGE_CHECKS
+from tests.support.reports.browser import Browser, needs_browser
+from tests.support.reports.player.player_page import PAGE_CHECKS
 
 pytestmark = needs_browser
 

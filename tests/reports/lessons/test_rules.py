@@ -17,7 +17,7 @@ from tercet.reports.lessons.rules import Rule, catalog, recorded_runs
 from tercet.sim.model.harm import HarmKind, Run, find_run, replay
 from tercet.sim.model.transcript import fork
 
-from ..test_phrases import untranslated, view_templates
+from tests.support.reports.phrases import untranslated, view_templates
 
 MAX_STEPS = 40
 STALE = "the core or a switch has changed; run: make rule-runs"

@@ -14,7 +14,7 @@ from tercet.reports.lessons.rules import catalog
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import render_page
 
-from ..browser import Browser, needs_browser
+from tests.support.reports.browser import Browser, needs_browser
 
 pytestmark = needs_browser
 

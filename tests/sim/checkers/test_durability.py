@@ -30,8 +30,8 @@ from tercet.sim.world.disk import SimDisk
 from tercet.sim.world.disk_port import DiskPort
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import in_cluster
-from .. import load
+from tests.support.sim import load
+from tests.support.simulated_cluster import in_cluster
 
 
 def _without_sync(monkeypatch: pytest.MonkeyPatch) -> None:

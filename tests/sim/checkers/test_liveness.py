@@ -13,7 +13,7 @@ from tercet.core.raft.state import Leadership, RaftState
 from tercet.sim.checkers.liveness import LivenessChecker
 from tercet.sim.faults.catalog import Fault
 
-from .. import load
+from tests.support.sim import load
 
 
 def violation_after_ticks(state: RaftState, *, receives: bool) -> str:

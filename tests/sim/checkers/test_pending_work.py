@@ -15,8 +15,8 @@ from tercet.net.storage.committer import Committer
 from tercet.sim.checkers.components import Components
 from tercet.sim.simulation import Simulation
 
-from ...seeds import Scan
-from .test_quiescence import components_of, put_keys
+from tests.seeds import Scan
+from tests.support.sim.checkers.components import components_of, put_keys
 
 
 def violations_after(damage: Callable[[Components], object], seconds: float) -> list[str]:

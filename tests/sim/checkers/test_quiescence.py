@@ -16,9 +16,10 @@ from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.server.machines.router import Router
 from tercet.net.storage.committer import Committer
 from tercet.net.world import World
-from tercet.sim.checkers.components import Components
 from tercet.sim.checkers.quiescence import PENDING_WORK, QuiescenceChecker
 from tercet.sim.simulation import Simulation
+
+from tests.support.sim.checkers.components import components_of, put_keys
 
 #: By class: the attributes that shrink or are reset, but need not be empty in an idle member.
 NOT_PENDING_WORK = {
@@ -79,27 +80,12 @@ async def leftovers(simulation: Simulation, seconds: float = 2.0) -> str:
     return str(checker.violation(seconds / 2) or "")
 
 
-def components_of(simulation: Simulation, name: str) -> Components:
-    process = simulation.sim.host(name).process
-    assert process is not None
-    return Components(process)
-
-
 def roles(simulation: Simulation) -> tuple[str, str, str]:
     """Return the leader and the two followers."""
     leader = simulation.cluster.leader()
     assert leader is not None
     first, second = (name for name in simulation.cluster.names if name != leader)
     return leader, first, second
-
-
-async def put_keys(simulation: Simulation, member: str, count: int) -> None:
-    async def program(_: World) -> None:
-        async with simulation.cluster.client("client", (simulation.cluster.client_url(member),)) as client:
-            for number in range(count):
-                await client.put(b"%d" % number, b"x" * 10_000)
-
-    await simulation.sim.start("client", program).done.wait()
 
 
 @pytest.mark.costly

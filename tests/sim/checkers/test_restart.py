@@ -17,8 +17,8 @@ from tercet.sim.simulation import Simulation
 from tercet.sim.world.disk import SimDisk
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_cluster import run_checked
-from .. import load
+from tests.support.sim import load
+from tests.support.simulated_cluster import run_checked
 
 _restart = raft.restart
 

@@ -28,7 +28,7 @@ from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.objects import ObjectId
 from tercet.sim.run import ClientContext, run_simulation
 
-from .. import load
+from tests.support.sim import load
 
 
 @pytest.mark.costly

@@ -21,7 +21,7 @@ from tercet.net.world import World
 from tercet.sim.engine import engine
 from tercet.sim.engine.escape_guard import Escape, harness
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 ESCAPES: dict[str, Callable[[], object]] = {
     "open": lambda: open("/etc/hostname"),  # noqa: SIM115

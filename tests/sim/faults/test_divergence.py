@@ -26,8 +26,8 @@ from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.simulation import Simulation
 
-from ...seeds import Scan
-from ...simulated_cluster import run_checked
+from tests.seeds import Scan
+from tests.support.simulated_cluster import run_checked
 
 ROUND = DEFAULT_SECONDS + 1
 #: The properties that a planted divergence violates. Which checkers see it depends on their samples.

@@ -15,8 +15,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.mixed_settings import SHARED_LIMITS, generate_settings
 from tercet.sim.simulation import Simulation
 
-from ...seeds import Scan
-from ...simulated_cluster import run_checked
+from tests.seeds import Scan
+from tests.support.simulated_cluster import run_checked
 
 
 def timings(cluster: Cluster) -> list[tuple[int, int, bool]]:

@@ -28,7 +28,7 @@ from tercet.sim.timeline import Timeline
 from tercet.sim.world.message_proxy import Proxy
 from tercet.sim.world.world import SimWorld
 
-from ..load import OPERATIONS
+from tests.support.sim.load import OPERATIONS
 
 NODES = ("n1", "n2", "n3")
 

@@ -17,8 +17,8 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.operator import Operator, call_unary
 from tercet.sim.run import Result
 
-from ..load import OPERATIONS, run
-from .test_effects import EFFECTS
+from tests.support.sim.faults.effects import EFFECTS
+from tests.support.sim.load import OPERATIONS, run
 
 DURATION_MS = 2500
 

@@ -25,7 +25,7 @@ from tercet.sim.host_os.isolation import barrier
 from tercet.sim.host_os.kernel import current_kernel
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the barrier needs seccomp")
 

@@ -17,7 +17,7 @@ from tercet.sim.host_os.fs.paths import current_file_system
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.world.journal import MODELS, Model
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 ROUNDS = 100
 

@@ -21,7 +21,7 @@ from hypothesis import settings
 import tercet
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 
 def save_file(number: int, *, sync_file: bool, sync_directory: bool) -> None:

@@ -25,7 +25,7 @@ from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.host_os.start_time import wall_start_seconds
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 
 def result_of(function: Callable[[], object], seed: int = 7) -> object:

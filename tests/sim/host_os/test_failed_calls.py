@@ -21,7 +21,7 @@ from tercet.sim.host_os.disk_errors import FAULTS_OF_CALL
 from tercet.sim.search.plan import read_plan
 from tercet.sim.testbed.world import SimulatedWorld
 
-from ..search.test_search import replace_atomically, search
+from tests.support.sim.search.searches import replace_atomically, search
 
 #: Each call, given a descriptor of the file "old", and whether its manual page lists ENOSPC.
 CALLS: dict[str, tuple[Callable[[int], object], bool]] = {

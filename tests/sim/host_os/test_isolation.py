@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_programs import kill, leaves_nothing_behind, run
+from tests.support.sim.host_os.programs import kill, leaves_nothing_behind, run
 
 __all__ = ["leaves_nothing_behind"]
 

@@ -28,7 +28,7 @@ from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 
 def select_real_file() -> None:

@@ -17,7 +17,7 @@ import trio
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 
 def started_thread() -> threading.Thread:

@@ -25,7 +25,7 @@ from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import leaves_nothing_behind, run
+from tests.support.sim.host_os.programs import leaves_nothing_behind, run
 
 __all__ = ["leaves_nothing_behind"]
 

@@ -17,7 +17,7 @@ import threading
 import time
 import urllib.request
 from collections import UserDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -35,40 +35,11 @@ import tercet
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
+from tests.support.sim.host_os.programs import kill, leaves_nothing_behind, run
+
+__all__ = ["leaves_nothing_behind"]
+
 pytestmark = pytest.mark.filterwarnings("error")
-
-
-@pytest.fixture(autouse=True)
-def leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.chdir(tmp_path)
-    threads = set(threading.enumerate())
-    yield
-    gc.collect(1)
-    assert set(threading.enumerate()) <= threads
-    assert list(tmp_path.iterdir()) == []
-
-
-def run(program: Callable[[], Any], seed: int = 1) -> tuple[Any, float]:
-    """Return the program's result and the virtual seconds that it took."""
-
-    async def test(world: SimulatedWorld) -> tuple[Any, float]:
-        return await world.host("app").run(program), world.now
-
-    return SimulatedWorld(seed).run(test)
-
-
-def kill(program: Callable[[], Any]) -> list[str]:
-    """Kill a program after a second, and return the names of its files."""
-
-    async def test(world: SimulatedWorld) -> list[str]:
-        world.host("app", program)
-        await trio.sleep(1)
-        world.inflict("kill", "app")
-        await trio.sleep(1)
-        mounted: Any = world._sim.hosts["app"].disk.mounted
-        return [] if mounted is None else [node.path for node in mounted.home.entries.values()]
-
-    return SimulatedWorld(1).run(test)
 
 
 async def serve_echo() -> None:

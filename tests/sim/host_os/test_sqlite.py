@@ -25,7 +25,7 @@ from tercet.sim.host_os.databases import sqlite_vfs
 from tercet.sim.host_os.kernel import current_kernel
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_programs import run
+from tests.support.sim.host_os.programs import run
 
 pytestmark = pytest.mark.skipif(
     sqlite_vfs.load_library() is None, reason="this Python hides SQLite's symbols"

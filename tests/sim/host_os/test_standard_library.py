@@ -30,8 +30,8 @@ import trio
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.testbed.world import SimulatedWorld
 
-from ...net.tls.certificates import Authority, Pair
-from .test_programs import run
+from tests.support.net.tls.certificates import Authority, Pair
+from tests.support.sim.host_os.programs import run
 
 # -- TLS ------------------------------------------------------------------------------------------
 

@@ -34,7 +34,7 @@ from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
-from .thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
+from tests.support.sim.host_os.thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
 
 SETUP = WorldConfig(members=0, clients=1, limit=600)
 MODES = (Preempt.CALLS, Preempt.CALLS | Preempt.DELAYS, Preempt.CALLS | Preempt.CODE, ~Preempt.STALLS)

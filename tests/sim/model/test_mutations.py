@@ -16,7 +16,7 @@ from tercet.jepsen_like.zoo.commands import zoo
 from tercet.jepsen_like.zoo.model_search import SHORT, search_model
 from tercet.sim.model.random.search import explore, run_seed
 
-from ...seeds import Scan
+from tests.seeds import Scan
 
 #: First seeds for bugs that need rare schedules, to keep the test fast. A change to the core may move the
 #: failing seeds; ``tercet campaign zoo --starts 5`` also tries other starting points.

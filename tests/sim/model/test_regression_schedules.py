@@ -25,7 +25,7 @@ from tercet.sim.model.random.schedule import Action, ActionKind, Schedule, Setti
 from tercet.sim.model.random.search import replay
 from tercet.sim.model.random.world import Recorder, World
 
-from .regression_schedules import FOUND
+from tests.support.sim.model.regression_schedules import FOUND
 
 
 class Step(NamedTuple):

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import random
-from pathlib import Path
 
 import pytest
 
 from tercet.sim.protocols import Exchange, Protocol, decode, postgresql, recognize, redis
 
-SESSIONS: dict[str, list[list[bytes]]] = {
-    name: [[stream.encode("latin-1") for stream in streams] for streams in connections]
-    for name, connections in json.loads(Path(__file__).with_name("sessions.json").read_text()).items()
-}
+from tests.support.sim.protocols.sessions import SESSIONS
 
 
 def exchanges(session: str) -> list[Exchange]:

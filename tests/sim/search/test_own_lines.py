@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
-import json
 import linecache
 import re
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -22,23 +19,7 @@ from tercet.sim.search import search
 from tercet.sim.search.plan import TestPlan
 from tercet.sim.search.runs import WorldConfig, run_test
 
-#: Like a database, it makes its calls from many lines.
-LIBRARY = "from pathlib import Path\ndef save(name):\n" + "    Path(name).write_text('x')\n" * 10
-
-
-def install(directory: Path, url: str | None = None, source: str = LIBRARY) -> Any:
-    """Install a module as pip does, and return the module. ``url`` is that of a local project."""
-    metadata = directory / "storage-1.0.dist-info"
-    metadata.mkdir(parents=True)
-    (metadata / "RECORD").write_text("storage.py,,\n")
-    if url is not None:
-        (metadata / "direct_url.json").write_text(json.dumps({"url": url}))
-    (directory / "storage.py").write_text(source)
-    spec = importlib.util.spec_from_file_location("storage", directory / "storage.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+from tests.support.sim.search.library import install
 
 
 def lines_that_write(program: Callable[[], object]) -> set[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .systems.__main__ import FAULTS_MAX, SYSTEMS, search
+from tests.support.sim.search.systems.__main__ import FAULTS_MAX, SYSTEMS, search
 
 
 @pytest.mark.parametrize(

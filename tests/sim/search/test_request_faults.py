@@ -26,8 +26,8 @@ from tercet.sim.search.search import Search
 from tercet.sim.search.summary import Summary
 from tercet.sim.timeline import FaultEvent
 
-from ...test_pytest_plugin import run_pytest
-from .test_own_lines import install
+from tests.support.sim.search.library import install
+from tests.support.user_pytest import run_pytest
 
 Test = Callable[[tercet.SimulatedWorld], Awaitable[None]]
 POLLS = 40

@@ -7,7 +7,6 @@ import re
 import signal
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,28 +16,8 @@ from hypothesis import settings
 import tercet
 from tercet.sim.search.plan import read_plan
 
-from ...test_pytest_plugin import run_pytest
-
-
-def search(program: Callable[[list[int]], Any], examples: int = 200, **options: Any) -> str:
-    """Search with ``program`` on one host. Return the failure report, or "" after a pass."""
-
-    @settings(database=None, derandomize=True, max_examples=examples)
-    @tercet.simulate(clients=1, **options)
-    async def test(world: tercet.SimulatedWorld) -> None:
-        await world.clients[0].run(program, [])
-
-    try:
-        test()
-    except (AssertionError, FileNotFoundError) as error:
-        return error.__notes__[-1]
-    return ""
-
-
-def sync(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    os.fsync(descriptor)
-    os.close(descriptor)
+from tests.support.sim.search.searches import replace_atomically, search, sync
+from tests.support.user_pytest import run_pytest
 
 
 def rename_twice_among_many_writes(saved: list[int]) -> None:
@@ -156,16 +135,6 @@ def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int 
         lambda saved: save_twice(saved, False), 400, faults="power-cut", seeds=seeds
     )
     assert "It needs no power cut" in search(lambda saved: save_twice(saved, True), seeds=seeds)
-
-
-def replace_atomically(saved: list[int]) -> None:
-    assert not saved or Path("state").read_text() == "value"
-    Path("state.new").write_text("value")
-    sync("state.new")
-    os.rename("state.new", "state")
-    sync(".")
-    saved.append(1)
-    time.sleep(1)
 
 
 def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.search.shrinking import shrink
 from tercet.sim.search.simulate import register_with_hypothesis
 
-from ...test_pytest_plugin import run_pytest
+from tests.support.user_pytest import run_pytest
 
 
 def shrink_test(test: Callable[[tercet.SimulatedWorld], Awaitable[None]], text: str) -> tuple[TestPlan, int]:

@@ -27,7 +27,7 @@ from tercet.sim.search.runs import WorldConfig, run_test
 from tercet.sim.story.selection import LINES_MAX, tell_story
 from tercet.sim.timeline import CommandEvent, ViolationEvent
 
-from .test_request_reports import post, serve
+from tests.support.sim.search.http_programs import post, serve
 
 LOG = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from tercet.net.statemachine.definition import definition_of
 from tercet.sim.cluster import Cluster
 from tercet.strategies import ClusterMachine
 
-from ...net.statemachine.test_lifecycle import export, importing, send_rows
+from tests.support.net.statemachine.operations import export, importing, send_rows
 
 T = TypeVar("T")
 

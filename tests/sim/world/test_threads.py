@@ -11,7 +11,7 @@ import trio
 from tercet.net.world import Change, World
 from tercet.sim.world.world import SimWorld
 
-from ...simulated_host import run_in_world
+from tests.support.simulated_host import run_in_world
 
 
 def test_borrowed_value_is_overwritten_after_the_next_commit() -> None:

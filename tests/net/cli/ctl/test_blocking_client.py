@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -23,31 +22,9 @@ from tercet.net.cli.ctl.errors import BAD_CONNECTION, Failure
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
 
-TIMEOUT = 60.0  # seconds; only a failing test waits so long
+from tests.support.net.cli.ctl.scripted_server import TIMEOUT, serving, settings
+
 RANGE, PUT = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put"
-Handler = Callable[[str, bytes, grpc.ServicerContext], bytes]
-
-
-class _Service(grpc.GenericRpcHandler):
-    def __init__(self, handler: Handler) -> None:
-        self.handler = handler
-
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
-        return grpc.unary_unary_rpc_method_handler(
-            lambda message, context: self.handler(details.method, message, context)
-        )
-
-
-@contextmanager
-def serving(handler: Handler) -> Iterator[str]:
-    """Run a gRPC server and yield its address."""
-    server = grpc.server(ThreadPoolExecutor(4), handlers=[_Service(handler)])
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    try:
-        yield f"127.0.0.1:{port}"
-    finally:
-        server.stop(None).wait()
 
 
 @contextmanager
@@ -84,12 +61,6 @@ def greet(connection: socket.socket) -> None:
 def greet_and_disconnect(connection: socket.socket) -> None:
     greet(connection)
     connection.shutdown(socket.SHUT_WR)
-
-
-def settings(
-    *endpoints: str, seconds: float = TIMEOUT, dial_timeout: float = TIMEOUT, **more: Any
-) -> Settings:
-    return Settings(endpoints, seconds, None, more.pop("login", None), dial_timeout=dial_timeout, **more)
 
 
 def echo_count(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:

@@ -15,8 +15,8 @@ from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 
-from ....e2e.processes import wait_until
-from .test_blocking_client import serving, settings
+from tests.support.e2e.processes import wait_until
+from tests.support.net.cli.ctl.scripted_server import serving, settings
 
 Requests = list[tuple[str, bytes]]
 

@@ -24,11 +24,11 @@ from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import Compare, Event, Put, TxnResult
 from tercet.sim.cluster import Cluster
 from tercet.sim.engine.escape_guard import harness
-from tercet.sim.faults.operator import call_unary
+from tercet.sim.faults.operator import LOGIN, call_unary
 from tercet.sim.world.world import SimWorld
 
-from ....simulated_cluster import in_cluster
-from ...test_membership import LOGIN, cut, enable_auth
+from tests.support.net.membership import cut, enable_auth
+from tests.support.simulated_cluster import in_cluster
 
 PREFIX = b"app/"
 Step = Callable[[], Awaitable[object]]

@@ -17,7 +17,7 @@ from tercet.net.cli.ctl.snapshot_download import STALL_SECONDS, Download, downlo
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.server.services import snapshots
 
-from ...client.world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 pytestmark = pytest.mark.costly
 

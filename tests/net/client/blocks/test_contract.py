@@ -26,9 +26,9 @@ from tercet.net.client.bridges.asyncio_cancellation import RepeatedCancellation
 from tercet.net.client.recipes import registry
 from tercet.net.client.rpc import lease as rpc_lease
 
-from .member import BOUND, TTL, Member, Ticked, Ticker, member_options
-from .runs import Block, FailingRun, LossRun, Run, Setting
-from .runtimes import RUNTIMES, Runtime
+from tests.support.net.client.blocks.member import BOUND, TTL, Member, Ticked, Ticker, member_options
+from tests.support.net.client.blocks.runs import Block, FailingRun, LossRun, Run, Setting
+from tests.support.net.client.blocks.runtimes import RUNTIMES, Runtime
 
 
 def _next_item(_: object, items: Any) -> Any:

@@ -33,8 +33,8 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ....simulated_cluster import in_cluster
-from ....simulated_host import run_in_world
+from tests.support.simulated_cluster import in_cluster
+from tests.support.simulated_host import run_in_world
 
 Test = Callable[[SimWorld, Cluster, RpcClient], Awaitable[None]]
 

@@ -39,9 +39,9 @@ from tercet.sim.faults.context import cut
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
-from ....sim.test_auth import make_users, user
-from ....simulated_cluster import in_cluster
-from ...client.world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
+from tests.support.sim.users import make_users, user
+from tests.support.simulated_cluster import in_cluster
 
 PATH = "/audit.log"
 SECRET = "hunter2"

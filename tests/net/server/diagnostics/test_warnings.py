@@ -10,8 +10,8 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 from tercet.sim.world.world import SimWorld
 
-from ....sim.test_auth import make_users, user
-from ....simulated_cluster import in_cluster
+from tests.support.sim.users import make_users, user
+from tests.support.simulated_cluster import in_cluster
 
 
 def warnings(sim: SimWorld, message: str) -> list[Mapping[str, object]]:

@@ -12,7 +12,7 @@ from tercet.net.client.rpc import RpcClient
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ....simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 
 def follower(cluster: Cluster) -> str:

@@ -12,8 +12,8 @@ from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
+from tests.support.net.server.service_harness import FakeStream, FakeValueBackend, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 NOT_LEADER = (2, "election: not leader")
 

@@ -10,8 +10,8 @@ from tercet.core.wire.proto import health_pb2 as healthpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeCall, FakeStream, ServiceHarness
+from tests.support.net.server.service_harness import FakeCall, FakeStream, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 

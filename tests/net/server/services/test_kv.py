@@ -12,8 +12,8 @@ from tercet.core.wire.services import METHODS
 from tercet.net.common.tasks import in_background
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import ServiceHarness
+from tests.support.net.server.service_harness import ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 
 def with_harness(test: Callable[[ServiceHarness], Awaitable[None]]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import pytest
@@ -13,11 +13,11 @@ from tercet.core import rpc_errors
 from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
-from tercet.net.server.pipeline import PipelinedStream, RequestBatch, StreamClient
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeCall, ServiceHarness
+from tests.support.net.server.service_harness import FakeCall, ServiceHarness
+from tests.support.net.server.services.renewals import start_renewals
+from tests.support.simulated_host import run_in_world
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 
@@ -40,19 +40,6 @@ def grant(harness: ServiceHarness, ttl: int, lease_id: int = 0) -> rpc.LeaseGran
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
     response: rpc.LeaseGrantResponse = harness.request("Lease/LeaseGrant", request)
     return response
-
-
-def start_renewals(
-    harness: ServiceHarness, *requests: int | bytes, connection: str | None = None, **metadata: str
-) -> RequestBatch:
-    """Start one batch of renewals. A request is a lease ID or a serialized message."""
-    messages = [
-        one if isinstance(one, bytes) else rpc.LeaseKeepAliveRequest(ID=one).SerializeToString()
-        for one in requests
-    ]
-    batch = RequestBatch(messages, metadata, "", StreamClient(connection), None, lambda: None)
-    cast("PipelinedStream", harness.services.stream["/etcdserverpb.Lease/LeaseKeepAlive"]).handler(batch)
-    return batch
 
 
 async def wait_for_response(harness: ServiceHarness, call: FakeCall, within: float = 20) -> FakeCall:

@@ -14,8 +14,8 @@ from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeCall, ServiceHarness
+from tests.support.net.server.service_harness import FakeCall, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 OWN, N2, N3, LEARNER = 101, 102, 103, 104
 BAD_URLS = (3, "etcdserver: given member URLs are invalid")

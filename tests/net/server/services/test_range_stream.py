@@ -13,8 +13,8 @@ from tercet.core.mvcc.pagination import serve_range_in_pages
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeStream, ServiceHarness
+from tests.support.net.server.service_harness import FakeStream, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 KEYS, VALUE = 60, 100_000
 

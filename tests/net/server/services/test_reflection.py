@@ -15,7 +15,7 @@ from tercet.core.wire.proto import reflection_pb2 as reflection
 from tercet.core.wire.services import METHODS
 from tercet.net.server.services.reflection import ReflectionService
 
-from ..stub_server import Services, serving
+from tests.support.net.server.stub_server import Services, serving
 
 PATHS = [f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo" for version in ("v1", "v1alpha")]
 

@@ -17,8 +17,8 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.server.services.snapshots import SNAPSHOT_CHUNK_BYTES
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import ServiceHarness
+from tests.support.net.server.service_harness import ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 

@@ -21,8 +21,8 @@ from tercet.net.server.services import watch_hub
 from tercet.net.server.services.watcher import EventEncoder, Watcher, queued_size
 from tercet.net.world import World
 
-from ....simulated_host import run_in_world
-from ..service_harness import FakeStream, FakeValueBackend, ServiceHarness
+from tests.support.net.server.service_harness import FakeStream, FakeValueBackend, ServiceHarness
+from tests.support.simulated_host import run_in_world
 
 Test = Callable[[ServiceHarness, trio.Nursery], Awaitable[None]]
 

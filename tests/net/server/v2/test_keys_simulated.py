@@ -18,7 +18,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.world.compute import SimCompute
 from tercet.sim.world.world import SimWorld
 
-from ....simulated_cluster import in_cluster
+from tests.support.simulated_cluster import in_cluster
 
 T = TypeVar("T")
 

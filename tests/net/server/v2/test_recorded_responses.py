@@ -12,8 +12,8 @@ from tercet.net.world import World
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
-from ....simulated_cluster import in_cluster
-from .record import RECORDED_HEADERS
+from tests.support.net.server.v2.record import RECORDED_HEADERS
+from tests.support.simulated_cluster import in_cluster
 
 RECORDING = [
     json.loads(line) for line in (Path(__file__).parent / "responses.jsonl").read_text().splitlines()

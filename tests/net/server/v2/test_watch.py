@@ -11,7 +11,7 @@ from tercet.core.v2.values import Write
 from tercet.net.server.fanout import BATCH_SIZE
 from tercet.net.server.v2.watch import Watchers
 
-from ....allocations import held_bytes
+from tests.support.allocations import held_bytes
 
 
 async def test_fanout_is_incremental_and_every_watcher_gets_first_event() -> None:

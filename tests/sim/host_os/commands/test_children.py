@@ -14,7 +14,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
 
-from .test_commands import run_side_by_side, write
+from tests.support.sim.host_os.commands.projects import run_side_by_side, write
 
 #: Each process starts the next generation, and prints how that has ended.
 GENERATIONS = """

@@ -12,8 +12,6 @@ import time
 import zipapp
 from importlib.machinery import PathFinder
 from pathlib import Path
-from textwrap import dedent
-from typing import Any
 
 import pytest
 import trio
@@ -26,22 +24,7 @@ from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.timeline import NoteEvent
 
-
-def write(directory: Path, **modules: str) -> None:
-    for name, source in modules.items():
-        (directory / f"{name}.py").write_text(dedent(source))
-
-
-def run_side_by_side(directory: Path, *commands: str, seed: int = 1, **options: Any) -> list[str]:
-    """Run each command on a host of its own, and return their outputs."""
-
-    async def test(world: SimulatedWorld) -> list[str]:
-        hosts = [world.host(f"h{number}", directory=directory) for number in range(len(commands))]
-        programs = [host.start(command) for host, command in zip(hosts, commands, strict=True)]
-        return [(await program.wait()).strip() for program in programs]
-
-    return SimulatedWorld(seed, **options).run(test)
-
+from tests.support.sim.host_os.commands.projects import run_side_by_side, write
 
 # -- the command line -------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import trio
 from tercet.sim.engine.escape_guard import Escape
 from tercet.sim.testbed.world import SimulatedWorld, WorldControl
 
-from .test_commands import run_side_by_side, write
+from tests.support.sim.host_os.commands.projects import run_side_by_side, write
 
 #: The path is the number of seconds that the request takes.
 APPLICATION = """

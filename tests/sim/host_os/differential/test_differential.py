@@ -43,7 +43,7 @@ from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
 
-from ....conftest import missing_program
+from tests.conftest import missing_program
 
 pytestmark = [
     pytest.mark.costly,

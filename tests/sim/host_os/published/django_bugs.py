@@ -8,7 +8,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.test_pytest_plugin import run_pytest
+
+from tests.support.user_pytest import run_pytest
 
 PROJECT = Path(__file__).parent / "django_orders"
 #: Each bug, and the message of the assertion that it violates.

@@ -1,0 +1,80 @@
+"""Run the console blocks of each example page and wait for the output that they show.
+
+A command that ends in ``&`` runs in the background and is killed at the end of its block.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.docs.console_blocks import run_console_block
+from tests.support.docs.shell import Shell, run_commands, sections
+from tests.support.e2e.processes import Cluster
+from tests.support.paths import ROOT
+
+EXAMPLES = ROOT / "examples"
+PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
+BOOKING = EXAMPLES / "booking.md"  # starts its own cluster, and its commands share one shell
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("examples")) as running:
+        yield running
+
+
+def test_every_example_has_a_page_a_test_and_an_index_entry() -> None:
+    programs = {path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith("test_")}
+    assert {page.stem for page in PAGES} == programs
+    assert {path.stem.removeprefix("test_") for path in EXAMPLES.glob("test_*.py")} == programs
+    table = (EXAMPLES / "README.md").read_text()
+    assert [name for name in programs if f"`{name}.py`" not in table or f"({name}.md)" not in table] == []
+
+
+def test_examples_import_only_the_public_api() -> None:
+    internal = re.compile(r"\btercet(?:\.| import )(?:core|jepsen_like|net|reports|sim)\b")
+    assert [
+        path.name for path in (*EXAMPLES.rglob("*.py"), *PAGES) if internal.search(path.read_text())
+    ] == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
+def test_every_test_cited_by_a_page_exists(page: Path) -> None:
+    cited = re.findall(r"`(test_\w+)`", page.read_text())
+    assert cited
+    tests = (EXAMPLES / f"test_{page.stem}.py").read_text()
+    assert [name for name in cited if f"def {name}(" not in tests] == []
+
+
+@pytest.mark.needs("etcdctl")
+@pytest.mark.parametrize("page", [page for page in PAGES if page != BOOKING], ids=lambda path: path.stem)
+def test_page_commands_produce_the_shown_output(page: Path, cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    blocks = re.findall(r"```console\n(.*?)```", page.read_text(), re.DOTALL)
+    assert blocks
+    for block in blocks:
+        run_console_block(block.splitlines(), cluster, tmp_path)
+
+
+@pytest.mark.needs("curl")
+def test_booking_guide_deploys_converts_rolls_back_and_restores(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    shell = Shell(tmp_path)
+    try:
+        for commands in sections(BOOKING.read_text()).values():
+            run_commands(commands, shell)
+    finally:
+        shell.kill()
+        shell.process.communicate()
+
+
+def test_booking_guide_quotes_the_code_of_the_example() -> None:
+    code = " ".join(
+        ((EXAMPLES / "booking.py").read_text() + (EXAMPLES / "hall/release2.py").read_text()).split()
+    )
+    quoted = re.findall(r"```python\n(.*?)```", BOOKING.read_text(), re.DOTALL)
+    assert quoted and [block for block in quoted if " ".join(block.split()) not in code] == []

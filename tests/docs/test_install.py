@@ -1,0 +1,77 @@
+"""Check that each guide starts with its install command, for pip and for uv, with the extra that it needs."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+import pytest
+
+from tests.support.paths import ROOT
+
+#: The extra of each guide, or None if the base package is enough.
+EXTRAS: dict[str, str | None] = {
+    "docs/auth.md": None,
+    "docs/campaigns.md": "testing",
+    "docs/client.md": None,
+    "docs/console.md": None,
+    "docs/course/index.md": None,
+    "docs/deploy.md": None,
+    "docs/discovery-tutorial.md": None,
+    "docs/embed.md": "testing",
+    "docs/find-a-bug.md": "testing",
+    "docs/histories.md": "testing",
+    "docs/kubernetes.md": None,
+    "docs/lab.md": None,
+    "docs/operations.md": None,
+    "docs/runbooks.md": None,
+    "docs/snapshots.md": None,
+    "docs/state-machine-features.md": None,
+    "docs/state-machine-operations.md": None,
+    "docs/state-machines.md": "testing",
+    "docs/statefulset.md": None,
+    "docs/sync-client.md": None,
+    "docs/teaching.md": None,
+    "docs/testing.md": "testing",
+    "docs/tutorial.md": "testing",
+    "docs/web-application.md": "testing",
+    "docs/zh/course/index.md": None,
+    "docs/zh/lab.md": None,
+    "docs/zh/teaching.md": None,
+    "examples/README.md": "testing",
+    "examples/booking.md": "testing",
+}
+
+
+def leading_install_blocks(text: str) -> str:
+    """Return the code of a page up to the first block that installs nothing."""
+    code = ""
+    for block in re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+        if not re.match(r"(pip|uv|sudo apt-get) ", block):
+            break
+        code += block
+    return code
+
+
+@pytest.mark.parametrize("guide", EXTRAS)
+def test_guide_starts_with_its_install_commands(guide: str) -> None:
+    extra = EXTRAS[guide]
+    target = re.escape(f"'/path/to/tercet[{extra}]'" if extra else "/path/to/tercet")
+    code = leading_install_blocks((ROOT / guide).read_text())
+    assert re.search(rf"^pip install {target}\s", code, re.MULTILINE)
+    assert re.search(rf"^uv (add|add --dev|tool install|pip install) {target}\s", code, re.MULTILINE)
+
+
+def test_guides_that_simulate_install_the_testing_extra() -> None:
+    simulating = [guide for guide in EXTRAS if "@tercet.simulate" in (ROOT / guide).read_text()]
+    assert {EXTRAS[guide] for guide in simulating} == {"testing"}
+
+
+def test_documents_install_from_a_checkout_with_extras_that_exist() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    for page in [*(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*.md")]:
+        text = page.read_text()
+        # Tercet is not on PyPI, so a bare name would install another project, or nothing.
+        assert not re.search(r"(pip install|uv add|uv tool install)( --\w+)* '?tercet(?!-)", text), page
+        for names in re.findall(r"/path/to/tercet\[(.*?)\]", text):
+            assert set(names.split(",")) <= extras.keys(), page

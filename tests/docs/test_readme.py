@@ -1,0 +1,233 @@
+"""Run the README's programs and commands verbatim, and check their output.
+
+A ``console`` block consists of commands (``$ ...``), each followed by lines of its output. A ``python`` block
+starts with a comment that has the name of its file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TextIO
+
+import pytest
+import yaml
+
+from tests.support.e2e.processes import CTL_TIMEOUT_ENV, TIMEOUT
+from tests.support.paths import ROOT
+
+README = (ROOT / "README.md").read_text()
+
+
+def _shown_output_by_command() -> dict[str, list[str]]:
+    outputs = {}
+    for block in re.findall(r"```console\n(.*?)```", README, re.DOTALL):
+        for session in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
+            command, *lines = session.splitlines()
+            outputs[command] = lines
+    return outputs
+
+
+SHOWN = _shown_output_by_command()
+# A further command in the README fails here, until it has a name and a test. CI runs ``make test``.
+MAKE_CLUSTER, MAKE_TEST, START_SERVICE, TEST_SERVICE, PUT, CAMPAIGN, LESSON = SHOWN
+
+
+def _environment() -> dict[str, str]:
+    """Return the variables of a shell with an activated environment, and without this run's settings."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    variables.pop("PYTHONUNBUFFERED", None)  # the words of concurrent programs would interleave
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+    return {**variables, **CTL_TIMEOUT_ENV, "PATH": path, "ETCDCTL_API": "3", "BROWSER": "true"}
+
+
+def _run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command, shell=True, cwd=directory, env=_environment(), capture_output=True, text=True, timeout=1200
+    )
+
+
+@contextmanager
+def _in_terminal(command: str, directory: Path) -> Iterator[TextIO]:
+    """Run a command that does not end by itself, and yield its standard output, which is a terminal.
+
+    At exit, terminate all of its processes, and wait until they have ended.
+    """
+    our_end, their_end = os.openpty()
+    with open(our_end) as terminal:
+        shell = subprocess.Popen(
+            command, shell=True, cwd=directory, env=_environment(), stdout=their_end, start_new_session=True
+        )
+        os.close(their_end)
+        try:
+            yield terminal
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGTERM)
+            shell.wait()
+            with suppress(OSError):  # EIO: the last process has closed the terminal
+                terminal.read()
+
+
+def _without_volatile_values(text: str) -> str:
+    """Replace the duration of a pytest run, and the port of a URL that the kernel has chosen."""
+    text = re.sub(r"(?m) in \d+\.\d\ds.*$", " in SECONDS", text)
+    return re.sub(r":\d{5}/", ":PORT/", text)
+
+
+def _assert_has_shown_lines(command: str, output: str) -> None:
+    assert SHOWN[command]
+    for line in SHOWN[command]:
+        assert _without_volatile_values(line) in _without_volatile_values(output).splitlines(), output
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """Save the README's Python blocks in an empty directory."""
+    for block in re.findall(r"```python\n(.*?)```", README, re.DOTALL):
+        name = block.splitlines()[0].removeprefix("# ")
+        (tmp_path / name).write_text(block)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["seats.py", "test_seats.py"]
+    return tmp_path
+
+
+@pytest.fixture(scope="module")
+def banner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Start ``make cluster`` with a temporary data directory, yield its output, and stop it with Ctrl-C."""
+    folder = tmp_path_factory.mktemp("readme")
+    log = folder / "cluster.log"
+    with open(log, "wb") as out:
+        process = subprocess.Popen(
+            ["make", "cluster", f"VENV={Path(sys.executable).parent.parent}",
+             f"CLUSTER_ARGS=--data-dir {folder / 'data'}"],
+            cwd=ROOT, stdout=out, stderr=out, env=_environment(), start_new_session=True,
+        )  # fmt: skip
+    try:
+        for _ in range(1800):
+            if "Try:" in log.read_text():
+                break
+            assert process.poll() is None, log.read_text()
+            time.sleep(0.1)
+        else:
+            raise AssertionError(log.read_text())
+        yield log.read_text()
+    finally:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGINT)
+        process.wait(90)
+    assert "stopped" in log.read_text()
+
+
+def test_readme_shows_the_make_targets_and_ci_runs_both_test_targets() -> None:
+    assert (MAKE_CLUSTER, MAKE_TEST) == ("make cluster", "make test")
+    assert {"make test", "make test-ecosystem"} <= set((ROOT / ".ci" / "run").read_text().splitlines())
+
+
+@pytest.mark.parametrize("name", ["README.md", "README.zh.md"])
+def test_readme_has_at_most_150_lines(name: str) -> None:
+    assert len((ROOT / name).read_text().splitlines()) <= 150
+
+
+def test_site_navigation_follows_the_order_of_the_readme() -> None:
+    navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
+    sections = [title for entry in navigation for title in entry]
+    headings = re.findall(r"^#+ (.*)", README, re.MULTILINE)
+    common = ["Run a real cluster", "Run fault campaigns", "Teach Raft", "Test other applications"]
+    assert [title for title in headings if title in common] == common
+    assert [title for title in sections if title in common] == common
+
+
+def test_evidence_matches_the_pages_that_it_links_to() -> None:
+    def row(page: str, label: str) -> list[str]:
+        [line] = [line for line in (ROOT / page).read_text().splitlines() if line.startswith(f"| {label}")]
+        return [cell.strip() for cell in line.split("|")[2:-1]]
+
+    common, e2e, robustness, kubernetes = (
+        [int(cell) for cell in row("docs/reference/etcd-differences.md", label)]
+        for label in ("etcd 3.7.4 `common`", "etcd 3.7.4 `e2e`", "etcd 3.7.4 `robustness`", "Kubernetes 1.37")
+    )
+    _, listed, skipped, failed = map(sum, zip(common, e2e, robustness, strict=True))
+    assert (failed, kubernetes[1:]) == (0, [0, 0, 0])
+    claims = [
+        f"All {kubernetes[0]} storage tests",
+        f"{common[0] + e2e[0]} end-to-end tests and {robustness[0]} robustness scenarios",
+        f"{listed} cannot pass, and {skipped} skip themselves",
+        f"three members use {row('docs/performance.md', 'CPU time per request')[1]} times",
+        f"they reach {row('docs/performance.md', 'put, one client')[1]} times",
+        f"succeeds in {row('docs/performance.md', 'Leader killed')[2]} times",
+    ]
+    evidence = " ".join((ROOT / "docs" / "guarantees.md").read_text().split())
+    assert [claim for claim in claims if claim not in evidence] == []
+
+
+def test_links_and_images_resolve() -> None:
+    targets = re.findall(r"\]\(([^)#]+)\)", README)
+    assert targets
+    assert [target for target in targets if "://" not in target and not (ROOT / target).exists()] == []
+
+
+@pytest.mark.needs("etcdctl")
+def test_make_cluster_prints_its_console_and_serves_etcdctl(banner: str, tmp_path: Path) -> None:
+    _assert_has_shown_lines(MAKE_CLUSTER, banner)
+    result = _run(PUT, tmp_path)
+    _assert_has_shown_lines(PUT, result.stdout + result.stderr)
+
+
+@pytest.mark.costly
+@pytest.mark.usefixtures("banner")  # the reader's cluster still runs, so the ports must differ
+def test_service_gives_each_guest_a_seat_and_keeps_it_after_a_restart(project: Path) -> None:
+    def bookings() -> list[str]:
+        with _in_terminal(START_SERVICE, project) as terminal:
+            return sorted(terminal.readline().strip() for _ in SHOWN[START_SERVICE])
+
+    def guests_and_seats(lines: list[str]) -> list[list[str]]:
+        pairs = [line.split(" has seat ") for line in lines]
+        return [sorted(column) for column in zip(*pairs, strict=True)]
+
+    first_bookings = bookings()
+    assert guests_and_seats(first_bookings) == guests_and_seats(SHOWN[START_SERVICE])
+    assert bookings() == first_bookings
+
+
+@pytest.mark.costly
+def test_simulated_test_of_the_service_passes(project: Path) -> None:
+    _assert_has_shown_lines(TEST_SERVICE, _run(TEST_SERVICE, project).stdout)
+
+
+@pytest.mark.costly
+def test_simulated_test_finds_the_crash_that_breaks_the_service_without_its_if(project: Path) -> None:
+    service = project / "seats.py"
+    broken, deletions = re.subn(r" +if guest in .*\n.*\n", "", service.read_text())
+    assert deletions == 1
+    service.write_text(broken)
+    report = _run(TEST_SERVICE, project).stdout
+    assert re.search(r"Fails with 1 injected fault:\n.* (kill|power-cut|terminate)", report), report
+    bookings = set(re.findall(r"seats\.book\('(\w+)'\) -> (\d)", report))
+    guests = {guest for guest, _ in bookings}
+    assert len(bookings) > len(guests), report
+    assert "--tercet-replay" in report
+
+
+@pytest.mark.costly
+def test_campaign_prints_the_shown_summary(tmp_path: Path) -> None:
+    result = _run(CAMPAIGN, tmp_path)
+    assert result.returncode == 0, result.stdout + result.stderr
+    _assert_has_shown_lines(CAMPAIGN, result.stdout)
+
+
+@pytest.mark.costly
+def test_lesson_is_served_at_the_printed_address(tmp_path: Path) -> None:
+    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with _in_terminal(LESSON, tmp_path) as terminal:
+        line = terminal.readline()
+        _assert_has_shown_lines(LESSON, line)
+        with without_proxy.open(line.split()[0], timeout=TIMEOUT) as page:
+            assert b"Leader election" in page.read()

@@ -1,0 +1,164 @@
+"""Run the examples of docs/testing.md as a user would, and compare their output with what the guide shows."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.user_pytest import run_pytest
+
+GUIDE = (ROOT / "docs" / "testing.md").read_text()
+
+# The programs of which the guide shows only the output. It includes line numbers of the first.
+INDEX = '''\
+import json
+import os
+from pathlib import Path
+
+
+def register(name):
+    """Add a name to the index, which several processes share."""
+    path = Path("index.json")
+    index = json.loads(path.read_text())
+    index[name] = True
+    temporary = Path(f"index.{name}.tmp")
+    temporary.write_text(json.dumps(index))
+    os.replace(temporary, path)
+'''
+
+TEST_INDEX = """\
+import json
+from pathlib import Path
+
+import tercet
+from index import register
+
+
+@tercet.simulate(faults="none", seeds=50)
+async def test_no_name_is_lost(world):
+    app = world.host("app")
+    await app.run(lambda: Path("index.json").write_text("{}"))
+    for process in [app.start(register, "ada"), app.start(register, "grace")]:
+        await process.wait()
+    assert len(await app.run(lambda: json.loads(Path("index.json").read_text()))) == 2
+"""
+
+TEST_STORE = """\
+import os
+import socket
+from pathlib import Path
+
+import tercet
+
+
+def sync(path):
+    descriptor = os.open(path, os.O_RDONLY)
+    os.fsync(descriptor)
+    os.close(descriptor)
+
+
+def save(saved):
+    assert not saved or Path("state").read_text() == "value"
+    Path("state.new").write_text("value")
+    sync("state.new")
+    os.rename("state.new", "state")
+    sync(".")
+    saved.append(True)
+    with socket.socket(type=socket.SOCK_DGRAM) as monitor:
+        monitor.sendto(b"saved", ("10.0.0.3", 80))
+
+
+@tercet.simulate(clients=1, seeds=50)
+async def test_save(world):
+    world.host("monitor")
+    await world.clients[0].run(save, [])
+    await world.wait_until_healed()
+"""
+
+
+def blocks(language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
+
+
+def block(language: str, text: str) -> str:
+    """Return the only block of the guide in this language that contains ``text``."""
+    (match,) = (candidate for candidate in blocks(language) if text in candidate)
+    return match
+
+
+def test_each_output_of_the_guide_has_a_test_here() -> None:
+    assert blocks("text") == [block("text", text) for text in ("index.py", "To reproduce", "test_save")]
+    assert blocks("console") == []
+
+
+@pytest.mark.costly
+def test_race_is_found_and_its_commands_and_its_fix_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    example = block("python", "# test_jobs.py")
+    (tmp_path / "test_jobs.py").write_text(example)
+    (tmp_path / "test_of_trio.py").write_text("async def test_beside_it(nursery):\n    pass\n")
+    # A warning of a dependency must not replace the report.
+    output = run_pytest(tmp_path, "-W", "error")
+    assert "1 failed, 1 passed" in output
+    assert "StateLeaked" not in output
+    shown = block("text", "To reproduce").replace("file:///project", tmp_path.resolve().as_uri())
+    assert shown in output
+
+    replay, play, browse = (shlex.split(line)[1:] for line in shown.splitlines()[1:])
+    assert "1 failed" in run_pytest(tmp_path, *replay[1:])
+    command = [sys.executable, "-m", *play, "--no-browser"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as player:
+        try:
+            assert player.stdout is not None
+            with urlopen(player.stdout.readline().split()[0]) as response:
+                assert b"failed with AssertionError" in response.read()
+        finally:
+            player.terminate()
+    with urlopen(browse[-1]) as response:
+        assert b"test_no_job_runs_twice" in response.read()
+
+    diff = block("diff", "Conflict").splitlines(keepends=True)
+    before = "".join(line[1:] for line in diff if not line.startswith("+"))
+    after = "".join(line[1:] for line in diff if not line.startswith("-"))
+    (tmp_path / "test_jobs.py").write_text(example.replace(before, after))
+    assert "1 passed" in run_pytest(tmp_path, *replay[1:4])
+
+
+@pytest.mark.costly
+def test_example_with_fixtures_passes(tmp_path: Path) -> None:
+    (tmp_path / "test_greeting.py").write_text(block("python", "# test_greeting.py"))
+    assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
+
+
+@pytest.mark.costly
+def test_sometimes_assertion_passes_only_with_faults(tmp_path: Path) -> None:
+    example = block("python", "# test_ping.py")
+    (tmp_path / "test_ping.py").write_text(example)
+    (tmp_path / "test_calm.py").write_text(example.replace('faults="kill"', 'faults="none"'))
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output
+    assert re.search(r'test_ping.py::test_ping_retries: .*reached "a retry happened" in', output)
+    assert 'NeverReached: "a retry happened" was never reached in' in output
+
+
+@pytest.mark.costly
+def test_lost_update_and_summary_of_a_pass_are_printed_as_shown(tmp_path: Path) -> None:
+    (tmp_path / "index.py").write_text(INDEX)
+    (tmp_path / "test_index.py").write_text(TEST_INDEX)
+    (tmp_path / "test_store.py").write_text(TEST_STORE)
+    output = run_pytest(tmp_path)
+    assert "1 failed, 1 passed" in output
+    excerpt = block("text", "index.py").splitlines()
+    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
+    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
+    assert [line for line in printed if line in excerpt] == excerpt, output
+    assert block("text", "test_save") in output

@@ -1,0 +1,63 @@
+"""Tests that the faults that take time or stop reading expose their planted bugs, and nothing else."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.sim.faults.catalog import LEADER, Fault
+
+from tests.seeds import Scan
+
+_SLOW_APPLY = (Fault(1500, "slow-apply", 3500, (LEADER,), 3000),)
+_PAUSE = (Fault(1000, "pause", 2500, ("n1",)),)
+_STALLED = (Fault(1000, "stalled-readers", 1000, (LEADER,)),)
+_LEASES = Plan(seed=1, nodes=1, seconds=5.0, clients=2, workloads=("lease-expiry",), pause_ms=500)
+_WATCHES = Plan(seed=1, nodes=1, seconds=2.0, clients=3, workloads=("mix", "large-range"), pause_ms=100)
+_ACCESS = Plan(
+    seed=1,
+    nodes=1,
+    seconds=3.0,
+    clients=2,
+    workloads=("register", "revoked-reads"),
+    pause_ms=500,
+    schedule=(Fault(0, "auth", 3000), Fault(0, "slow-reads", 3000, (), 40)),
+)
+
+CASES = {
+    "read-authorized-at-arrival": (_ACCESS, "no reads after revocation"),
+    "renewal-counts-after-apply": (replace(_LEASES, schedule=_SLOW_APPLY), "timely renewals keep a lease"),
+    "paused-leader-expires-leases": (replace(_LEASES, schedule=_PAUSE), "timely renewals keep a lease"),
+    "revoked-leases-delay-expiry": (
+        replace(
+            _LEASES,
+            workloads=("lease-expiry", "leases"),
+            schedule=(),
+            knobs={"net.background.lease_expiry._EXPIRED_PER_SWEEP": 1},
+        ),
+        "expiry on time",
+    ),
+    "watch-size-omits-previous": (replace(_WATCHES, schedule=_STALLED), "bounded watch responses"),
+    "connection-memory-unlimited": (replace(_WATCHES, schedule=_STALLED), "bounded memory per connection"),
+    "member-memory-unlimited": (replace(_WATCHES, schedule=_STALLED), "bounded memory per member"),
+}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("mutation", CASES)
+def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
+    plan, rule = CASES[mutation]
+    outcomes = (run_plan(replace(plan, seed=seed, mutation=mutation))[0] for seed in scan(range(1, 9)))
+    # With some seeds, a response that is too large breaks the limit of its connection first.
+    assert any(outcome.violations and outcome.violations[0].property == rule for outcome in outcomes)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [replace(_LEASES, schedule=(*_PAUSE, *_SLOW_APPLY)), replace(_WATCHES, schedule=_STALLED), _ACCESS],
+)
+def test_run_without_a_planted_bug_is_valid(plan: Plan) -> None:
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert set(outcome.faults_fired) >= {fault.kind for fault in plan.all_faults}

@@ -1,0 +1,132 @@
+"""Campaigns run the hooks of a user's workload file, and report their failures."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign_command import campaign
+from tercet.sim.faults.kind import Fault
+
+from tests.support.paths import ROOT
+
+BANK = ROOT / "examples" / "bank.py"
+WITHOUT_TRANSACTION = """
+
+async def client(db, rng):
+    giver, taker = rng.sample(ACCOUNTS, 2)
+    has, gets = int(await db.get(giver)), int(await db.get(taker))
+    await db.put(giver, str(has - 1))
+    await db.put(taker, str(gets + 1))
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", [1, 2])
+def test_no_money_is_lost(seed: int) -> None:
+    outcome, record = run_plan(Plan(seed=seed, seconds=4.0, clients=3, pause_ms=100, workloads=(str(BANK),)))
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.operations > 10
+    calls = [operation.f for operation in record.history.operations]
+    assert [call for call in calls if call != "client"] == ["check", "check_operations"]
+    assert outcome.plan.schedule is not None
+    custom = [fault for fault in outcome.plan.schedule if (fault.kind, fault.duration) == ("power-cut", 800)]
+    assert custom and outcome.faults_fired["power-cut"]
+
+
+@pytest.mark.costly
+def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
+    file = tmp_path / "careless.py"
+    file.write_text(BANK.read_text() + WITHOUT_TRANSACTION)
+    plan = Plan(seed=2, seconds=2.0, clients=3, pause_ms=50, workloads=(str(file),), schedule=())
+    outcome, record = run_plan(plan)
+    assert (outcome.verdict, outcome.checker) == ("invalid", "user")
+    assert "found: AssertionError: the total balance is" in outcome.reason
+    assert "careless.py:" in outcome.reason
+    assert [operation.f for operation in record.verdict.core] == ["check"]
+    assert run_plan(plan)[0].digest == outcome.digest
+
+
+@pytest.mark.costly
+def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
+    file = tmp_path / "strict.py"
+    file.write_text(
+        BANK.read_text() + "\ndef check_operations(calls):\n    return f'{len(calls)} calls are too many'\n"
+    )
+    outcome, _ = run_plan(
+        Plan(seed=1, seconds=1.0, clients=2, pause_ms=100, workloads=(str(file),), schedule=())
+    )
+    assert (outcome.verdict, outcome.checker) == ("invalid", "user")
+    assert "calls are too many" in outcome.reason
+
+
+KILLED_SETUP = """
+import trio
+setups = 0
+async def setup(db):
+    global setups
+    setups += 1
+    await trio.sleep(0.3)
+async def client(db, rng): await db.get("key")
+async def check(db): assert setups == 2
+"""
+
+
+def test_setup_is_repeated_if_its_client_is_killed(tmp_path: Path) -> None:
+    file = tmp_path / "killed.py"
+    file.write_text(KILLED_SETUP)
+    during_setup = Fault(100, "kill", 100, ("c1",))
+    after_setup = Fault(800, "kill", 100, ("c1",))
+    plan = Plan(seed=1, seconds=1.2, clients=2, workloads=(str(file),), schedule=(during_setup, after_setup))
+    outcome, _ = run_plan(plan)
+    assert outcome.verdict == "valid", outcome.reason
+    assert outcome.faults_fired["kill"] == 2
+
+
+SPINNING_COMMAND = """
+class Wheel(tercet.StateMachine):
+    @tercet.command
+    def spin(self) -> None:
+        while True: pass
+machines = (Wheel,)
+async def client(db, rng): await db.call(Wheel.spin)
+"""
+
+
+@pytest.mark.parametrize(("source", "verdict", "reason"), [
+    ("async def check(db): return False", "invalid", "check returned False"),
+    ("async def check(db): await db.call('no.such')", "unknown", "unknown state machine"),
+    ("def check_operations(calls): assert not calls", "invalid", "AssertionError at wrong.py:"),
+    ("async def client(db, rng):\n    while True: pass", "invalid", "while True"),
+    ("async def check(db): raise SystemExit(0)", "invalid", "SystemExit: 0 at wrong.py:"),
+    (SPINNING_COMMAND, "invalid", "wheel.spin has not returned"),
+], ids=["result", "error", "assertion", "endless client", "exit", "endless command"])  # fmt: skip
+def test_mistake_in_a_hook_is_named(
+    source: str, verdict: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.sim.run.STEP_CPU_SECONDS", 1.5)
+    monkeypatch.setattr("tercet.sim.world.user_code.CPU_SECONDS", 0.3)
+    file = tmp_path / "wrong.py"
+    file.write_text(f"{BANK.read_text()}\n{source}\n")
+    outcome, _ = run_plan(Plan(seed=1, nodes=1, seconds=0.5, clients=3, workloads=(str(file),), schedule=()))
+    assert outcome.verdict == verdict and outcome.reason.count(reason) == 1, outcome.reason
+
+
+@pytest.mark.parametrize(("result", "message"), [
+    ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "unknown host 'n9'"),
+    ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "did you mean leader"),
+    ("[tercet.Fault(1, 'kill', 1, 'n1')]", "such as ('n1',), not a string"),
+    ("[tercet.Fault(1, 'kill', 1)]", "needs 1 target"),
+    ("[tercet.Fault(1, 'one-way', 1, ('n1',))]", "it needs 2 targets"),
+    ("[tercet.Fault(1, 'kil', 1, ('n1',))]", "'kil'"),
+    ("[tercet.Fault(0.5, 'kill', 1, ('n1',))]", "Expected `int`"),
+    ("None", "must return a list"),
+    ("1 / 0", "division by zero at typo.py:"),
+])  # fmt: skip
+def test_mistake_in_the_faults_is_a_usage_error(result: str, message: str, tmp_path: Path) -> None:
+    file = tmp_path / "typo.py"
+    file.write_text(f"{BANK.read_text()}\ndef faults(rng, members): return {result}\n")
+    options = ["--workload", str(file), "--seeds", "1..1", "--folder", str(tmp_path / "runs")]
+    found = CliRunner().invoke(campaign, ["run", *options])
+    assert found.exit_code == 2 and message in found.output

@@ -1,0 +1,237 @@
+"""Check that the deployment files in ``packaging/`` use only existing flags, variables and keys."""
+
+from __future__ import annotations
+
+import configparser
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+import tomllib
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tercet.net.flags.command_line import parse
+from tercet.net.flags.flag_table import FLAGS
+
+from tests.kubernetes.kubelet import container_variables, expand
+from tests.support.e2e.processes import Cluster
+from tests.support.e2e.systemd_units import run_backup, settings_of
+from tests.support.paths import ROOT
+
+PACKAGING = ROOT / "packaging"
+FILES = [
+    "tercet.service", "tercet-backup.service", "tercet-backup.timer", "tercet.conf.yml", "Containerfile",
+    "entrypoint", "compose.yaml", "statefulset.yaml",
+]  # fmt: skip
+VARIABLES = {"ETCD_" + name.upper().replace("-", "_") for name in FLAGS}
+
+
+def image() -> dict[str, list[str]]:
+    """Return the instructions of the last Containerfile stage, grouped by name."""
+    text = re.sub(r"\\\n\s*", " ", (PACKAGING / "Containerfile").read_text())
+    found: dict[str, list[str]] = {}
+    for line in text.rpartition("FROM ")[2].splitlines()[1:]:
+        name, _, rest = line.partition(" ")
+        found.setdefault(name, []).append(rest)
+    return found
+
+
+def image_variables() -> dict[str, str]:
+    pairs = (word.partition("=") for line in image()["ENV"] for word in shlex.split(line))
+    return {name: value for name, _, value in pairs}
+
+
+def compose() -> dict[str, Any]:
+    return dict(yaml.safe_load((PACKAGING / "compose.yaml").read_text()))
+
+
+@pytest.mark.costly
+def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
+    parser = configparser.ConfigParser(strict=False, interpolation=None)
+    parser.read(PACKAGING / "tercet.service")
+    assert parser.sections() == ["Unit", "Service", "Install"]
+    settings = settings_of(PACKAGING / "tercet.service")
+    assert ("ExecStart", "tercet") in settings
+    assert ("Type", "notify") in settings
+    names = [value.partition("=")[0] for name, value in settings if name == "Environment"]
+    assert [name for name in names if name.startswith("ETCD_") and name not in VARIABLES] == []
+    assert "ETCD_DATA_DIR" in names
+
+
+def run_entrypoint(directory: Path, args: list[str], **variables: str) -> list[str]:
+    """Return the program name and arguments that the image's entry point executes."""
+    for name in ("etcd", "etcdctl"):
+        (directory / name).write_text('#!/bin/sh\nbasename "$0"\nprintf "%s\\n" "$@"\n')
+        (directory / name).chmod(0o755)
+    path = f"{directory}:{os.environ['PATH']}"
+    environment = {"PATH": path, **variables}
+    return subprocess.check_output([PACKAGING / "entrypoint", *args], env=environment, text=True).split()
+
+
+def test_image_accepts_the_same_invocations_as_the_etcd_image(tmp_path: Path) -> None:
+    """Cover flags, variables, a full command line with or without a path, and other programs."""
+    found = image()
+    assert json.loads(found["ENTRYPOINT"][0]) == ["tercet-entrypoint"]
+    assert "ln -s tercet /usr/local/bin/etcd " in found["RUN"][0]
+    # conflicts with flags
+    assert [name for name in image_variables() if name.startswith("ETCD_")] == []
+    flags = ["-name", "n1"]
+    assert run_entrypoint(tmp_path, flags) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["etcd", *flags]) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, [str(tmp_path / "etcd"), *flags]) == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["sh", "-c", "exec etcd -name $NAME"], NAME="n1") == ["etcd", *flags]
+    assert run_entrypoint(tmp_path, ["etcdctl", "version"]) == ["etcdctl", "version"]
+    assert run_entrypoint(tmp_path, [], ETCD_LISTEN_CLIENT_URLS="http://0.0.0.0:1") == ["etcd"]
+    for variables in ({}, {"ETCD_ADVERTISE_CLIENT_URLS": "http://n1:2379"}):
+        config = parse(run_entrypoint(tmp_path, [], **variables)[1:], variables).config
+        assert config.listen_client_urls == ("http://0.0.0.0:2379",)
+
+
+def test_compose_services_form_one_cluster() -> None:
+    services = compose()["services"]
+    ids = []
+    for name, service in services.items():
+        config = parse(service["command"], image_variables()).config
+        assert config.name == name
+        assert config.peer_tls.auto
+        assert sorted(config.initial_cluster) == sorted(services)
+        assert service["volumes"] == [f"{name}:/var/lib/tercet"]
+        ids.append([row[0] for row in config.members()])
+    assert len(services) == 3
+    assert ids[0] == ids[1] == ids[2]
+    assert len({service["ports"][0] for service in services.values()}) == 3
+
+
+def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
+    """``make statefulset`` runs the pods; this checks that manifest, guide and flags agree."""
+    service, budget, stateful_set = yaml.safe_load_all((PACKAGING / "statefulset.yaml").read_text())
+    template = stateful_set["spec"]["template"]
+    assert service["spec"]["selector"] == template["metadata"]["labels"]
+    assert budget["spec"]["selector"]["matchLabels"] == template["metadata"]["labels"]
+    assert stateful_set["spec"]["serviceName"] == service["metadata"]["name"]
+    domain = "{name}.{namespace}.svc.cluster.local".format(**service["metadata"])
+    guide = (PACKAGING.parent / "docs" / "statefulset.md").read_text()
+    assert f"DOMAIN={domain}\n" in guide
+    config_map = dict(re.findall(r"(ETCD_\w+)=(\S+)", guide.replace("$DOMAIN", domain)))
+    (container,) = template["spec"]["containers"]
+    for name in ("tercet-0", "tercet-1", "tercet-2"):
+        variables = container_variables(container, config_map, name, "10.1.0.2")
+        config = parse([expand(word, variables) for word in container["command"][1:]], variables).config
+        assert config.initial_cluster[name] == config.initial_advertise_peer_urls
+        assert len(config.initial_cluster) == 3
+        assert config.auto_promote
+    compile(container["readinessProbe"]["exec"]["command"][-1], "readinessProbe", "exec")
+
+
+def test_sample_config_has_only_known_keys_and_parses() -> None:
+    path = PACKAGING / "tercet.conf.yml"
+    sections = ("client-transport-security", "peer-transport-security")
+    keys = yaml.safe_load(path.read_text())
+    assert [key for key in keys if key not in FLAGS and key not in sections] == []
+    startup = parse(["--config-file", str(path)], {})
+    assert startup.warnings == ()
+    assert startup.config.auto_compaction_retention == 3600.0
+
+
+@pytest.mark.costly
+@pytest.mark.needs("etcdctl")
+def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -> None:
+    assert dict(settings_of(PACKAGING / "tercet-backup.service"))["TimeoutStartSec"] == "30min"  # < 1 hour
+    (tmp_path / "20200101T000000Z.db.part").write_text("interrupted")
+    for number in range(50):
+        (tmp_path / f"20200101T0000{number:02}Z.db").write_text("old")
+    with Cluster(tmp_path / "members") as cluster:
+        assert run_backup(cluster.endpoints, tmp_path)
+    recorded = (tmp_path / "backup.prom").read_text()
+    assert abs(int(recorded.split()[1]) - time.time()) < 600
+    (tmp_path / "backup.prom").unlink()
+    assert not run_backup(f"{cluster.endpoints},{cluster.endpoints}", tmp_path)  # too many endpoints
+    assert [path.name for path in tmp_path.iterdir() if path.suffix in (".prom", ".part")] == []
+    kept = sorted(tmp_path.glob("*.db"))
+    assert len(kept) == 48
+    status = subprocess.check_output(["etcdctl", "snapshot", "status", kept[-1]], text=True)
+    assert re.fullmatch(r"\w+, \d+, \d+, .*\n", status)
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_readme_describes_every_file(name: str) -> None:
+    assert f"[`{name}`]({name})" in (PACKAGING / "README.md").read_text()
+
+
+def test_package_data_covers_every_tracked_resource() -> None:
+    root = PACKAGING.parent
+    declared = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
+    packaged = {
+        path
+        for package, patterns in declared.items()
+        for pattern in patterns
+        for path in root.joinpath(*package.split(".")[1:]).glob(pattern)
+    }
+    directories = ("core", "net", "sim", "jepsen_like", "reports", ":!reports/gallery", ":!*.py", ":!*.md")
+    tracked = subprocess.check_output(["git", "ls-files", *directories], cwd=root, text=True).split()
+    assert [name for name in tracked if root / name not in packaged] == []
+
+
+def test_every_dependency_is_pinned_to_an_allowed_version() -> None:
+    lines = (PACKAGING.parent / "constraints.txt").read_text().splitlines()
+    pins = [line for line in lines if not line.startswith("#")]
+    assert [line for line in pins if not re.fullmatch(r"[\w.-]+==[\w.]+", line)] == []
+    versions = {canonicalize_name(name): version for name, version in (line.split("==") for line in pins)}
+    project = tomllib.loads((PACKAGING.parent / "pyproject.toml").read_text())["project"]
+    for text in chain(project["dependencies"], *project["optional-dependencies"].values()):
+        requirement = Requirement(text)
+        if requirement.name != "tercet":
+            version = versions.get(canonicalize_name(requirement.name))
+            assert version and version in requirement.specifier, f"{text}: run `make pins`"
+
+
+def test_make_creates_the_environment_again_after_venv_failed(tmp_path: Path) -> None:
+    """Without Debian's python3-venv, venv fails after it has created an interpreter that has no pip."""
+    target, python = tmp_path / "bin" / "python", tmp_path / "python.sh"
+    python.write_text('if [ "$1" = -m ]; then mkdir "$3/bin" && touch "$3/bin/python"; exit 1; fi')
+    command = ["make", f"PYTHON=sh {python}", f"VENV={tmp_path}", str(target)]
+    done = subprocess.run(
+        command, cwd=PACKAGING.parent, capture_output=True, env={"PATH": os.environ["PATH"]}
+    )
+    assert done.returncode and target.parent.exists(), done.stderr
+    assert not target.exists()
+
+
+def run_without_testing_extra(
+    *arguments: str, code: str = "from tercet.__main__ import main; main()"
+) -> subprocess.CompletedProcess[str]:
+    extra = ["edn_format", "hpack", "hypothesis", "pytest", "time_machine"]
+    hide = f"import sys; sys.modules.update(dict.fromkeys({extra}))"
+    program = f"{hide}; import tercet; tercet.connect; {code}"
+    return subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("arguments", [("--version",), ("cluster", "--help")])
+def test_server_and_client_load_without_the_testing_extra(arguments: tuple[str, ...]) -> None:
+    done = run_without_testing_extra(*arguments)
+    assert done.returncode == 0, done.stderr
+
+
+def test_help_works_without_the_testing_extra_and_simulate_names_it() -> None:
+    done = run_without_testing_extra(code="help(tercet); tercet.simulate")
+    assert "class Client" in done.stdout, done.stderr
+    assert "install Tercet with the 'testing' extra" in done.stderr
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("command", ["check", "fuzz"])
+def test_command_that_needs_the_testing_extra_names_it(command: str) -> None:
+    done = run_without_testing_extra(command, "--help")
+    assert done.returncode == 2
+    assert "install Tercet with the 'testing' extra" in done.stderr

@@ -1,0 +1,28 @@
+"""Write the files that a tutorial shows."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+SETTINGS = """
+import hypothesis
+
+hypothesis.settings.register_profile("short", max_examples={}, derandomize=True, database=None)
+hypothesis.settings.load_profile("short")
+"""
+
+
+def write_files(guide: str, directory: Path, patches: int) -> None:
+    """Write the Python files of a guide, with the first ``patches`` of its patches applied."""
+    files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", guide, re.DOTALL))
+    for patch in re.findall(r"```diff\n(.*?)```", guide, re.DOTALL)[:patches]:
+        parts = re.split(r"^--- (\S+)\n", patch, flags=re.MULTILINE)
+        for name, hunk in zip(parts[1::2], parts[2::2], strict=True):
+            old, new = (
+                "".join(f"{line[1:]}\n" for line in hunk.splitlines() if line[:1] != sign) for sign in "+-"
+            )
+            assert files[name].count(old) == 1, hunk
+            files[name] = files[name].replace(old, new)
+    for name, text in files.items():
+        (directory / name).write_text(text)

@@ -1,0 +1,43 @@
+"""Disconnect a client, and replace its cluster with one that is restored from a snapshot."""
+
+from __future__ import annotations
+
+import tercet
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.startup.restore import RestoreOptions, restore
+from tercet.net.world import World
+
+from .world import ClusterEnv
+
+SAME_TOKEN = "etcd-cluster"  # a restore with it keeps the cluster ID
+
+
+def disconnect(setting: ClusterEnv, member: str = "n1") -> None:
+    setting.sim.network.reset_between(setting.sim.host("app"), setting.sim.host(member))
+
+
+async def save_snapshot(db: tercet.Client) -> bytes:
+    call = (await db._client.connection()).start("/etcdserverpb.Maintenance/Snapshot", db._client.metadata)
+    call.send(b"", end=True)
+    snapshot = b""
+    while (message := await call.receive()) is not None:
+        snapshot += rpc.SnapshotResponse.FromString(message).blob
+    return snapshot
+
+
+async def restore_snapshot(setting: ClusterEnv, snapshot: bytes, token: str = SAME_TOKEN) -> None:
+    """Replace the only member with one that is restored from ``snapshot``."""
+    setting.simulation.start_new_history()
+    setting.cluster.reconfigure("n1", initial_cluster_token=token)
+    config = setting.cluster.config("n1")
+    options = RestoreOptions(
+        name="n1", data_dir=config.data_dir, initial_cluster=config.initial_cluster,
+        initial_cluster_token=token, initial_advertise_peer_urls=config.initial_advertise_peer_urls,
+    )  # fmt: skip
+
+    async def program(world: World) -> None:
+        world.disk.write_atomic("/backup.db", snapshot)
+        await restore(world, "/backup.db", options)
+
+    await setting.sim.start("n1", program).done.wait()
+    setting.cluster.start_one("n1")

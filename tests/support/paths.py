@@ -1,0 +1,13 @@
+"""The directories of the repository that tests read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+TESTS = ROOT / "tests"
+SUPPORT = TESTS / "support"
+#: The software that `make tools` installs.
+TOOLS = ROOT / ".tools"
+PYODIDE_DIR = TOOLS / "browser"

@@ -1,0 +1,20 @@
+"""Run pytest in a separate process, as a user would."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+
+def run_pytest(directory: Path, *arguments: str) -> str:
+    plugins = ("-p", "pytest_trio.plugin", "-p", "tercet.pytest_plugin", "-o", "trio_mode=true")
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *plugins, *arguments],
+        cwd=directory, capture_output=True, text=True,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
+    )  # fmt: skip
+    # Whether a search shows its progress depends on the speed of the machine.
+    return done.stdout + re.sub(r"\n?.* \[[\w-]+: .* in \d+ s.*\]\n", "", done.stderr)
