@@ -344,7 +344,7 @@ define apt-install
 	packages="$(strip $(2))"; \
 	if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 		echo "installing $$packages ..."; \
-		apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$packages >/dev/null; \
+		.ci/apt-get update -qq && .ci/apt-get install -y -qq --no-install-recommends $$packages; \
 	else \
 		echo "missing:$$missing; tests that need them are skipped. On Debian, as root:"; \
 		echo "  apt-get install $$packages"; \
