@@ -54,8 +54,9 @@ LEADER = "leader"
 KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
 AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
-_NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
-_WITH_DNS = 0.25  # probability that a schedule of other faults also gets DNS faults
+_FAILPOINT_PROBABILITY = 0.6  # that a generated fault of these kinds names a failpoint
+_DNS_PROBABILITY = 0.25  # that a schedule of other faults also gets DNS faults
+_LEADER_PROBABILITY = 0.3  # that a fault with one target has ``LEADER`` as that target
 #: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
 _FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
 #: Excluding a key also excludes these kinds, because a program could not distinguish them from it.
@@ -205,15 +206,15 @@ def generate_schedule(
     rng = stream(seed, "schedule")
     allowed, dns = split_dns(parse_kinds("all") if kinds is None else kinds)
     families = list(dict.fromkeys(KINDS[name].family for name in allowed))
-    active = [family for family in families if rng.random() < 0.5] or families[:1]
-    candidates = [name for name in allowed if KINDS[name].family in active]
+    enabled_families = [family for family in families if rng.random() < 0.5] or families[:1]
+    candidates = [name for name in allowed if KINDS[name].family in enabled_families]
     if not candidates:
         return ()
     count = 1 + rng.randrange(max(1, int(seconds)))
-    total = int(seconds * 1000)
-    faults = [generate_fault(rng, rng.choice(candidates), nodes, total) for _ in range(count)]
-    if dns and rng.random() < _WITH_DNS:
-        faults += [generate_fault(rng, rng.choice(dns), nodes, total) for _ in range(1 + count // 3)]
+    total_ms = int(seconds * 1000)
+    faults = [generate_fault(rng, rng.choice(candidates), nodes, total_ms) for _ in range(count)]
+    if dns and rng.random() < _DNS_PROBABILITY:
+        faults += [generate_fault(rng, rng.choice(dns), nodes, total_ms) for _ in range(1 + count // 3)]
     return tuple(sorted(faults))
 
 
@@ -221,42 +222,53 @@ def generate_fault(
     rng: random.Random,
     name: str,
     nodes: tuple[str, ...],
-    total: int,
+    total_ms: int,
     *,
     leader: bool = True,
     open_ended: bool = False,
 ) -> Fault:
-    """Generate one fault of the given kind within the first ``total`` ms, for a seed or for Hypothesis.
+    """Generate one fault of the given kind within the first ``total_ms``, for a seed or for Hypothesis.
 
     Args:
         leader: Whether the target may be ``LEADER``.
-        open_ended: The fault only has to start within ``total``, and may end later.
+        open_ended: The fault only has to start within ``total_ms``, and may end later.
     """
     kind = KINDS[name]
-    low, high = kind.durations
-    at = rng.randrange(max(1, total if open_ended else total - 200))
-    duration = min(rng.randint(low, high), high if open_ended else total - at) if high else 0
-    targets = _generate_targets(rng, name, nodes, leader)
+    shortest_ms, longest_ms = kind.durations
+    latest_start = total_ms if open_ended else total_ms - 200
+    at = rng.randrange(max(1, latest_start))
+    duration = 0
+    if longest_ms:  # otherwise the kind is instantaneous
+        duration = rng.randint(shortest_ms, longest_ms)
+        if not open_ended:
+            duration = min(duration, total_ms - at)
+    targets = _generate_targets(rng, kind, nodes, may_be_leader=leader)
     amount = rng.randint(*kind.amounts)
-    if name in AT_POINTS and rng.random() < _NAMED:
+    if name in AT_POINTS and rng.random() < _FAILPOINT_PROBABILITY:
         name = f"{name}:{rng.choice(list(POINTS))}"
     if failpoint_of(name):  # small amounts matter most: few hits, and the operations next to the failpoint
         amount = 1 + int(kind.at_points * rng.random() ** 3)
     return Fault(at, name, duration, targets, amount)
 
 
-def _generate_targets(rng: random.Random, name: str, nodes: tuple[str, ...], leader: bool) -> tuple[str, ...]:
-    match KINDS[name].targets:
+def _generate_targets(
+    rng: random.Random, kind: Kind, nodes: tuple[str, ...], *, may_be_leader: bool
+) -> tuple[str, ...]:
+    """Choose targets in the form that the kind requires. A kind that affects all hosts gets none."""
+    match kind.targets:
         case "leader":
             return (LEADER,)
         case "one":
-            return (LEADER,) if leader and rng.random() < 0.3 else (rng.choice(nodes),)
+            if may_be_leader and rng.random() < _LEADER_PROBABILITY:
+                return (LEADER,)
+            return (rng.choice(nodes),)
         case "client":
             return (rng.choice(SOME_CLIENTS),)
         case "pair":
             return tuple(rng.sample(nodes, min(2, len(nodes))))
         case "some":
-            return tuple(sorted(rng.sample(nodes, rng.randint(1, max(1, len(nodes) // 2)))))
+            count = rng.randint(1, max(1, len(nodes) // 2))
+            return tuple(sorted(rng.sample(nodes, count)))
         case _:
             return ()
 
@@ -267,13 +279,19 @@ def describe_schedule(schedule: Schedule) -> list[str]:
 
 
 def _describe_fault(fault: Fault) -> str:
+    """Return text such as "1.500 s  latency on n2 40 ms for 0.800 s", padded for a column of times."""
     kind = KINDS[fault.kind]
-    amount = f" {text}" if (text := kind.describe_amount(fault.amount)) else ""
-    name, amount = (fault.kind + amount, "") if kind.unit == "k" else (fault.kind, amount)
-    span = f" for {fault.duration / 1000:.3f} s" if fault.duration else ""
-    on = f" on {', '.join(fault.targets)}" if fault.targets else ""
-    trigger = f", {_describe_trigger(fault)}" if fault.event else ""
-    return f"{fault.at / 1000:8.3f} s  {name}{on}{amount}{span}{trigger}"
+    amount = kind.describe_amount(fault.amount)
+    targets = f"on {', '.join(fault.targets)}" if fault.targets else ""
+    duration = f"for {fault.duration / 1000:.3f} s" if fault.duration else ""
+    if kind.unit == "k":  # an ordinal belongs to the kind, as in "crash-in-sync no. 3 on n1"
+        parts = (fault.kind, amount, targets, duration)
+    else:
+        parts = (fault.kind, targets, amount, duration)
+    text = " ".join(part for part in parts if part)
+    if fault.event:
+        text += f", {_describe_trigger(fault)}"
+    return f"{fault.at / 1000:8.3f} s  {text}"
 
 
 def _describe_trigger(fault: Fault) -> str:

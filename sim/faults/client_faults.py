@@ -9,6 +9,7 @@ from typing import Final
 
 from ..engine.seeds import stream
 from .catalog import KINDS, Fault, Schedule
+from .kind import INSTANT
 
 __all__ = ["client_names", "generate_client_faults", "hits_members"]
 
@@ -33,13 +34,15 @@ def generate_client_faults(seed: int, clients: int, seconds: float) -> Schedule:
     rng = stream(seed, "schedule/clients")
     if rng.random() < _NO_FAULT_RATE:
         return ()
-    total = int(seconds * 1000)
-    found = []
+    total_ms = int(seconds * 1000)
+    faults = []
     for _ in range(rng.randint(1, _MAX_FAULTS)):
-        name = rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
+        [name] = rng.choices(list(_WEIGHTS), weights=list(_WEIGHTS.values()))
         kind = KINDS[name]
-        at = rng.randrange(max(1, total - 200))
-        duration = min(rng.randint(*kind.durations), total - at) if kind.durations[1] else 0
+        at = rng.randrange(max(1, total_ms - 200))
+        duration = 0
+        if kind.durations != INSTANT:
+            duration = min(rng.randint(*kind.durations), total_ms - at)
         target = rng.choice(client_names(clients))
-        found.append(Fault(at, name, duration, (target,), rng.randint(*kind.amounts)))
-    return tuple(sorted(found))
+        faults.append(Fault(at, name, duration, (target,), rng.randint(*kind.amounts)))
+    return tuple(sorted(faults))

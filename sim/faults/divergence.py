@@ -78,17 +78,23 @@ class FalseAlarmChecker:
         self._has_other_clients = has_other_clients
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
-        if type(event) is Applied and not self.violation and (node := self._node_of(name)) is not None:
-            members = corrupt_members(node.machine)
-            if members and not self._has_other_clients():
-                names = {member.id: member.name for member in node.machine.members.all()}
-                member = names.get(members[0]) or f"{members[0]:x}"
-                detail = f"a CORRUPT alarm was raised at entry {event.index}"
-                # Any member may have raised it.
-                objects = (ObjectId.entry(event.index), ObjectId.component(Component.ALARMS))
-                self.violation = Violation(
-                    Checker.DIVERGENCE, "corruption alarm", detail, member, objects=objects
-                )
+        """Look for a CORRUPT alarm on the member ``name`` whenever it has applied entries."""
+        if type(event) is not Applied or self.violation:
+            return
+        node = self._node_of(name)
+        if node is None:
+            return
+        corrupt_ids = corrupt_members(node.machine)
+        if not corrupt_ids or self._has_other_clients():
+            return
+        name_by_id = {member.id: member.name for member in node.machine.members.all()}
+        corrupt_name = name_by_id.get(corrupt_ids[0]) or f"{corrupt_ids[0]:x}"
+        detail = f"a CORRUPT alarm was raised at entry {event.index}"
+        # Any member may have raised it.
+        objects = (ObjectId.entry(event.index), ObjectId.component(Component.ALARMS))
+        self.violation = Violation(
+            Checker.DIVERGENCE, "corruption alarm", detail, corrupt_name, objects=objects
+        )
 
 
 async def alarm_drill(cluster: Cluster) -> Violation | None:
@@ -107,11 +113,14 @@ async def alarm_drill(cluster: Cluster) -> Violation | None:
     DIVERGENCES[component](node.machine)
     changed_at = sim.now
     deadline = changed_at + _DRILL_SECONDS
-    while not (found := corrupt_members(node.machine)) and sim.now < deadline:
+    while not corrupt_members(node.machine) and sim.now < deadline:
         await sim.sleep(_POLL_SECONDS)
-    if found == [node.member_id]:
+    corrupt_ids = corrupt_members(node.machine)
+    if corrupt_ids == [node.member_id]:
         return None
-    alarm = f"the CORRUPT alarm names member {found[0]}" if found else "no CORRUPT alarm was raised"
+    alarm = (
+        f"the CORRUPT alarm names member {corrupt_ids[0]}" if corrupt_ids else "no CORRUPT alarm was raised"
+    )
     detail = f"the simulator changed '{component}', but {alarm}"
     return Violation(
         Checker.CORRUPTION,

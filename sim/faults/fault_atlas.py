@@ -9,6 +9,7 @@ before the next one is corrupted. Exiting with a corruption error is the expecte
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 
 from tercet.core.errors import Corruption
 
@@ -25,12 +26,24 @@ __all__ = ["FaultAtlas", "SimFaultAtlas", "all_errors_are"]
 _POLL_SECONDS = 0.05
 
 
+@dataclass
+class _Quarantine:
+    """A period in which a member is out of service. Times are in virtual ns."""
+
+    host: str
+    start: int
+    end: int | None = None  # None while it lasts
+
+    def covers(self, host: str, when: int) -> bool:
+        return host == self.host and self.start <= when and (self.end is None or when <= self.end)
+
+
 class FaultAtlas(ABC):
     """Quarantines members of one cluster. The caller must quarantine at most one at a time."""
 
     def __init__(self, hosts: Hosts) -> None:
         self._hosts = hosts
-        self._quarantines: list[tuple[str, int, int | None]] = []  # (host, start, end) in virtual ns
+        self._quarantines: list[_Quarantine] = []
         self.violations: list[Violation] = []  # corruption that a member failed to detect
 
     def quarantine(self, name: str) -> None:
@@ -38,20 +51,18 @@ class FaultAtlas(ABC):
         host = self._hosts.host(name)
         self._hosts.crash(name, "keep")
         host.in_service = False
-        self._quarantines.append((name, self._hosts.engine.now, None))
+        self._quarantines.append(_Quarantine(name, start=self._hosts.engine.now))
 
     def release(self) -> None:
         """Return the most recently quarantined member to service."""
-        name, since, _ = self._quarantines.pop()
-        self._quarantines.append((name, since, self._hosts.engine.now))
-        self._hosts.host(name).in_service = True
+        quarantine = self._quarantines[-1]
+        quarantine.end = self._hosts.engine.now
+        self._hosts.host(quarantine.host).in_service = True
 
     def expects(self, when: int, name: str, error: BaseException) -> bool:
         """Return whether injected corruption explains a program's failure at ``when`` (virtual ns)."""
-        return all_errors_are(error, (Corruption,)) and any(
-            name == quarantined and since <= when and (until is None or when <= until)
-            for quarantined, since, until in self._quarantines
-        )
+        is_quarantined = any(quarantine.covers(name, when) for quarantine in self._quarantines)
+        return is_quarantined and all_errors_are(error, (Corruption,))
 
     @abstractmethod
     async def detects_corruption(self, name: str, kind: str) -> bool:
@@ -69,7 +80,9 @@ class SimFaultAtlas(FaultAtlas):
     async def detects_corruption(self, name: str, kind: str) -> bool:
         """Corrupt a quarantined member's disk and start it. Return True once it has refused to run."""
         disk = self._sim.host(name).disk
-        if not CORRUPTIONS[kind](disk, stream(self._sim.seed, "damage", f"{name}/{len(self._quarantines)}")):
+        rng = stream(self._sim.seed, "damage", f"{name}/{len(self._quarantines)}")
+        is_corrupted = CORRUPTIONS[kind](disk, rng)
+        if not is_corrupted:
             return False
         try:
             return await self._refuses_to_start(name, kind)
@@ -77,12 +90,13 @@ class SimFaultAtlas(FaultAtlas):
             disk.misreads = 0
 
     async def _refuses_to_start(self, name: str, kind: str) -> bool:
-        before = self._cluster.nodes.get(name)
+        """Start a member, and return True if it exits with an error. If it runs, add a violation."""
+        old_node = self._cluster.nodes.get(name)
         while True:
             self._cluster.start_one(name)
             process = self._sim.host(name).process
             while process is not None and process.alive:
-                if self._cluster.nodes.get(name) is not before:
+                if self._cluster.nodes.get(name) is not old_node:  # only a successful start creates a node
                     detail = f"it started with a corrupt WAL ({kind})"
                     discrepancy = Discrepancy(detail, (ObjectId.component(Component.STORAGE),))
                     rule = "WAL corruption detection"

@@ -76,8 +76,11 @@ def _generate_faults(rng: random.Random, members: tuple[str, ...]) -> list[Fault
     if kind == "one-way":
         links = list(itertools.combinations(members, 2))
         cut = rng.sample(links, rng.randint(1, len(links)))
-        return [Fault(0, kind, targets=tuple(rng.sample(link, 2))) for link in cut]
-    return [Fault(0, kind, targets=(rng.choice(members),))] if kind else []
+        directions = [tuple(rng.sample(link, 2)) for link in cut]
+        return [Fault(0, kind, targets=direction) for direction in directions]
+    if not kind:
+        return []
+    return [Fault(0, kind, targets=(rng.choice(members),))]
 
 
 class _Drill:
@@ -95,6 +98,7 @@ class _Drill:
         self._is_full = False  # a member has rejected a write with NOSPACE
 
     async def run(self, world: World) -> None:
+        """Add the faults, wait until they are stable, and set ``falsehood`` if a statement is false."""
         for fault in self._faults:
             self._nemesis.begin(fault)
         # Only new entries show that a member does not keep up.
@@ -168,9 +172,9 @@ class _Drill:
                 nursery.start_soon(fetch, name)
         views = {_TOP: list(itertools.chain.from_iterable(reports.values()))}
         views |= {f"the console of {name}": reports[name] for name in sorted(reports)}
-        names = self._cluster.member_ids()
+        members = self._cluster.member_ids()
         # A planted bug replaces the function in its module.
-        return {observer: cluster_health.assess(names, names, view) for observer, view in views.items()}
+        return {observer: cluster_health.assess(members, members, view) for observer, view in views.items()}
 
     async def _write(self, seconds: float) -> bool:
         """Send a write to every member, and return whether one of them succeeds within ``seconds``."""

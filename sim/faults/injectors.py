@@ -10,6 +10,8 @@ which faults a seed generates, and Hypothesis shrinks toward the first ones.
 
 from __future__ import annotations
 
+from functools import partial
+
 from ..engine.engine import SECOND
 from ..world.link import Link, MessageFault
 from ..world.names import LOOKUP_SECONDS_MAX
@@ -37,8 +39,8 @@ from .slow_work import apply_slowly, read_slowly, stop_reading
 
 __all__ = ()  # importing this module registers the kinds
 
-_WORK = Trait.LOCAL | Trait.MEMBER_ONLY | Trait.ON_REQUEST
-_LIMIT = Trait.FOR_WORKLOADS | Trait.ON_REQUEST
+_SLOW_WORK_TRAITS = Trait.LOCAL | Trait.MEMBER_ONLY | Trait.ON_REQUEST
+_LIMIT_TRAITS = Trait.FOR_WORKLOADS | Trait.ON_REQUEST
 _MS = 1_000_000
 
 
@@ -101,8 +103,8 @@ def _ring(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
     count = len(nodes)
     majority = count // 2 + 1
     links: list[Link] = []
-    for i, name in enumerate(nodes):
-        visible = [nodes[(i + step) % count] for step in range(majority)]
+    for position, name in enumerate(nodes):
+        visible = [nodes[(position + distance) % count] for distance in range(majority)]
         links += context.sim.network.links([other for other in nodes if other not in visible], [name])
     return cut(links) if links else None
 
@@ -149,19 +151,19 @@ def _clog(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) 
 @fault_kind("duplicate", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
 def _duplicate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Deliver peer messages again, including old ones, up to 4 s later."""
-    return install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, 0.0)
+    return install_proxies(context, targets[0], "duplicate_rate", fault.amount / 100, default=0.0)
 
 
 @fault_kind("reorder", "repeat", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 50))
 def _reorder(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Hold peer messages for up to 4 s while others pass."""
-    return install_proxies(context, targets[0], "delay_rate", fault.amount / 100, 0.0)
+    return install_proxies(context, targets[0], "delay_rate", fault.amount / 100, default=0.0)
 
 
 @fault_kind("corrupt", "damage", "one", Trait.MEMBER_ONLY, unit="%", amounts=(1, 20))
 def _corrupt(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Flip a bit in a peer frame. The checksum detects it and the peers reconnect."""
-    return install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, 0.0)
+    return install_proxies(context, targets[0], "corrupt_rate", fault.amount / 100, default=0.0)
 
 
 @fault_kind("no-appends", "filter", "one", Trait.MEMBER_ONLY)
@@ -200,7 +202,7 @@ def _no_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 )  # fmt: skip
 def _black_hole(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Isolate a member until it needs a snapshot to catch up."""
-    return isolate_until_snapshot_needed(context, targets[0], context.end_early)
+    return isolate_until_snapshot_needed(context, targets[0], then=context.end_early)
 
 
 @fault_kind(
@@ -209,9 +211,11 @@ def _black_hole(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, 
 )  # fmt: skip
 def _cut_snapshot(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Like ``black-hole``, then break each snapshot transfer after k frames."""
-    allow_snapshots = install_proxies(context, targets[0], "snapshot_frames", fault.amount, 0)
-    reconnect = isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
-    return reconnect and allow_snapshots and _both(reconnect, allow_snapshots)
+    allow_snapshots = install_proxies(context, targets[0], "snapshot_frames", fault.amount, default=0)
+    reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
+    if reconnect is None or allow_snapshots is None:
+        return None
+    return _in_order(reconnect, allow_snapshots)
 
 
 @fault_kind("tcp-split", "tcp-split", "all", Trait.GENTLE, unit="%", amounts=(1, 80))
@@ -243,27 +247,41 @@ def _half_open(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 @fault_kind("refuse", "reset", "one", Trait.REAL | Trait.LOCAL)
 def _refuse(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Reject new connections."""
-    return _on_host(context, targets[0], "refuses", True, False)
+    host = context.sim.host(targets[0])
+    if host.refuses:
+        return None
+    host.refuses = True
+
+    def heal() -> None:
+        host.refuses = False
+
+    return heal
 
 
 @fault_kind("kill", "crash", "one", Trait.REAL | Trait.LOCAL, client_weight=6)
 def _kill(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the process with SIGKILL. The page cache survives and the kernel closes the connections."""
     name = targets[0]
-    return (lambda: _restart(context, name)) if context.sim.kill(name) else None
+    was_running = context.sim.kill(name)
+    return partial(_restart, context, name) if was_running else None
 
 
 @fault_kind("power-cut", "crash", "one", Trait.LOCAL)
 def _power_cut(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power. Unsynced writes survive fully, not at all, as a torn prefix or as random sectors."""
     name = targets[0]
-    return (lambda: _restart(context, name)) if context.sim.crash(name) else None
+    has_crashed = context.sim.crash(name)
+    return partial(_restart, context, name) if has_crashed else None
 
 
 @fault_kind("power-cut-all", "crash", "all", Trait.LOCAL)
 def _power_cut_all(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power of all members simultaneously."""
-    down = [name for name in context.nodes if context.sim.crash(name)]
+    down = []
+    for name in context.nodes:
+        has_crashed = context.sim.crash(name)
+        if has_crashed:
+            down.append(name)
 
     def heal() -> None:
         for name in down:
@@ -294,9 +312,12 @@ def _crash_in_sync(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 )  # fmt: skip
 def _torn_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut the power during the k-th fsync, keeping only some sectors of the last write."""
-    armed = context.arm(targets[0], "sync", fault.amount)
+    disarm_or_restart = context.arm(targets[0], "sync", fault.amount)
+    if disarm_or_restart is None:
+        return None
     disk = context.sim.host(targets[0]).disk
-    return armed and _both(context.overrides.put(disk, "torn", True, False), armed)
+    stop_tearing = context.overrides.put(disk, "torn", True, default=False)
+    return _in_order(stop_tearing, disarm_or_restart)
 
 
 @fault_kind(
@@ -351,7 +372,7 @@ def _pause_at_step(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 def _slow_cpu(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Add a cost to every task wake-up."""
     host = context.sim.host(targets[0])
-    return context.overrides.put(host, "step_ns", max(1, fault.amount) * 1000, 0)
+    return context.overrides.put(host, "step_ns", max(1, fault.amount) * 1000, default=0)
 
 
 @fault_kind("stall-after-fsync", "stall", "one", Trait.LOCAL | Trait.MEMBER_ONLY, unit="ms", amounts=(1, 400))
@@ -370,19 +391,23 @@ def _stall_after_apply(
     return _stall(context, targets[0], "loop.applied", fault.amount)
 
 
-@fault_kind("slow-apply", "stall", "one", _WORK, unit="ms", amounts=(20, 3000), durations=(1000, 5000))
+@fault_kind(
+    "slow-apply", "stall", "one", _SLOW_WORK_TRAITS, unit="ms", amounts=(20, 3000), durations=(1000, 5000)
+)
 def _slow_apply(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make applying each batch of entries take time, while the event loop keeps running."""
     return context.operate(Job(apply_slowly), fault, targets)
 
 
-@fault_kind("slow-reads", "stall", "all", _WORK, unit="ms", amounts=(5, 300), durations=(1000, 5000))
+@fault_kind(
+    "slow-reads", "stall", "all", _SLOW_WORK_TRAITS, unit="ms", amounts=(5, 300), durations=(1000, 5000)
+)
 def _slow_reads(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Queue every read, and make each of its first 2 steps take time, while the event loop keeps running."""
     return context.operate(Job(read_slowly), fault, targets)
 
 
-@fault_kind("stalled-readers", "stall", "one", _WORK, durations=(1000, 5000))
+@fault_kind("stalled-readers", "stall", "one", _SLOW_WORK_TRAITS, durations=(1000, 5000))
 def _stalled_readers(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Open 144 watches and reads on 8 connections and read no response. The run gets small memory limits."""
     return context.operate(Job(stop_reading), fault, targets)
@@ -392,7 +417,7 @@ def _stalled_readers(context: FaultContext[SimWorld], fault: Fault, targets: tup
 def _clock_rate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the host's clocks run fast or slow."""
     clock = context.sim.host(targets[0]).clock
-    return context.overrides.put(clock, "rate_ppm", 1_000_000 + fault.amount, 1_000_000)
+    return context.overrides.put(clock, "rate_ppm", 1_000_000 + fault.amount, default=1_000_000)
 
 
 @fault_kind("clock-skew", "clock", "one", Trait.LOCAL | Trait.WALL_CLOCK, unit="ms", amounts=(-60000, 60000))
@@ -426,19 +451,22 @@ def _clock_leap(context: FaultContext[SimWorld], fault: Fault, targets: tuple[st
 def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Step the wall clock back and forth every 20 ms."""
     clock = context.sim.host(targets[0]).clock
-    state = {"on": True, "ahead": False}
+    is_healed = False
+    is_ahead = False
 
     def flip(_: object) -> bool:
-        if state["on"] or state["ahead"]:
-            state["ahead"] = not state["ahead"]
-            clock.jump(fault.amount * _MS if state["ahead"] else -fault.amount * _MS)
+        nonlocal is_ahead
+        if is_ahead or not is_healed:  # after healing, one last flip may have to restore the clock
+            is_ahead = not is_ahead
+            clock.jump(fault.amount * _MS if is_ahead else -fault.amount * _MS)
             context.sim.engine.after(SECOND // 50, flip)
         return False
 
     flip(None)
 
     def heal() -> None:
-        state["on"] = False
+        nonlocal is_healed
+        is_healed = True
 
     return heal
 
@@ -447,7 +475,7 @@ def _clock_strobe(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 def _slow_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Multiply the duration of fsync."""
     disk = context.sim.host(targets[0]).disk
-    return context.overrides.put(disk, "slow_factor", max(1, fault.amount), 1)
+    return context.overrides.put(disk, "slow_factor", max(1, fault.amount), default=1)
 
 
 @fault_kind(
@@ -589,7 +617,7 @@ def _slow_watcher(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 @fault_kind("client-retry", "client", "all", Trait.ON_REQUEST, durations=(1000, 8000))
 def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Make clients retry indeterminate calls. Each retry is a separate operation in the history."""
-    return context.overrides.put(context.sim, "clients_retry", True, False)
+    return context.overrides.put(context.sim, "clients_retry", True, default=False)
 
 
 @fault_kind(
@@ -598,14 +626,14 @@ def _client_retry(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 )  # fmt: skip
 def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Leave almost no space, without reporting that. The member stops, and restarts at the end."""
-    armed = context.arm(targets[0], "disk-full", 0)
+    disarm_or_restart = context.arm(targets[0], "disk-full", 0)
     disk = context.sim.host(targets[0]).disk
     capacity = disk.used() + fault.amount * 1000
-    if armed is None:
+    if disarm_or_restart is None:
         return None
-    reveal = context.overrides.put(disk, "hides_capacity", True, False)
-    enlarge = context.overrides.put(disk, "capacity", capacity, None)
-    return _both(_both(enlarge, reveal), armed)
+    reveal = context.overrides.put(disk, "hides_capacity", True, default=False)
+    enlarge = context.overrides.put(disk, "capacity", capacity, default=None)
+    return _in_order(enlarge, reveal, disarm_or_restart)
 
 
 @fault_kind(
@@ -615,7 +643,7 @@ def _disk_full(context: FaultContext[Hosts], fault: Fault, targets: tuple[str, .
 def _small_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Leave this much free space, and report it. The member must raise NOSPACE and keep running."""
     disk = context.sim.host(targets[0]).disk
-    return context.overrides.put(disk, "capacity", disk.used() + fault.amount * 1000, None)
+    return context.overrides.put(disk, "capacity", disk.used() + fault.amount * 1000, default=None)
 
 
 @fault_kind(
@@ -629,18 +657,18 @@ def _disk_errors(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
     """
     point = failpoint_of(fault.kind)
     host = context.sim.host(targets[0])
-    armed = context.arm(host.name, "disk-error", 0 if point else fault.amount)
-    if armed is None or not point:
-        return armed
+    disarm_or_restart = context.arm(host.name, "disk-error", 0 if point else fault.amount)
+    if disarm_or_restart is None or not point:
+        return disarm_or_restart
     host.errors_after[point] = fault.amount
-    return _both(host.errors_after.clear, armed)
+    return _in_order(host.errors_after.clear, disarm_or_restart)
 
 
 @fault_kind("lying-disk", "lies", "one", Trait.DESTRUCTIVE)
 def _lying_disk(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Ignore fsync of files and directories, including in atomic replacements."""
     disk = context.sim.host(targets[0]).disk
-    return context.overrides.put(disk, "lying", True, False)
+    return context.overrides.put(disk, "lying", True, default=False)
 
 
 @fault_kind("overload", "full", "leader", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
@@ -649,19 +677,21 @@ def _overload(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
     return context.operate(Job(Operator.overload), fault, targets)
 
 
-@fault_kind("database-full", "limit", "all", _LIMIT, unit="bytes", amounts=(0, 600), durations=(1000, 3000))
+@fault_kind(
+    "database-full", "limit", "all", _LIMIT_TRAITS, unit="bytes", amounts=(0, 600), durations=(1000, 3000)
+)
 def _database_full(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Lower every member's quota until this much is free. Restore it and disarm NOSPACE at the end."""
     return context.operate(Job(fill_database), fault, targets)
 
 
-@fault_kind("expire-tokens", "limit", "all", _LIMIT, durations=(1000, 3000))
+@fault_kind("expire-tokens", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000))
 def _expire_tokens(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Wait until ``auth`` has enabled authentication, then end the TTL of all simple tokens once."""
     return context.operate(Job(expire_tokens), fault, targets)
 
 
-@fault_kind("revoke-permission", "limit", "all", _LIMIT, durations=(1000, 3000))
+@fault_kind("revoke-permission", "limit", "all", _LIMIT_TRAITS, durations=(1000, 3000))
 def _revoke_permission(
     context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]
 ) -> Heal | None:
@@ -681,15 +711,19 @@ def _shutdown(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 )  # fmt: skip
 def _damage_snapshot(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Like ``black-hole``, then repeat, drop or alter one chunk of some transfers, in intact frames."""
-    stop_damage = install_proxies(context, targets[0], "snapshot_damage_rate", fault.amount / 100, 0.0)
-    reconnect = isolate_until_snapshot_needed(context, targets[0], lambda heal: heal())
-    return reconnect and stop_damage and _both(reconnect, stop_damage)
+    stop_damage = install_proxies(
+        context, targets[0], "snapshot_damage_rate", fault.amount / 100, default=0.0
+    )
+    reconnect = isolate_until_snapshot_needed(context, targets[0], then=lambda heal: heal())
+    if reconnect is None or stop_damage is None:
+        return None
+    return _in_order(reconnect, stop_damage)
 
 
 @fault_kind("harmful-calls", "user-code", "all", Trait.FOR_WORKLOADS | Trait.ON_REQUEST)
 def _harmful_calls(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Let the user code of the workload `machine-failures` exceed its time limit, or end its member."""
-    return context.overrides.put(context.sim.harmful_calls, "is_active", True, False)
+    return context.overrides.put(context.sim.harmful_calls, "is_active", True, default=False)
 
 
 @fault_kind("reset-peers", "peers", "one", Trait.FOR_WORKLOADS | Trait.ON_REQUEST, durations=INSTANT)
@@ -716,7 +750,9 @@ def _wan_bandwidth(context: FaultContext[SimWorld], fault: Fault, targets: tuple
 def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make the copy of a backend in a defragmentation take time, on every member."""
     disks = [context.sim.host(name).disk for name in context.nodes]
-    return _all([context.overrides.put(disk, "copy_ns", fault.amount * _MS, 0) for disk in disks])
+    return _in_order(
+        *[context.overrides.put(disk, "copy_ns", fault.amount * _MS, default=0) for disk in disks]
+    )
 
 
 @fault_kind(
@@ -724,7 +760,9 @@ def _slow_copy(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
 )
 def _slow_backend(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Make each backend commit take time, but not the writes to the WAL."""
-    return context.overrides.put(context.sim.host(targets[0]).disk, "commit_ns", fault.amount * _MS, 0)
+    return context.overrides.put(
+        context.sim.host(targets[0]).disk, "commit_ns", fault.amount * _MS, default=0
+    )
 
 
 @fault_kind("cut-link", "link", "pair", Trait.TESTBED)
@@ -786,7 +824,9 @@ def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
     With k = 0, a triggered fault kills the program that made the call.
     """
     manager = context.sim.host(targets[0]).service_manager
-    return None if manager is None else manager.kill_one(max(fault.amount, 1) - 1)
+    if manager is None:  # a member
+        return None
+    return manager.kill_one(position=max(fault.amount, 1) - 1)
 
 
 @fault_kind(
@@ -829,20 +869,20 @@ def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str,
 )  # fmt: skip
 def _slow_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Delay every forward and reverse lookup, including those of clients."""
-    return _change_dns(context, context.sim.network.names, "delay", fault.amount / 1000, 0.0)
+    return _change_dns(context, context.sim.network.names, "delay", fault.amount / 1000, default=0.0)
 
 
 @fault_kind("dns-outage", DNS, "all", Trait.LOCAL)
 def _dns_outage(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Fail every lookup with EAI_AGAIN, including those of clients."""
-    return _change_dns(context, context.sim.network.names, "is_down", True, False)
+    return _change_dns(context, context.sim.network.names, "is_down", True, default=False)
 
 
 @fault_kind("no-record", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
 def _no_record(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
     """Remove the host's name from DNS and reset its connections, as for a pod that is not ready yet."""
     _reset(context, fault, targets)
-    return _change_dns(context, context.sim.host(targets[0]), "record", "", None)
+    return _change_dns(context, context.sim.host(targets[0]), "record", "", default=None)
 
 
 @fault_kind("new-address", DNS, "one", Trait.LOCAL)
@@ -862,15 +902,17 @@ def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     restart = _new_address(context, fault, targets)
     if restart is None:
         return None
-    pending = [restart]
+    has_restarted = False
 
     def restart_once(_: object = None) -> bool:
-        if pending:
-            pending.pop()()
+        nonlocal has_restarted
+        if not has_restarted:
+            has_restarted = True
+            restart()
         return True
 
     context.sim.engine.after(_MS, restart_once)  # a trigger may start this fault within a program's call
-    update_record = _change_dns(context, host, "record", old_address, None)
+    update_record = _change_dns(context, host, "record", old_address, default=None)
 
     def heal() -> None:
         update_record()
@@ -894,13 +936,14 @@ def _change_dns(
 ) -> Heal:
     """Override a field of the name server or a host's record, for the lookups of all but the exempt hosts."""
     names = context.sim.network.names
-    end_exemption = context.overrides.put(names, "exempt_callers", context.exempt_hosts, frozenset())
-    return _both(context.overrides.put(owner, field, value, default), end_exemption)
+    end_exemption = context.overrides.put(names, "exempt_callers", context.exempt_hosts, default=frozenset())
+    return _in_order(context.overrides.put(owner, field, value, default), end_exemption)
 
 
 def _on_next_message(
     context: FaultContext[Hosts], targets: tuple[str, ...], fault: MessageFault
 ) -> Heal | None:
+    """Apply a fault to the next message from the first target to the second."""
     links = context.sim.network.links(targets[:1], targets[1:])
     for link in links:
         link.message_faults.append(fault)
@@ -908,6 +951,7 @@ def _on_next_message(
 
 
 def _on_next_call(context: FaultContext[SimWorld], name: str, fault: Fault) -> Heal | None:
+    """Fail the next file call of a host's programs to which the fault applies."""
     host = context.sim.host(name)
     if host.service_manager is None:  # a member
         return None
@@ -916,6 +960,7 @@ def _on_next_call(context: FaultContext[SimWorld], name: str, fault: Fault) -> H
 
 
 def _add_latency(links: list[Link], fault: Fault) -> Heal:
+    """Delay the links by ``fault.amount`` ms. Add half as much jitter, unless the kind has ``ON_SEND``."""
     extra = fault.amount * _MS
     jitter = 0 if Trait.ON_SEND in REGISTERED[fault.kind].traits else extra // 2
     for link in links:
@@ -932,10 +977,12 @@ def _add_latency(links: list[Link], fault: Fault) -> Heal:
 
 def _set_on_links(context: FaultContext[Hosts], links: list[Link], field: str, value: float) -> Heal:
     """Override a link field whose default is 0."""
-    return _all([context.overrides.put(link, field, value, 0) for link in links])
+    return _in_order(*[context.overrides.put(link, field, value, default=0) for link in links])
 
 
-def _all(heals: list[Heal]) -> Heal:
+def _in_order(*heals: Heal) -> Heal:
+    """Return one function that calls all of these."""
+
     def heal() -> None:
         for part in heals:
             part()
@@ -943,30 +990,16 @@ def _all(heals: list[Heal]) -> Heal:
     return heal
 
 
-def _on_host(context: FaultContext[Hosts], name: str, field: str, value: bool, after: bool) -> Heal | None:
-    host = context.sim.host(name)
-    if getattr(host, field) == value:
-        return None
-    setattr(host, field, value)
-    return lambda: setattr(host, field, after)
-
-
 def _restart(context: FaultContext[Hosts], name: str) -> None:
     context.sim.restart(name)
 
 
-def _both(first: Heal, second: Heal) -> Heal:
-    def heal() -> None:
-        first()
-        second()
-
-    return heal
-
-
 def _noop() -> None:
-    pass
+    """Heal a fault that has taken effect, but has left nothing to undo."""
 
 
 def _stall(context: FaultContext[SimWorld], name: str, point: str, milliseconds: int) -> Heal:
     """Stall a host's program whenever it hits a failpoint."""
-    return context.overrides.put(context.sim.host(name), "stalls", {point: max(1, milliseconds) * _MS}, {})
+    return context.overrides.put(
+        context.sim.host(name), "stalls", {point: max(1, milliseconds) * _MS}, default={}
+    )

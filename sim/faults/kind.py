@@ -157,12 +157,16 @@ REGISTERED: Final = _Kinds()
 def failpoint_of(kind: str) -> str:
     """Return NAME for ``crash-at-point:NAME`` and ``disk-errors:NAME``, or "" for any other kind."""
     base, _, name = kind.partition(":")
-    return name if name and base in REGISTERED and REGISTERED[base].at_points else ""
+    if name and base in REGISTERED and REGISTERED[base].at_points:
+        return name
+    return ""
 
 
 def grace_period(fault: Fault) -> int:
     """Return for how many ms a ``terminate`` fault lets programs shut down, or 0 for any other kind."""
-    return (fault.amount or _DEFAULT_GRACE_MS) if fault.kind == "terminate" else 0
+    if fault.kind != "terminate":
+        return 0
+    return fault.amount or _DEFAULT_GRACE_MS
 
 
 def fault_kind(

@@ -235,14 +235,14 @@ _FRACTIONS: Final = (0.0, 0.05, 0.15, 0.4)
 def generate_knobs(seed: int) -> dict[str, int]:
     """Generate a run's knobs from its seed. Omitted knobs keep their defaults."""
     rng = stream(seed, "sizes")
-    share = rng.choice(_FRACTIONS)
-    found = {}
-    for name, small in KNOBS.items():
-        drawn = rng.random()
-        value = rng.choice(small)
-        if drawn < max(share, _MIN_PROBABILITY.get(name, 0.0)) or name in MEMBER_KNOBS:
-            found[name] = value
-    return found
+    fraction = rng.choice(_FRACTIONS)
+    knobs = {}
+    for name, candidates in KNOBS.items():
+        is_selected = rng.random() < max(fraction, _MIN_PROBABILITY.get(name, 0.0))
+        value = rng.choice(candidates)  # even if it is unused, so that each knob makes the same draws
+        if is_selected or name in MEMBER_KNOBS:
+            knobs[name] = value
+    return knobs
 
 
 def member_options(knobs: Knobs) -> dict[str, Any]:
@@ -285,6 +285,7 @@ def override_knobs(knobs: Knobs) -> Iterator[None]:
 
 
 def _bind(constants: Knobs) -> None:
+    """Assign module constants in every module that has a binding of them."""
     for name, value in constants.items():
         for module in binding_modules(name):
             setattr(module, name.rpartition(".")[2], value)
@@ -293,21 +294,23 @@ def _bind(constants: Knobs) -> None:
 @cache
 def binding_modules(name: str) -> tuple[ModuleType, ...]:
     """Return the module that defines a constant and the modules that import it by name."""
-    home, _, constant = name.rpartition(".")
-    own = import_module(f"tercet.{home}")
+    module_name, _, constant = name.rpartition(".")
+    defining_module = import_module(f"tercet.{module_name}")
     if constant.startswith("_"):
-        return (own,)
-    normal = getattr(own, constant)
-    others = [
-        module
-        for path, module in sorted(sys.modules.items())
-        if path.startswith(("tercet.core.", "tercet.net.")) and module is not own
-        and vars(module).get(constant) is normal and constant not in getattr(module, "__all__", ())
-    ]  # fmt: skip
-    return (own, *others)
+        return (defining_module,)
+    default = getattr(defining_module, constant)
+    importers = []
+    for path, module in sorted(sys.modules.items()):
+        if module is defining_module or not path.startswith(("tercet.core.", "tercet.net.")):
+            continue
+        # A module that exports the name defines a constant of its own, which may have the same value.
+        if vars(module).get(constant) is default and constant not in getattr(module, "__all__", ()):
+            importers.append(module)
+    return (defining_module, *importers)
 
 
 @cache
 def _default_constants() -> Knobs:
+    """Return the production value of each knob that is a module constant."""
     names = [name for name in (*KNOBS, *VISIBLE_KNOBS) if "." in name and not name.startswith(LIMIT)]
     return {name: getattr(binding_modules(name)[0], name.rpartition(".")[2]) for name in names}

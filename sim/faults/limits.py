@@ -56,9 +56,11 @@ class _LoweredQuota:
         self._raise_alarm(confirm)
 
     def leave_at_most(self, free_bytes: int) -> None:
+        """Lower the quota to the present size plus ``free_bytes``, unless it is lower already."""
         quota = self._quota
         limit = max(1, int(quota._size) + free_bytes)
-        if quota.limit < 0 or limit < quota.limit:
+        is_unlimited = quota.limit < 0
+        if is_unlimited or limit < quota.limit:
             quota.limit = limit
             quota.near_limit = True
 
@@ -128,12 +130,12 @@ async def revoke_permission(operator: SimOperator, client: RpcClient, task: Task
     """
     if not await _wait_for_auth(operator, client, task):
         return
-    revoke = rpc.AuthUserRevokeRoleRequest(name=USER[0], role="keys")
+    revoke = rpc.AuthUserRevokeRoleRequest(name=USER.name, role="keys")
     with suppress(TercetError):
         await call_unary(client, "Auth/UserRevokeRole", revoke)
     while not task.ending:
         await client.world.clock.sleep(_POLL_SECONDS)
-    grant = rpc.AuthUserGrantRoleRequest(user=USER[0], role="keys")
+    grant = rpc.AuthUserGrantRoleRequest(user=USER.name, role="keys")
     with suppress(TercetError):
         await call_unary(client, "Auth/UserGrantRole", grant)
 

@@ -25,13 +25,14 @@ def install_proxies(
     for link in sim.network.links([name], peers) + sim.network.links(peers, [name]):
         proxy = link.proxy
         if not isinstance(proxy, Proxy):
-            proxy = link.proxy = Proxy(link)
+            proxy = Proxy(link)
+            link.proxy = proxy
         heals.append(context.overrides.put(proxy, field, value, default))
     _reset(context, name, peers)
 
     def heal() -> None:
-        for one in heals:
-            one()
+        for remove_override in heals:
+            remove_override()
 
     return heal if heals else None
 
@@ -43,30 +44,36 @@ def _reset(context: FaultContext[Hosts], name: str, peers: list[str]) -> None:
 
 def withhold(context: FaultContext[Hosts], name: str, *message_types: str) -> Heal | None:
     """Drop the messages of these types to and from a member."""
-    return install_proxies(context, name, "withheld", frozenset(message_types), frozenset())
+    return install_proxies(context, name, "withheld", frozenset(message_types), default=frozenset())
 
 
 def isolate_until_snapshot_needed(
     context: FaultContext[Hosts], name: str, then: Callable[[Heal], None]
 ) -> Heal | None:
-    """Isolate a member and call ``then`` once it needs a snapshot. Healing resets connections, losing their
-    data.
+    """Isolate a member, and call ``then`` with the function that heals that once it needs a snapshot.
+
+    Healing resets its connections, so that TCP does not deliver the entries that it has missed.
     """
     peers = others(context, (name,))
     links = context.sim.network.links([name], peers) + context.sim.network.links(peers, [name])
     if not links:
         return None
-    heals = [cut(links)]
+    restore_links = cut(links)
+    is_isolated = True
 
     def heal() -> None:
-        if heals:
+        nonlocal is_isolated
+        if is_isolated:
             _reset(context, name, peers)
-            heals.pop()()
+            is_isolated = False
+            restore_links()
 
     def poll(_: object) -> bool:
-        if heals and context.needs_snapshot(name):
+        if not is_isolated:
+            return False
+        if context.needs_snapshot(name):
             then(heal)
-        elif heals:
+        else:
             context.sim.engine.after(_POLL_INTERVAL, poll)
         return False
 

@@ -53,6 +53,7 @@ class Nemesis:
         needs_snapshot: Callable[[str], bool] | None = None,
         timeline: Timeline | None = None,
     ) -> None:
+        """Take over ``sim.on_crash_point``. No fault starts before ``play`` or ``begin``."""
         self.sim = sim
         self.nodes = tuple(nodes)
         #: A fault affects these hosts only if it has them as targets. They are not among ``nodes``.
@@ -65,15 +66,15 @@ class Nemesis:
         self._leader = leader
         self._operator = operator
         self._needs_snapshot = needs_snapshot
-        self._active: dict[int, tuple[FaultEvent, Heal]] = {}
-        self._number = 0
+        self._active: dict[int, tuple[FaultEvent, Heal]] = {}  # by the number that ``begin`` has returned
+        self._last_number = 0
         self._triggers = Triggers()  # a subclass reports the events
         self._healed = False
         self.overrides = Overrides()
         self._starting: FaultEvent | None = None  # the fault being injected
         self._armed: dict[tuple[str, str], FaultEvent] = {}  # armed crashes by (host, operation)
-        self._disk_failed: list[Process | None] = []  # the processes that got an injected disk error
-        sim.on_crash_point = self._crashed_at_point
+        self._processes_with_disk_errors: list[Process | None] = []
+        sim.on_crash_point = self._on_armed_fault_fired
 
     def play(self, schedule: Schedule) -> None:
         """Schedule the faults relative to the current time."""
@@ -100,12 +101,12 @@ class Nemesis:
     def _check_healed(self) -> None:
         """Assert that healing was complete, so that an injector bug is not mistaken for a member bug."""
         assert not self.overrides, "a fault left an override active"
-        if not self.fired.keys() - {PROXY_FAULT}:
+        if self.fired.keys() <= {PROXY_FAULT}:
             return  # no fault fired, so none can be responsible
         hosts = list(self.sim.hosts)
         for link in self.sim.network.links(hosts, hosts):
-            left = (link.cut, link.clogged, link.extra_latency, link.extra_jitter)
-            assert left == (0, 0, 0, 0), f"a fault left {link.source.name}>{link.target.name} with {left}"
+            effects = (link.cut, link.clogged, link.extra_latency, link.extra_jitter)
+            assert not any(effects), f"a fault left {link.source.name}>{link.target.name} with {effects}"
         for name in self.nodes:
             host = self.sim.host(name)
             if not host.in_service:
@@ -117,6 +118,7 @@ class Nemesis:
     # -- one fault --------------------------------------------------------------------------------
 
     def _begin(self, fault: Fault) -> bool:
+        """Inject a scheduled fault, and schedule its end. Return False if everything was healed before."""
         if self._healed:
             return False
         number = self.begin(fault)
@@ -135,21 +137,22 @@ class Nemesis:
         targets = self._resolve(fault)
         if targets is None:
             return None
-        event = self._starting = FaultEvent(
+        event = FaultEvent(
             at=self.timeline.now(),
             fault=fault.kind,
             targets=targets,
             amount=grace_period(fault) or fault.amount,
         )
+        self._starting = event
         kind = KINDS[fault.kind]
         heal = kind.inject(self, fault, targets)
         if heal is None:
             return None
         if Trait.ARMED not in kind.traits:  # armed faults are counted when they fire
-            self._count(event)
-        self._number += 1
-        self._active[self._number] = (event, heal)
-        return self._number
+            self._record_firing(event)
+        self._last_number += 1
+        self._active[self._last_number] = (event, heal)
+        return self._last_number
 
     def begin_without_exemptions(self, fault: Fault) -> int | None:
         """Like ``begin``, but treat the exempt hosts like all others."""
@@ -168,7 +171,7 @@ class Nemesis:
         now = self.timeline.now()
         self._add(FaultEvent(at=now, end=now, fault=PROXY_FAULT, targets=(host,), details=(description,)))
 
-    def _count(self, event: FaultEvent) -> None:
+    def _record_firing(self, event: FaultEvent) -> None:
         self._add_details(event)
         self._add(event)
 
@@ -200,7 +203,7 @@ class Nemesis:
     def expects(self, error: BaseException) -> bool:
         """Return whether an injected disk error explains the exception that a program exited with."""
         return all_errors_are(error, (Corruption, OSError)) and any(
-            process is not None and process.error is error for process in self._disk_failed
+            process is not None and process.error is error for process in self._processes_with_disk_errors
         )
 
     def _resolve(self, fault: Fault) -> tuple[str, ...] | None:
@@ -211,6 +214,7 @@ class Nemesis:
         return existing if len(existing) == len(names) else None
 
     def arm(self, name: str, operation: str, count: int) -> Heal | None:
+        """Arm the fault that is being injected for a later operation. See ``FaultContext.arm``."""
         host = self.sim.host(name)
         key = (name, operation)
         event = self._starting
@@ -221,6 +225,7 @@ class Nemesis:
         self._armed[key] = event
 
         def heal() -> None:
+            """Disarm the fault if it is still waiting. If it has fired, resume or restart the host."""
             if self._armed.get(key) is event:
                 del self._armed[key]
                 host.disarm(operation)
@@ -230,7 +235,7 @@ class Nemesis:
                 self.sim.resume(name)
             else:
                 self.sim.restart(name)
-            if host.process is not None and host.process in self._disk_failed:
+            if host.process is not None and host.process in self._processes_with_disk_errors:
                 host.process.restarts = True  # it may still be shutting down
 
         return heal
@@ -239,8 +244,8 @@ class Nemesis:
         return self._needs_snapshot is not None and self._needs_snapshot(name)
 
     def end_early(self, heal: Heal) -> None:
-        for number, entry in list(self._active.items()):
-            if entry[1] is heal:
+        for number, (_, active_heal) in list(self._active.items()):
+            if active_heal is heal:
                 self.end(number)
 
     def operate(self, job: Job, fault: Fault, targets: tuple[str, ...]) -> Heal | None:
@@ -252,17 +257,18 @@ class Nemesis:
             event.fault == "small-disk" and name in event.targets for event, _ in self._active.values()
         )
 
-    def _crashed_at_point(self, name: str, operation: str) -> None:
+    def _on_armed_fault_fired(self, name: str, operation: str) -> None:
+        """Record that the fault which was armed for a host's operation has taken effect."""
         if operation in DISK_FAILURES:
             self.sim.host(name).disarm(operation)
             if operation != "disk-full" or not self._has_small_disk(name):
-                self._disk_failed.append(self.sim.host(name).process)
+                self._processes_with_disk_errors.append(self.sim.host(name).process)
         event = self._armed.pop((name, operation), None)
         if event is None:
             return
         event.targets = (name,)
         event.at = self.timeline.now()
-        self._count(event)
+        self._record_firing(event)
         for number, (active, _) in self._active.items():
             if active is event and failpoint_of(event.fault):
                 self.sim.engine.after(_DOWN_MS * _MS, self.end, number)

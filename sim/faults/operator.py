@@ -9,12 +9,14 @@ unfinished jobs.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto.auth_pb2 import Permission
 from tercet.core.wire.services import METHODS
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.world import World
@@ -38,12 +40,19 @@ __all__ = [
     "with_login",
 ]
 
+
+class _Credentials(NamedTuple):
+    name: str
+    password: str
+
+
 #: Credentials of root, and of a user who may read and write ``k/``.
-LOGIN: Final = ("root", "root's")
-USER: Final = ("user", "user's")
-_COMPACTION_SECONDS: Final = 0.1
+LOGIN: Final = _Credentials("root", "root's")
+USER: Final = _Credentials("user", "user's")
+_COMPACTION_SECONDS: Final = 0.1  # between two compactions
+_POLL_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = 0.3
-_TRIES: Final = 5  # attempts at a change that is definitely rejected
+_REJECTIONS_MAX: Final = 5  # before a job gives up a membership change
 _REQUEST_SECONDS: Final = 2.0
 _LATE_SECONDS: Final = 8.0  # after this, a member has abandoned any request that it has read
 _STOP_SECONDS: Final = 2.0  # time for a removed member to exit by itself
@@ -131,7 +140,7 @@ class Operator(Generic[HostsT, ClusterT]):
         self.cluster = cluster
         self.compactions: list[tuple[int, int]] = []  # requested compactions: (virtual ns, revision)
         self._hosts: list[str] = []
-        self._member_count = len(cluster.names)  # number of member names used so far
+        self._last_member_number = len(cluster.names)
         self._indeterminate_adds: set[str] = set()  # members for which a MemberAdd got no response
         self._reconfiguring_host: str | None = None  # host of the job that is changing membership
         self.atlas = atlas
@@ -153,8 +162,8 @@ class Operator(Generic[HostsT, ClusterT]):
             return None
         host = f"op{len(self._hosts) + 1}"
         if job.reconfigures or job.corrupts:
-            others = len(self.cluster.names) - 1
-            if (job.corrupts and others < 2) or (fault.kind == "replace" and not others):
+            member_count = len(self.cluster.names)
+            if (job.corrupts and member_count < 3) or (fault.kind == "replace" and member_count == 1):
                 return None  # the cluster would lose its quorum
             if self._reconfiguring_host is not None and self.sim.running(self._reconfiguring_host):
                 return None
@@ -169,12 +178,12 @@ class Operator(Generic[HostsT, ClusterT]):
         return heal
 
     async def _work(self, job: Job, task: Task, world: World) -> None:
+        """Run a job with a client that tries the job's target first."""
         urls = self.cluster.endpoints
         if task.target in self.cluster.names:
             first = self.cluster.names.index(task.target)
             urls = urls[first:] + urls[:first]
-        login = open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN)
-        async with login as client:
+        async with open_client(world, urls, request_timeout=_REQUEST_SECONDS, login=LOGIN) as client:
             await job.run(self, client, task)
 
     # -- jobs -------------------------------------------------------------------------------------
@@ -182,15 +191,15 @@ class Operator(Generic[HostsT, ClusterT]):
     async def overload(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Leave the target no room for proposals, until the fault ends or the member restarts."""
         node = self.cluster.nodes.get(task.target)
-        if node is None or node.limits.waiting_bytes < 0:
+        if node is None or node.limits.waiting_bytes < 0:  # below 0, another such fault is active
             return
-        usual = node.limits.waiting_bytes
+        usual_limit = node.limits.waiting_bytes
         node.limits.waiting_bytes = -1
         try:
             while not task.ending:
-                await client.world.clock.sleep(_COMPACTION_SECONDS)
+                await client.world.clock.sleep(_POLL_SECONDS)
         finally:
-            node.limits.waiting_bytes = usual
+            node.limits.waiting_bytes = usual_limit
 
     async def shut_down(self: SimOperator, client: RpcClient, task: Task) -> None:
         """Stop a member gracefully, and start it again once it has exited."""
@@ -201,7 +210,7 @@ class Operator(Generic[HostsT, ClusterT]):
         while process.alive:
             if not host.paused:  # a paused process handles no signal
                 self.cluster.shut_down(task.target)
-            await client.world.clock.sleep(_COMPACTION_SECONDS)
+            await client.world.clock.sleep(_POLL_SECONDS)
         if task.target in self.cluster.names:
             self.sim.restart(task.target)
 
@@ -210,8 +219,8 @@ class Operator(Generic[HostsT, ClusterT]):
         physical = False
         while not task.ending:
             try:
-                found = await with_login(client, lambda: client.get(b"\0", limit=1))
-                revision = found.header.revision - task.fault.amount
+                response = await with_login(client, lambda: client.get(b"\0", limit=1))
+                revision = response.header.revision - task.fault.amount
                 if revision > 1:
                     self.compactions.append((self.sim.engine.now, revision))
                     await with_login(client, partial(client.compact, revision, physical=physical))
@@ -223,8 +232,7 @@ class Operator(Generic[HostsT, ClusterT]):
     async def defragment(self, client: RpcClient, task: Task) -> None:
         """Defragment one member, once."""
         url = self.cluster.client_url(task.target)
-        one = open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN)
-        async with one as member:
+        async with open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN) as member:
             await _try(member, "Maintenance/Defragment", rpc.DefragmentRequest())
 
     async def move_leader(self, client: RpcClient, task: Task) -> None:
@@ -234,21 +242,22 @@ class Operator(Generic[HostsT, ClusterT]):
             return
         url = self.cluster.client_url(leader)
         try:
-            target = (await self._ids(client)).get(task.target, 0)
+            ids = await self._ids(client)
         except TercetError:
             return
-        one = open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN)
-        async with one as member:
-            await _try(member, "Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=target))
+        request = rpc.MoveLeaderRequest(targetID=ids.get(task.target, 0))
+        async with open_client(client.world, (url,), request_timeout=_REQUEST_SECONDS, login=LOGIN) as member:
+            await _try(member, "Maintenance/MoveLeader", request)
 
     async def grow(self, client: RpcClient, task: Task) -> None:
         """Add a member, as a learner first if ``amount`` is 1, and remove it when the fault ends."""
         name = self._new_name()
         others = self.cluster.names
-        if not await self._add(client, name, learner=task.fault.amount == 1):
+        is_learner = task.fault.amount == 1
+        if not await self._add(client, name, learner=is_learner):
             return
         while not task.ending:
-            if task.fault.amount == 1:
+            if is_learner:
                 await self._promote(client, name)
             await client.world.clock.sleep(_RETRY_SECONDS)
         # After the removal, a late MemberAdd would add a voter that never starts.
@@ -277,7 +286,7 @@ class Operator(Generic[HostsT, ClusterT]):
         for name in self.cluster.names:  # older classes may be unable to read what the upgraded ones write
             self.cluster.reconfigure(name)
         for name in self.cluster.names:
-            before = self.cluster.nodes.get(name)
+            old_node = self.cluster.nodes.get(name)
             self.cluster.reconfigure(name, **flags)
             await self._move(client, name)
             self.sim.kill(name)
@@ -285,7 +294,7 @@ class Operator(Generic[HostsT, ClusterT]):
                 self.cluster.start_one(name)
             for _ in range(_START_POLLS):
                 await self.sim.sleep(_RETRY_SECONDS)
-                if self.cluster.nodes.get(name) is not before:
+                if self.cluster.nodes.get(name) is not old_node:
                     break
 
     async def wipe(self, client: RpcClient, task: Task) -> None:
@@ -296,8 +305,8 @@ class Operator(Generic[HostsT, ClusterT]):
     async def corrupt_wal(self, client: RpcClient, task: Task) -> None:
         """Corrupt a stopped member's WAL, check that the member detects it, and re-add the member."""
         self.atlas.quarantine(task.target)
-        found = await self.atlas.detects_corruption(task.target, task.fault.kind)
-        if found and task.fault.kind != "misread":
+        is_detected = await self.atlas.detects_corruption(task.target, task.fault.kind)
+        if is_detected and task.fault.kind != "misread":  # after a misread, the stored data is intact
             await self._readd(client, task.target)
         else:
             self.atlas.release()
@@ -309,7 +318,7 @@ class Operator(Generic[HostsT, ClusterT]):
         host.in_service = False  # after a crash it must not restart without its acknowledged writes
         host.disk.lying = True
         while not task.ending and self.sim.running(task.target):
-            await self.sim.sleep(_COMPACTION_SECONDS)
+            await self.sim.sleep(_POLL_SECONDS)
         host.disk.lying = False
         await self.wipe(client, task)
 
@@ -319,23 +328,26 @@ class Operator(Generic[HostsT, ClusterT]):
         self.sim.host(name).disk.wipe()
         await self._remove(client, name, give_up=False)
         self.cluster.leave(name)
-        goal = max(state.persisted_index for state in self.cluster.states.values())
-        while not await self._add(client, name, learner=False):
-            pass
+        catch_up_index = max(state.persisted_index for state in self.cluster.states.values())
+        added = False
+        while not added:
+            added = await self._add(client, name, learner=False)
         self.atlas.release()
-        while name not in self.cluster.states or self.cluster.states[name].persisted_index < goal:
+        while name not in self.cluster.states or self.cluster.states[name].persisted_index < catch_up_index:
             await self.sim.sleep(_RETRY_SECONDS)
 
     async def authenticate(self, client: RpcClient, task: Task) -> None:
         """Create users and enable authentication. Disable it when the fault ends."""
         await _make_users(client)
-        indeterminate = await _retry(client, "Auth/AuthEnable", rpc.AuthEnableRequest(), lambda: task.ending)
+        has_failed_attempt = await _retry(
+            client, "Auth/AuthEnable", rpc.AuthEnableRequest(), should_stop=lambda: task.ending
+        )
         while not task.ending:
             await client.world.clock.sleep(_RETRY_SECONDS)
-        await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
-        if indeterminate:  # an AuthEnable that got no response may still be in flight
+        await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
+        if has_failed_attempt:  # an AuthEnable that got no response may still be in flight
             await self._wait_for_late_requests(client.world, self.cluster.names)
-            await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest(), lambda: False)
+            await _retry(client, "Auth/AuthDisable", rpc.AuthDisableRequest())
 
     async def _wait_for_late_requests(self, world: World, names: tuple[str, ...]) -> None:
         """Wait until no request that was sent earlier to one of ``names`` can still take effect.
@@ -353,45 +365,45 @@ class Operator(Generic[HostsT, ClusterT]):
     # -- members ----------------------------------------------------------------------------------
 
     def _new_name(self) -> str:
-        self._member_count += 1
-        return f"n{self._member_count}"
+        self._last_member_number += 1
+        return f"n{self._last_member_number}"
 
     async def _add(self, client: RpcClient, name: str, *, learner: bool) -> bool:
         """Add and start a member. Return False if the cluster rejects the change."""
         request = rpc.MemberAddRequest(peerURLs=[self.cluster.peer_url(name)], isLearner=learner)
 
-        async def present() -> bool:
-            self._indeterminate_adds.add(name)
+        async def is_added() -> bool:
+            self._indeterminate_adds.add(name)  # this is called only after an attempt without a response
             return name in await self._ids(client)
 
-        if not await _change_membership(client, "Cluster/MemberAdd", request, present, give_up=True):
+        if not await _change_membership(client, "Cluster/MemberAdd", request, is_added, give_up=True):
             return False
         self.cluster.join(name, tuple(await self._hosts_of(client)))
         return True
 
     async def _remove(self, client: RpcClient, name: str, *, give_up: bool) -> bool:
+        """Remove a member. Return False if it is still one, which can happen only with ``give_up``."""
+        member_id = None
         try:
-            member = (await self._ids(client)).get(name)
+            ids = await self._ids(client)
+            member_id = ids.get(name)
         except TercetError:
             if give_up:
                 return False
-            member = None
-        while member is None:  # it exists, but a lagging member may not know it yet
+        while member_id is None:  # it exists, but a lagging member may not know it yet
             await client.world.clock.sleep(_RETRY_SECONDS)
             client.rotate()
-            try:
-                member = (await self._ids(client)).get(name)
-            except TercetError:
-                continue
-        gone = member
+            with suppress(TercetError):
+                ids = await self._ids(client)
+                member_id = ids.get(name)
 
-        async def absent() -> bool:
+        async def is_removed() -> bool:
             # A lagging member that has yet to apply the addition does not list the member either.
             members = await with_login(client, partial(client.members, linearizable=True))
-            return gone not in {listed.id for listed in members}
+            return all(member.id != member_id for member in members)
 
-        request = rpc.MemberRemoveRequest(ID=gone)
-        return await _change_membership(client, "Cluster/MemberRemove", request, absent, give_up=give_up)
+        request = rpc.MemberRemoveRequest(ID=member_id)
+        return await _change_membership(client, "Cluster/MemberRemove", request, is_removed, give_up=give_up)
 
     async def _move(self, client: RpcClient, name: str) -> None:
         """Update a member to its other peer URL.
@@ -401,19 +413,21 @@ class Operator(Generic[HostsT, ClusterT]):
         if not self.cluster.nodes.keys() >= set(self.cluster.names):
             return
         try:
-            member = (await self._ids(client)).get(name, 0)
+            ids = await self._ids(client)
         except TercetError:
             return
         url = self.cluster.peer_url(name, moved=True)
 
-        async def updated() -> bool:
-            return any(url in one.peer_urls for one in await with_login(client, client.members))
+        async def is_updated() -> bool:
+            members = await with_login(client, client.members)
+            return any(url in member.peer_urls for member in members)
 
-        request = rpc.MemberUpdateRequest(ID=member, peerURLs=[url])
-        if await _change_membership(client, "Cluster/MemberUpdate", request, updated, give_up=True):
+        request = rpc.MemberUpdateRequest(ID=ids.get(name, 0), peerURLs=[url])
+        if await _change_membership(client, "Cluster/MemberUpdate", request, is_updated, give_up=True):
             self.cluster.move(name)
 
     async def _promote(self, client: RpcClient, name: str) -> None:
+        """Try once to promote a member, if it is still a learner."""
         try:
             members = await with_login(client, client.members)
         except TercetError:
@@ -428,6 +442,7 @@ class Operator(Generic[HostsT, ClusterT]):
         return {self.cluster.host_at(member.peer_urls[0]): member.id for member in members}
 
     async def _hosts_of(self, client: RpcClient) -> list[str]:
+        """Return the hosts of all members. Retry until a member responds."""
         while True:
             try:
                 return list(await self._ids(client))
@@ -455,13 +470,13 @@ async def with_login(client: RpcClient, call: Callable[[], Awaitable[Any]]) -> A
     return await call()
 
 
-async def _try(client: RpcClient, method: str, request: Any) -> str:
-    """Make a call and return its error message, or "" on success."""
+async def _try(client: RpcClient, method: str, request: Any) -> bool:
+    """Make a call once, and return whether it has succeeded."""
     try:
         await call_unary(client, method, request)
-    except TercetError as error:
-        return str(error) or "failed"
-    return ""
+    except TercetError:
+        return False
+    return True
 
 
 async def _responds(client: RpcClient) -> bool:
@@ -473,37 +488,45 @@ async def _responds(client: RpcClient) -> bool:
     return True
 
 
-async def _retry(client: RpcClient, method: str, request: Any, should_stop: Callable[[], bool]) -> bool:
+async def _retry(
+    client: RpcClient, method: str, request: Any, should_stop: Callable[[], bool] = lambda: False
+) -> bool:
     """Retry a call until it succeeds or ``should_stop()`` is true. Return whether any attempt failed."""
-    indeterminate = False
-    while await _try(client, method, request):
-        indeterminate = True
+    has_failed_attempt = False
+    while not await _try(client, method, request):
+        has_failed_attempt = True
         if should_stop():
             break
         client.rotate()
         await client.world.clock.sleep(_RETRY_SECONDS)
-    return indeterminate
+    return has_failed_attempt
 
 
 async def _change_membership(
-    client: RpcClient, method: str, request: Any, done: Callable[[], Awaitable[bool]], *, give_up: bool
+    client: RpcClient, method: str, request: Any, is_applied: Callable[[], Awaitable[bool]], *, give_up: bool
 ) -> bool:
-    """Retry a membership change until its outcome is known. Return False if it definitely did not happen."""
+    """Retry a membership change until its outcome is known. Return False if it definitely did not happen.
+
+    Args:
+        is_applied: Returns whether an earlier attempt has taken effect.
+        give_up: Stop after ``_REJECTIONS_MAX`` rejections, unless an attempt got no response.
+    """
     rejections = 0
-    indeterminate = False
+    may_be_applied = False
     while True:
         try:
-            if indeterminate and await done():
+            if may_be_applied and await is_applied():
                 return True
             await call_unary(client, method, request)
             return True
         except OutcomeUnknown:
-            indeterminate = True
+            may_be_applied = True
         except TercetError:
             rejections += 1
-            if give_up and not indeterminate and rejections >= _TRIES:
+            if not give_up:
+                may_be_applied = True
+            elif not may_be_applied and rejections >= _REJECTIONS_MAX:
                 return False
-            indeterminate = indeterminate or not give_up
         client.rotate()
         await client.world.clock.sleep(_RETRY_SECONDS)
 
@@ -513,9 +536,9 @@ async def _make_users(client: RpcClient) -> None:
     for name, password in (LOGIN, USER):
         await _try(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
     await _try(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"))
-    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN[0], role="root"))
+    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN.name, role="root"))
     await _try(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="keys"))
-    grant = rpc.AuthRoleGrantPermissionRequest(name="keys")
-    grant.perm.permType, grant.perm.key, grant.perm.range_end = 2, b"k/", b"k0"  # type: ignore[assignment]
+    permission = Permission(permType=Permission.READWRITE, key=b"k/", range_end=b"k0")
+    grant = rpc.AuthRoleGrantPermissionRequest(name="keys", perm=permission)
     await _try(client, "Auth/RoleGrantPermission", grant)
-    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=USER[0], role="keys"))
+    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=USER.name, role="keys"))

@@ -25,8 +25,10 @@ def fault_at_rare_point(context: FaultContext[SimWorld], fault: Fault, targets: 
     """Inject the fault. ``fault.amount`` is the delay in ms between the failpoint and the reset."""
     heals: list[Heal] = []
     for name in context.nodes:
-        one = _RarePointFault(context, name, fault.amount * _MS)
-        heals += (context.overrides.put(context.sim.host(name), "on_rare_point", one.begin, None), one.end)
+        member_fault = _RarePointFault(context, name, delay_ns=fault.amount * _MS)
+        host = context.sim.host(name)
+        heals.append(context.overrides.put(host, "on_rare_point", member_fault.begin, default=None))
+        heals.append(member_fault.end)
 
     def heal() -> None:
         for end in heals:
@@ -38,18 +40,16 @@ def fault_at_rare_point(context: FaultContext[SimWorld], fault: Fault, targets: 
 class _RarePointFault:
     """The state of the fault on one member."""
 
-    def __init__(self, context: FaultContext[SimWorld], name: str, delay: int) -> None:
+    def __init__(self, context: FaultContext[SimWorld], name: str, delay_ns: int) -> None:
         self._context = context
         self._name = name
-        self._delay = delay
+        self._delay_ns = delay_ns
         self._seen: set[str] = set()
         self._restore_speed: Heal | None = None
         self._healed = False
 
     def begin(self, point: str) -> None:
-        """Handle a failpoint hit, unless the fault is already active or has fired at this failpoint
-        before.
-        """
+        """Handle a failpoint hit, unless the fault is active or has fired at this failpoint before."""
         if self._restore_speed is not None or point in self._seen:
             return
         self._seen.add(point)
@@ -57,7 +57,7 @@ class _RarePointFault:
         host = sim.host(self._name)
         host.count("fault-at-rare-point")
         self._restore_speed = self._context.overrides.put(host.disk, "slow_factor", _SLOW_FACTOR, 1)
-        sim.engine.after(self._delay, self._reset_connections)
+        sim.engine.after(self._delay_ns, self._reset_connections)
         sim.engine.after(_SLOW_SECONDS * SECOND, self._restore_disk)
 
     def end(self) -> None:
@@ -66,9 +66,14 @@ class _RarePointFault:
         self._restore_disk(None)
 
     def _reset_connections(self, _: object) -> bool:
+        """Reset the member's peer connections, unless the fault is healed. Return whether it had any."""
+        if self._healed:
+            return False
         sim = self._context.sim
-        peers = () if self._healed else others(self._context, (self._name,))
-        return sum(sim.network.reset_between(sim.host(self._name), sim.host(name)) for name in peers) > 0
+        reset_count = 0
+        for peer in others(self._context, (self._name,)):
+            reset_count += sim.network.reset_between(sim.host(self._name), sim.host(peer))
+        return reset_count > 0
 
     def _restore_disk(self, _: object) -> bool:
         restore_speed = self._restore_speed

@@ -40,7 +40,7 @@ class SimNemesis(Nemesis):
         #: Describes the trigger of the fault that is being injected, or is "".
         self._cause = ""
         #: How many faults cut each link before that fault.
-        self._cuts: dict[tuple[str, str], int] = {}
+        self._cuts_before: dict[tuple[str, str], int] = {}
         self.sim.observe(self.on_io, self.on_event)
 
     def on_io(self, host: str, event: str, peer: str) -> None:
@@ -56,7 +56,9 @@ class SimNemesis(Nemesis):
             if fault.is_before and event == "send":
                 self._fire_before_send(fault, peer)
             elif has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:
-                self._begin_triggered(fault, f"as {host} {action}" if len(fault.targets) == 1 else "", None)
+                # Start now, so that the fault applies to the triggering message.
+                cause = f"as {host} {action}" if len(fault.targets) == 1 else ""
+                self._begin_triggered(fault, cause, caller=None)
             else:
                 self._fire(fault, f"{host} {action}{self._describe_caller(event)}")
 
@@ -67,8 +69,10 @@ class SimNemesis(Nemesis):
         if not due:
             return due
         # For an event on any other host, the next member is the first one.
-        position = members.index(host) + 1 if host in members else 0
-        names = {SELF: host, OTHER: members[position % len(members)] if members else OTHER}
+        next_position = members.index(host) + 1 if host in members else 0
+        names = {SELF: host}
+        if members:
+            names[OTHER] = members[next_position % len(members)]
         return [
             replace(fault, host=host, targets=tuple(names.get(name, name) for name in fault.targets))
             for fault in due
@@ -81,7 +85,7 @@ class SimNemesis(Nemesis):
         """
         fired_before = len(self.events)
         cause = f"right before {fault.host} sends to {peer}{self._describe_caller('send')}"
-        self._begin_triggered(fault, cause, None)
+        self._begin_triggered(fault, cause, caller=None)
         if len(self.events) > fired_before:
             [link] = self.sim.network.links([fault.host], [peer])
             link.message_faults.insert(0, MessageFault("hold", fault.duration * _MS))
@@ -120,14 +124,16 @@ class SimNemesis(Nemesis):
 
     def begin(self, fault: Fault) -> int | None:
         """Inject a fault now. See ``Nemesis.begin``."""
-        self._cuts = self.sim.network.cuts()
+        self._cuts_before = self.sim.network.cuts()
         return super().begin(fault)
 
     def _add_details(self, event: FaultEvent) -> None:
+        """Also name the fault's trigger, and the links that it has cut."""
         super()._add_details(event)
         cut: list[tuple[str, str]] = []
         if Trait.ARMED not in KINDS[event.fault].traits:  # an armed fault fires long after ``begin``
-            cut = [link for link, count in self.sim.network.cuts().items() if count > self._cuts.get(link, 0)]
+            cuts = self.sim.network.cuts()
+            cut = [link for link, count in cuts.items() if count > self._cuts_before.get(link, 0)]
         if self._cause:
             event.details += (self._cause,)
         if cut:

@@ -72,7 +72,7 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
     """Make the target wait ``amount`` ms before it applies the entries that have been committed."""
     node = operator.cluster.nodes.get(task.target)
     applier: Any = None if node is None else node._applier
-    if type(applier) is not Applier:
+    if type(applier) is not Applier:  # the member has never started, or another such fault is active
         return
     batch_end = 0
     due_at = 0.0
@@ -85,7 +85,8 @@ async def apply_slowly(operator: SimOperator, client: RpcClient, task: Task) -> 
             due_at = operator.sim.now + task.fault.amount / 1000
         return task.ending or operator.sim.now >= due_at
 
-    vars(applier)["is_due"], applier.__class__ = is_due, _SlowApplier
+    vars(applier)["is_due"] = is_due
+    applier.__class__ = _SlowApplier
     try:
         while not task.ending:
             await client.world.clock.sleep(_POLL_SECONDS)
@@ -104,7 +105,8 @@ class _SlowReads:
         vars(scheduler).update(is_full=lambda _: True, _serve=partial(self._serve, scheduler._serve))
 
     def _serve(self, serve: Callable[[Client], None], client: Client) -> None:
-        job = self._scheduler._queues[client][0][1]
+        """Run the next step of a client's read with ``serve``, or hold it until ``release``."""
+        job = self._scheduler._queues[client][0].steps
         if client in self._released or self._steps[job] >= _SLOW_STEPS:
             self._released.pop(client, None)
             serve(client)
@@ -113,6 +115,7 @@ class _SlowReads:
             self._held[client] = None
 
     def release(self) -> None:
+        """Let each client that is held run one step."""
         held = self._held
         self._held = {}
         self._released |= held
@@ -120,7 +123,9 @@ class _SlowReads:
             self._scheduler._schedule(client)
 
     def close(self) -> None:
-        del vars(self._scheduler)["is_full"], vars(self._scheduler)["_serve"]
+        """Restore the scheduler's own methods, and release all clients."""
+        del vars(self._scheduler)["is_full"]
+        del vars(self._scheduler)["_serve"]
         self.release()
 
 
@@ -150,7 +155,8 @@ def grpc_without_window(calls: Iterable[tuple[str, bytes]], metadata: tuple[tupl
     framing = ClientFraming("member")
     opening = framing.take_output() + settings_frame(((Setting.INITIAL_WINDOW_SIZE, 0),))
     for path, request in calls:
-        framing.send(framing.open(path, metadata), frame_message(request), path != _WATCH)
+        stream_id = framing.open(path, metadata)
+        framing.send(stream_id, frame_message(request), end=path != _WATCH)
     return opening + framing.take_output()
 
 
@@ -159,12 +165,13 @@ async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> 
     world = client.world
     rng = world.rng.stream("stalled readers")
     try:
-        revision = (await with_login(client, partial(client.get, b"\0"))).header.revision
+        response = await with_login(client, partial(client.get, b"\0"))
     except TercetError:
         return
+    revision = response.header.revision
     everything = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True).SerializeToString()
 
-    def call(only_watches: bool) -> tuple[str, bytes]:
+    def random_call(*, only_watches: bool) -> tuple[str, bytes]:
         if not only_watches and rng.random() < 0.5:
             return rng.choice(("/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream")), everything
         start = rng.choice((0, rng.randint(1, revision), rng.randint(1, revision)))
@@ -176,7 +183,10 @@ async def stop_reading(operator: SimOperator, client: RpcClient, task: Task) -> 
             for number in range(_CONNECTIONS):
                 connection = await dial(world, client.endpoints[0])
                 connections.callback(connection.close)
-                calls = [call(not number) for _ in range(_STREAMS if number else 5 * _STREAMS)]
+                if number == 0:
+                    calls = [random_call(only_watches=True) for _ in range(5 * _STREAMS)]
+                else:
+                    calls = [random_call(only_watches=False) for _ in range(_STREAMS)]
                 await connection.send_all(grpc_without_window(calls, client.metadata))
         while not task.ending:
             await world.clock.sleep(_POLL_SECONDS)

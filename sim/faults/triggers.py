@@ -23,10 +23,12 @@ _MS: Final = 1_000_000
 
 
 class _Trigger:
+    """A fault that counts its events from the time ``armed_at``."""
+
     def __init__(self, fault: Fault, armed_at: int) -> None:
         self.fault = fault
         self.armed_at = armed_at
-        self.left = fault.count
+        self.events_left = fault.count
 
 
 class Triggers:
@@ -52,8 +54,8 @@ class Triggers:
             fault = trigger.fault
             is_its_host = host == fault.host if fault.host else host in members
             if trigger.armed_at <= now and is_its_host and fault.peer in ("", peer):
-                trigger.left -= 1
-                if trigger.left <= 0:
+                trigger.events_left -= 1
+                if trigger.events_left <= 0:
                     self._waiting[event].remove(trigger)
                     due.append(fault)
         if due and not self._waiting[event]:

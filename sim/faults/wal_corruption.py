@@ -34,38 +34,43 @@ def _segments(disk: SimDisk) -> list[Inode]:
     return [disk.files[path] for path in sorted(disk.files) if path.endswith(".wal")]
 
 
-def _records(segment: Inode) -> list[int]:
+def _record_offsets(segment: Inode) -> list[int]:
     """Return the start offset of each record in a segment, and the end offset of the last one."""
     data = segment.read(0, segment.size)
     offset = HEADER_BYTES
-    found = [offset]
+    offsets = [offset]
     while frame := frame_at(data, offset):
         offset += record_bytes(frame.length)
-        found.append(offset)
-    return found
+        offsets.append(offset)
+    return offsets
+
+
+def _end_of_records(segment: Inode) -> int:
+    return _record_offsets(segment)[-1]
 
 
 def _flip_bit(disk: SimDisk, rng: random.Random) -> bool:
     """Flip a bit in a random record."""
-    rotten = [(segment, _records(segment)[-1]) for segment in _segments(disk)]
-    rotten = [(segment, end) for segment, end in rotten if end > HEADER_BYTES]
-    if not rotten:
+    segments = [segment for segment in _segments(disk) if _end_of_records(segment) > HEADER_BYTES]
+    if not segments:
         return False
-    segment, end = rng.choice(rotten)
-    segment.flip(rng.randrange(8 * HEADER_BYTES, 8 * end))
+    segment = rng.choice(segments)
+    segment.flip(rng.randrange(8 * HEADER_BYTES, 8 * _end_of_records(segment)))
     return True
 
 
 def _zero_sector(disk: SimDisk, rng: random.Random) -> bool:
     """Simulate a lost or misdirected write by zeroing a sector that later records follow."""
-    lost = [
-        (segment, start)
-        for segment in _segments(disk)
-        for start in range(HEADER_BYTES, _records(segment)[-2:][0] - SECTOR + 1, SECTOR)
-    ]
-    if not lost:
+    sectors = []
+    for segment in _segments(disk):
+        record_starts = _record_offsets(segment)[:-1]
+        if record_starts:
+            sectors += [
+                (segment, start) for start in range(HEADER_BYTES, record_starts[-1] - SECTOR + 1, SECTOR)
+            ]
+    if not sectors:
         return False
-    segment, start = rng.choice(lost)
+    segment, start = rng.choice(sectors)
     segment.write(start, bytes(SECTOR))
     segment.commit(segment.written)
     return True
@@ -104,39 +109,45 @@ def _flip_header_bit(disk: SimDisk, rng: random.Random) -> bool:
 
 def _zero_last_record(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the last record of a segment that another segment follows."""
-    full = [segment for segment in _segments(disk)[:-1] if len(_records(segment)) > 1]
-    if full:
-        segment = rng.choice(full)
-        start, end = _records(segment)[-2:]
-        segment.write(start, bytes(end - start))
-    return bool(full)
+    full = [segment for segment in _segments(disk)[:-1] if len(_record_offsets(segment)) > 1]
+    if not full:
+        return False
+    segment = rng.choice(full)
+    start, end = _record_offsets(segment)[-2:]
+    segment.write(start, bytes(end - start))
+    return True
 
 
 def _remove_file(disk: SimDisk, rng: random.Random) -> bool:
     """Remove the backend, the format version, or a segment other than the newest."""
     segments = [path for path in sorted(disk.files) if path.endswith(".wal")]
     others = [path for path in disk.files if path.endswith(("/backend", "/format"))]
-    if paths := [*segments[:-1], *others]:
-        del disk.files[rng.choice(paths)]
-    return bool(paths)
+    paths = [*segments[:-1], *others]
+    if not paths:
+        return False
+    del disk.files[rng.choice(paths)]
+    return True
 
 
 def _flip_last_header_bit(disk: SimDisk, rng: random.Random) -> bool:
     """Flip a bit in the header of the newest record, which must not look like a torn write."""
     segment = _segments(disk)[-1]
-    if starts := _records(segment)[:-1]:
-        segment.flip(8 * starts[-1] + rng.randrange(8 * _RECORD_HEADER_BYTES))
-    return bool(starts)
+    record_starts = _record_offsets(segment)[:-1]
+    if not record_starts:
+        return False
+    segment.flip(8 * record_starts[-1] + rng.randrange(8 * _RECORD_HEADER_BYTES))
+    return True
 
 
 def _repeat_record(disk: SimDisk, rng: random.Random) -> bool:
     """Simulate a misdirected write: copy an intact record to the end of its segment."""
     segment = rng.choice(_segments(disk))
-    offsets = _records(segment)
-    if len(offsets) > 1:
-        start, end = rng.choice(list(pairwise(offsets)))
-        segment.write(offsets[-1], segment.read(start, end - start))
-    return len(offsets) > 1
+    offsets = _record_offsets(segment)
+    if len(offsets) < 2:  # it has no record
+        return False
+    start, end = rng.choice(list(pairwise(offsets)))
+    segment.write(offsets[-1], segment.read(start, end - start))
+    return True
 
 
 def _header(segment: Inode) -> SegmentHeader:
@@ -149,7 +160,7 @@ def _change_owner(disk: SimDisk, rng: random.Random) -> bool:
         return False  # a member takes its identity from its WAL, so this would be the other member's disk
     segment = rng.choice(_segments(disk))
     header = _header(segment)
-    end = _records(segment)[-1]
+    end = _end_of_records(segment)
     owner = replace(header.identity, member_id=header.identity.member_id ^ 1)
     segment.write(0, encode_header(replace(header, identity=owner)).ljust(end, b"\0"))
     return True
@@ -172,7 +183,7 @@ def _lose_applied_entries(disk: SimDisk, rng: random.Random) -> bool:
     # An empty first segment looks like that of a new member, which writes its initial entries again.
     if meta is None or meta.installed or not 1 < _header(segment).first_index <= meta.index:
         return False
-    segment.write(HEADER_BYTES, bytes(_records(segment)[-1] - HEADER_BYTES))
+    segment.write(HEADER_BYTES, bytes(_end_of_records(segment) - HEADER_BYTES))
     return True
 
 
@@ -192,22 +203,25 @@ def _move_values(disk: SimDisk, rng: random.Random) -> bool:
 def _shorten_row(disk: SimDisk, rng: random.Random) -> bool:
     """Remove the first byte of the meta row or of a list of dropped records, or of the key of a chunk."""
     bucket = rng.choice((META_BUCKET, GONE_BUCKET, INDEX_BUCKET))
-    if rows := _backend_rows(disk, bucket):
-        key = META_KEY if bucket == META_BUCKET else rng.choice(sorted(rows))
-        if bucket == INDEX_BUCKET:
-            rows[key[1:]] = rows.pop(key)
-        else:
-            rows[key] = rows[key][1:]
-    return bool(rows)
+    rows = _backend_rows(disk, bucket)
+    if not rows:
+        return False
+    key = META_KEY if bucket == META_BUCKET else rng.choice(sorted(rows))
+    if bucket == INDEX_BUCKET:
+        rows[key[1:]] = rows.pop(key)
+    else:
+        rows[key] = rows[key][1:]
+    return True
 
 
 def _empty_small_file(disk: SimDisk, rng: random.Random) -> bool:
     """Erase the format version or the number of starts."""
     files = [inode for path, inode in disk.files.items() if path.endswith(("/format", "/incarnation"))]
-    if files:
-        file = rng.choice(files)
-        file.write(0, bytes(file.size))
-    return bool(files)
+    if not files:
+        return False
+    file = rng.choice(files)
+    file.write(0, bytes(file.size))
+    return True
 
 
 #: After each of these, a member must either report corruption or lose nothing (``sim.checkers.restart``).

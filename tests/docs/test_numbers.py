@@ -411,7 +411,7 @@ def campaigns_phrases() -> list[str]:
 def faults_phrases() -> list[str]:
     return [
         f"ends {nemesis._DOWN_MS} ms after",
-        f"{catalog._NAMED:.0%} of generated faults",
+        f"{catalog._FAILPOINT_PROBABILITY:.0%} of generated faults",
         f"at least {feature_base._FINAL_ATTEMPTS} attempts and {seconds(feature_base._PROGRESS_SECONDS)}",
         f"about {design._CALLS_PER_RUN} calls per host",
         f"{feature_base._GATEWAY_FRACTION:.0%} of the feature workloads",
