@@ -125,9 +125,10 @@ def find_concrete(
     best = None
     limit = RUNS_MAX
     tried = 0
-    for tried, outcome in enumerate(run(plans), 1):
+    for tried, outcome in enumerate(run(plans), start=1):
         if outcome.verdict == "invalid" and outcome.checker != Checker.HARNESS:
-            if outcome.checker not in tuple(Checker):  # a checker of the history, or a workload
+            is_seen_by_client = outcome.checker not in tuple(Checker)  # it checks the history or a workload
+            if is_seen_by_client:
                 return outcome, tried
             if best is None:
                 best = outcome
@@ -142,20 +143,26 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
     original = replace(hypothetical.plan, hypothetical_checks=False, fail_fast=False)
     violation = hypothetical.violations[0]
     rng = stream(original.seed, f"concrete/{number}")
-    if violation.checker != Checker.INVARIANTS:
-        if number < 2:
-            return _with_power_cut(original, hypothetical, everywhere=number == 0)
-        plan = _with_scenario(original, _POWER_CUTS[number % len(_POWER_CUTS)], rng)
-        if violation.checker == Checker.DIVERGENCE:  # only these workloads may create the state that differs
-            return replace(
-                plan, workloads=original.workloads, knobs=original.knobs, pause_ms=original.pause_ms
-            )
-        return plan
+    if violation.checker == Checker.INVARIANTS:
+        return _plan_for_raft_rule(original, violation.property, number, rng)
+    # The checker has assumed a power cut. The first two attempts make exactly that one happen.
+    if number < 2:
+        return _with_power_cut(original, hypothetical, everywhere=number == 0)
+    plan = _with_scenario(original, _POWER_CUTS[number % len(_POWER_CUTS)], rng)
+    if violation.checker == Checker.DIVERGENCE:  # only these workloads may create the state that differs
+        return replace(plan, workloads=original.workloads, knobs=original.knobs, pause_ms=original.pause_ms)
+    return plan
+
+
+def _plan_for_raft_rule(original: Plan, rule: str, number: int, rng: random.Random) -> Plan:
+    """Return the plan of attempt ``number``: at first with the scenarios for the rule, later with any."""
     if number == _FOCUSED_RUNS:  # it is not the first, because it costs several of the other plans
         return original
-    scenarios = _BY_RULE.get(violation.property.partition(" (")[0], _ELECTIONS)
-    scenario = scenarios[number % len(scenarios)]
-    if number > _FOCUSED_RUNS:
+    if number < _FOCUSED_RUNS:
+        rule_name, _, _section = rule.partition(" (")
+        scenarios = _BY_RULE.get(rule_name, _ELECTIONS)
+        scenario = scenarios[number % len(scenarios)]
+    else:
         scenario = rng.choice(list(_SCENARIOS))
     nodes = 5 if number % 5 == 4 else 3
     if number % 10 == 7:  # a single member has its own code for commits and reads
@@ -167,15 +174,16 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
 def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) -> Plan:
     """Add the power cut that the checker has assumed, on its member or on all members."""
     violation = hypothetical.violations[0]
-    at = max(0, ceil(((violation.seconds or 0.0) - hypothetical.began_seconds) * 1000))
-    cut = Fault(at, "power-cut", _POWER_CUT_MS, (violation.host,))
+    seconds_into_faults = (violation.seconds or 0.0) - hypothetical.began_seconds
+    at = max(0, ceil(seconds_into_faults * 1000))
+    faults = [fault for fault in plan.all_faults if fault.at <= at]
     if everywhere:
-        cut = Fault(at, "power-cut-all", _POWER_CUT_MS)
-    # Otherwise an fsync could complete in the rest of the millisecond.
-    slow_disk = Fault(max(0, at - 1), "slow-disk", _POWER_CUT_MS, (violation.host,), 20_000)
-    earlier = [fault for fault in plan.all_faults if fault.at <= at]
-    schedule = (*earlier, cut) if everywhere else (*earlier, slow_disk, cut)
-    return without_impossible_faults(replace(plan, schedule=schedule, seconds=ceil(at / 1000) + 2.0))
+        faults.append(Fault(at, "power-cut-all", _POWER_CUT_MS))
+    else:
+        # Without a slow disk, an fsync could complete in the rest of the millisecond.
+        faults.append(Fault(max(0, at - 1), "slow-disk", _POWER_CUT_MS, (violation.host,), amount=20_000))
+        faults.append(Fault(at, "power-cut", _POWER_CUT_MS, (violation.host,)))
+    return without_impossible_faults(replace(plan, schedule=tuple(faults), seconds=ceil(at / 1000) + 2.0))
 
 
 def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:

@@ -59,6 +59,7 @@ class DaskPool:
     """
 
     def __init__(self, address: str, hash_seed: int = 0, warn: Callable[[str], None] = print) -> None:
+        """Connect to the scheduler. Dask is imported only now, because it is optional."""
         try:
             import distributed
         except ImportError as error:
@@ -67,7 +68,9 @@ class DaskPool:
             self._client = distributed.Client(address, timeout=_CONNECT_SECONDS, set_as_default=False)
         except (OSError, ValueError) as error:
             raise NoWorkers(f"cannot reach a Dask scheduler at {address}: {error}") from error
-        self._address, self._hash_seed, self._warn = address, hash_seed, warn
+        self._address = address
+        self._hash_seed = hash_seed
+        self._warn = warn
         self._in_flight: set[distributed.Future[tuple[str, bytes | str]]] = set()
         self._excluded: set[str] = set()  # unusable workers
         self._last_worker_at = time.monotonic()  # last time that a usable worker existed
@@ -101,12 +104,13 @@ class DaskPool:
     def submit(self, job: Job) -> Future[JobResult]:
         """Submit a job to any worker."""
         future = Future[JobResult]()
-        own = Path(job.plan.main_workload)
-        text = own.read_text(encoding="utf-8") if own.suffix == ".py" else None
-        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=text), future)
+        workload_file = Path(job.plan.main_workload)
+        source = workload_file.read_text(encoding="utf-8") if workload_file.suffix == ".py" else None
+        self._send(msgspec.structs.replace(job, sources=sources_digest(), workload=source), future)
         return future
 
     def _send(self, job: Job, future: Future[JobResult]) -> None:
+        """Submit a job to a worker that is not excluded. ``future`` gets its result."""
         usable = None
         if self._excluded:
             usable = [worker for worker in self._client.nthreads() if worker not in self._excluded]
@@ -129,17 +133,16 @@ class DaskPool:
 
         self._in_flight.discard(task)
         try:
-            worker, found = task.result()
-            done = (
-                JobResult(refused=found)
-                if isinstance(found, str)
-                else msgspec.json.decode(found, type=JobResult)
-            )
-            if done.refused:
-                self._exclude(worker, done.refused)
+            worker, response = task.result()
+            if isinstance(response, str):  # the worker cannot import Tercet
+                result = JobResult(refused=response)
+            else:
+                result = msgspec.json.decode(response, type=JobResult)
+            if result.refused:
+                self._exclude(worker, result.refused)
                 self._send(job, future)
             else:
-                future.set_result(done)
+                future.set_result(result)
         except KilledWorker as error:
             future.set_result(JobResult(harness_failure(job.plan, str(error))))
         except BaseException as error:

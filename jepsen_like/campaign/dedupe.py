@@ -20,13 +20,14 @@ class Cause(msgspec.Struct, frozen=True):
 
 def group_by_cause(outcomes: Iterable[RunResult]) -> list[Cause]:
     """Return the causes of the failed runs, most frequent first. Hypothetical ones come last."""
-    found: dict[tuple[tuple[str, str], bool], list[RunResult]] = {}
+    groups: dict[tuple[tuple[str, str], bool], list[RunResult]] = {}
     for outcome in outcomes:
         if outcome.verdict != "valid":
             cause = outcome.violations[0].cause() if outcome.violations else (outcome.checker, "")
-            found.setdefault((cause, outcome.is_hypothetical), []).append(outcome)
+            groups.setdefault((cause, outcome.is_hypothetical), []).append(outcome)
     causes = [
-        Cause(min(alike, key=_complexity), tuple(one.seed for one in alike)) for alike in found.values()
+        Cause(example=min(runs, key=_complexity), seeds=tuple(run.seed for run in runs))
+        for runs in groups.values()
     ]
     return sorted(causes, key=lambda cause: (cause.example.is_hypothetical, -len(cause.seeds)))
 

@@ -17,8 +17,11 @@ from tercet.sim.faults.triggers import OTHER, SELF
 __all__ = ["EVENTS", "REACTIONS", "faults_at", "lost_response"]
 
 
-class _Step(NamedTuple):
-    """A fault that starts ``lag`` ms after the event. It lasts ``duration`` ms, or up to 30% less."""
+class _Action(NamedTuple):
+    """A fault that starts ``lag`` ms after the event. It lasts ``duration`` ms, or up to 30% less.
+
+    The target is "" for a kind that affects all hosts.
+    """
 
     kind: str
     target: str = SELF
@@ -28,49 +31,58 @@ class _Step(NamedTuple):
 
 
 _ELECTION_MS: Final = 1500  # enough for the other members to elect a leader, with the short election timeout
-_LEAD_AGAIN: Final = _Step("move-leader", lag=_ELECTION_MS + 250)
+_LEAD_AGAIN: Final = _Action("move-leader", lag=_ELECTION_MS + 250)
 #: The reset discards the messages that TCP would otherwise deliver after the partition.
-_ISOLATE: Final = (_Step("isolate", duration=_ELECTION_MS), _Step("reset-peers", lag=_ELECTION_MS * 2 // 3))
+_ISOLATE: Final = (
+    _Action("isolate", duration=_ELECTION_MS),
+    _Action("reset-peers", lag=_ELECTION_MS * 2 // 3),
+)
 
-REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
-    "kill": (_Step("kill", duration=60),),
-    "power-cut": (_Step("power-cut", duration=60),),
-    "power-cut-all": (_Step("power-cut-all", "", 60),),
-    "tear": (_Step("torn-write", duration=150, amount=1), _Step("power-cut", duration=60, lag=400)),
-    "crash-twice": (_Step("kill", duration=30), _Step("power-cut", duration=30, lag=60)),
-    "restart-and-lead": (_Step("kill", duration=30), _Step("move-leader", lag=400)),
-    "shutdown": (_Step("shutdown"),),
-    "slow-disk-and-shutdown": (_Step("slow-disk", duration=1500, amount=1500), _Step("shutdown", lag=5)),
-    "kill-leader": (_Step("kill", LEADER, 100),),
-    "reset": (_Step("reset"),),
+REACTIONS: Final[Mapping[str, tuple[_Action, ...]]] = {
+    "kill": (_Action("kill", duration=60),),
+    "power-cut": (_Action("power-cut", duration=60),),
+    "power-cut-all": (_Action("power-cut-all", "", 60),),
+    "tear": (_Action("torn-write", duration=150, amount=1), _Action("power-cut", duration=60, lag=400)),
+    "crash-twice": (_Action("kill", duration=30), _Action("power-cut", duration=30, lag=60)),
+    "restart-and-lead": (_Action("kill", duration=30), _Action("move-leader", lag=400)),
+    "shutdown": (_Action("shutdown"),),
+    "slow-disk-and-shutdown": (_Action("slow-disk", duration=1500, amount=1500), _Action("shutdown", lag=5)),
+    "kill-leader": (_Action("kill", LEADER, 100),),
+    "reset": (_Action("reset"),),
     # With these two, a client loses a response, and then its retry is rejected or finds no member.
-    "reset-and-overload": (_Step("reset"), _Step("overload", LEADER, 400)),
-    "outage": (_Step("reset"), _Step("power-cut-all", "", 3000)),
-    "reset-peers": (_Step("reset-peers"),),
+    "reset-and-overload": (_Action("reset"), _Action("overload", LEADER, 400)),
+    "outage": (_Action("reset"), _Action("power-cut-all", "", 3000)),
+    "reset-peers": (_Action("reset-peers"),),
     # The leader keeps its role, but its followers cannot forward anything until they have dialed it again.
-    "refuse-forwards": (_Step("refuse", LEADER, 250), _Step("reset-peers", LEADER)),
-    "half-open": (_Step("half-open"),),
+    "refuse-forwards": (_Action("refuse", LEADER, 250), _Action("reset-peers", LEADER)),
+    "half-open": (_Action("half-open"),),
     "isolate": (*_ISOLATE, _LEAD_AGAIN),
-    "deaf": (_Step("deaf", duration=_ELECTION_MS), _LEAD_AGAIN),
-    "pause": (_Step("pause", duration=_ELECTION_MS),),
-    "lead": (_Step("move-leader", lag=20), _Step("move-leader", lag=300)),
-    "hand-over": (_Step("move-leader", OTHER), _Step("move-leader", lag=300)),
-    "slow-disk": (_Step("slow-disk", duration=600, amount=300),),
-    "slow-disk-and-reset": (_Step("slow-disk", duration=600, amount=300), _Step("reset-peers", lag=50)),
-    "slow-disk-and-hand-over": (_Step("slow-disk", duration=900, amount=500), _Step("move-leader", OTHER)),
-    "slow-disk-and-isolate": (_Step("slow-disk", duration=_ELECTION_MS, amount=2000), *_ISOLATE),
-    "mute-and-reset": (_Step("mute", duration=200), _Step("reset-peers", lag=130)),
-    "stall-and-hand-over": (
-        _Step("slow-disk", duration=2000, amount=1500),
-        _Step("move-leader", OTHER, lag=30),
+    "deaf": (_Action("deaf", duration=_ELECTION_MS), _LEAD_AGAIN),
+    "pause": (_Action("pause", duration=_ELECTION_MS),),
+    "lead": (_Action("move-leader", lag=20), _Action("move-leader", lag=300)),
+    "hand-over": (_Action("move-leader", OTHER), _Action("move-leader", lag=300)),
+    "slow-disk": (_Action("slow-disk", duration=600, amount=300),),
+    "slow-disk-and-reset": (_Action("slow-disk", duration=600, amount=300), _Action("reset-peers", lag=50)),
+    "slow-disk-and-hand-over": (
+        _Action("slow-disk", duration=900, amount=500),
+        _Action("move-leader", OTHER),
     ),
-    "hung-disk": (_Step("slow-disk", duration=1500, amount=3000),),
-    "slow-reads": (_Step("slow-reads", "", 800, 200),),
-    "defragment-and-fail": (_Step("defragment"), _Step("disk-errors:committer.commit.before", SELF, 500, 1)),
-    "slow-apply": (_Step("slow-apply", duration=600, amount=150),),
-    "disk-error": (_Step("disk-errors", duration=300, amount=1),),
-    "compact": (_Step("compact", duration=150),),
-    "defragment": (_Step("defragment"),),
+    "slow-disk-and-isolate": (_Action("slow-disk", duration=_ELECTION_MS, amount=2000), *_ISOLATE),
+    "mute-and-reset": (_Action("mute", duration=200), _Action("reset-peers", lag=130)),
+    "stall-and-hand-over": (
+        _Action("slow-disk", duration=2000, amount=1500),
+        _Action("move-leader", OTHER, lag=30),
+    ),
+    "hung-disk": (_Action("slow-disk", duration=1500, amount=3000),),
+    "slow-reads": (_Action("slow-reads", "", 800, 200),),
+    "defragment-and-fail": (
+        _Action("defragment"),
+        _Action("disk-errors:committer.commit.before", SELF, 500, 1),
+    ),
+    "slow-apply": (_Action("slow-apply", duration=600, amount=150),),
+    "disk-error": (_Action("disk-errors", duration=300, amount=1),),
+    "compact": (_Action("compact", duration=150),),
+    "defragment": (_Action("defragment"),),
 }
 
 
@@ -87,7 +99,7 @@ class _Event(NamedTuple):
     """
 
     reactions: str
-    cause: tuple[_Step, ...] = ()
+    cause: tuple[_Action, ...] = ()
     counts: int = 1
     weight: int = 1
     workloads: tuple[str, ...] = ("",)
@@ -106,17 +118,17 @@ _IN_TRANSIT: Final = (
 )
 _STAGED: Final = "mute-and-reset kill stall-and-hand-over stall-and-hand-over defragment"
 _SENDING: Final = "reset-peers kill hand-over pause compact defragment shutdown"
-_SNAPSHOT: Final = (_Step("black-hole", OTHER, 2500),)
+_SNAPSHOT: Final = (_Action("black-hole", OTHER, 2500),)
 #: The snapshot arrives while the member still applies entries and serves reads.
 _BUSY_SNAPSHOT: Final = (
-    _Step("slow-apply", OTHER, 1500, 1000),
-    _Step("slow-reads", "", 1500, 300),
-    _Step("black-hole", OTHER, 2500, lag=200),
+    _Action("slow-apply", OTHER, 1500, 1000),
+    _Action("slow-reads", "", 1500, 300),
+    _Action("black-hole", OTHER, 2500, lag=200),
 )
-_DAMAGED_SNAPSHOT: Final = (_Step("damage-snapshot", OTHER, 3000, 70),)
-_TRANSFER: Final = (_Step("move-leader", OTHER),)
-_LEARNER: Final = (_Step("grow", "", 1500, 1),)
-_COMPACT: Final = (_Step("compact", duration=350, amount=3),)
+_DAMAGED_SNAPSHOT: Final = (_Action("damage-snapshot", OTHER, 3000, 70),)
+_TRANSFER: Final = (_Action("move-leader", OTHER),)
+_LEARNER: Final = (_Action("grow", "", 1500, 1),)
+_COMPACT: Final = (_Action("compact", duration=350, amount=3),)
 
 #: By coverage mark (``sim.checkers.coverage_marks``).
 EVENTS: Final[Mapping[str, _Event]] = {
@@ -151,20 +163,29 @@ def faults_at(rng: random.Random, event: str, at: int) -> list[Fault]:
     row = EVENTS[event]
     reaction = REACTIONS[rng.choice(row.reactions.split())]
     return [
-        *_triggered(rng, row.cause, "entry appended", at, 1),
-        *_triggered(rng, reaction, event, at, rng.randint(1, row.counts)),
+        *_triggered(rng, row.cause, "entry appended", at, count=1),
+        *_triggered(rng, reaction, event, at, count=rng.randint(1, row.counts)),
     ]
 
 
-def _triggered(rng: random.Random, steps: Sequence[_Step], event: str, at: int, count: int) -> list[Fault]:
+def _triggered(
+    rng: random.Random, actions: Sequence[_Action], event: str, at: int, count: int
+) -> list[Fault]:
+    """Return the faults that perform the actions at the ``count``-th ``event`` after ``at`` ms."""
     delay = rng.choice((0, 0, 0, 1, 3))  # lets a message or an fsync that has just begun complete
     return [
         Fault(
-            at, step.kind, round(step.duration * rng.uniform(0.7, 1.0)),
-            (step.target,) if step.target else (), step.amount, event, count=count, lag=step.lag + delay,
+            at=at,
+            kind=action.kind,
+            duration=round(action.duration * rng.uniform(0.7, 1.0)),
+            targets=(action.target,) if action.target else (),
+            amount=action.amount,
+            event=event,
+            count=count,
+            lag=action.lag + delay,
         )
-        for step in steps
-    ]  # fmt: skip
+        for action in actions
+    ]
 
 
 def lost_response(rng: random.Random, at: int) -> Fault:

@@ -1,4 +1,4 @@
-"""Explain a failure to a reader who does not know the checker that found it."""
+"""Explain a failure to a reader who does not know the checker that explanations it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _HYPOTHETICAL = (
 def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str, str]:
     """Return a headline that names the property of the first violation, and a description of it."""
     if verdict == "valid":
-        return "No anomalies found", "All responses, watches and members passed every check."
+        return "No anomalies explanations", "All responses, watches and members passed every check."
     if verdict == "unknown" or not violations:
         return "Inconclusive result", "A checker reached its limits, or had nothing to check."
     headline, guarantee = _explain(*violations[0].cause())
@@ -31,18 +31,23 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
     return headline, guarantee
 
 
-def _explain(checker: str, name: str) -> tuple[str, str]:
-    checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")
-    if isinstance(own, list):
-        return own[0], own[1]
-    if features_of([checker]):
+def _explain(checker: str, property_name: str) -> tuple[str, str]:
+    """Return the headline for a violation, and the guarantee that it has broken."""
+    # A property has either one sentence, or a headline and a guarantee that replace those of its checker.
+    property_text = _explanations()["properties"].get(property_name, "")
+    if isinstance(property_text, list):
+        headline, guarantee = property_text
+        return headline, guarantee
+    if features_of([checker]):  # the checker is a feature workload
         workload = WORKLOADS[checker]
-        name = name or workload.checks
-        return f"{name[0].upper()}{name[1:]} violated", own or workload.explanation or workload.summary
+        subject = property_name or workload.checks
+        headline = f"{subject[0].upper()}{subject[1:]} violated"
+        return headline, property_text or workload.explanation or workload.summary
+    checkers = _explanations()["checkers"]
     headline, guarantee = checkers.get(checker, checkers["etcd"])
-    if name not in ("", "linearizability"):
-        headline = f"{headline}: {name}"
-    return headline, f"{guarantee} {own}".strip()
+    if property_name not in ("", "linearizability"):
+        headline = f"{headline}: {property_name}"
+    return headline, f"{guarantee} {property_text}".strip()
 
 
 @cache
@@ -50,5 +55,5 @@ def _explanations() -> dict[str, Any]:
     import yaml
 
     text = (resources.files(__package__) / "explanations.yaml").read_text(encoding="utf-8")
-    found: dict[str, Any] = yaml.safe_load(text)
-    return found
+    explanations: dict[str, Any] = yaml.safe_load(text)
+    return explanations

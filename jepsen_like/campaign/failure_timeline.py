@@ -37,6 +37,7 @@ from .run_events import join_events
 __all__ = ["INSTANT_NS", "FailureTimeline"]
 
 _WATCH_RESPONSES: Final = 4
+_PROCESS_NUMBER: Final = re.compile(r"\b(?:process|client) (\d+)\b")
 #: A shorter operation only marks an event.
 INSTANT_NS: Final = 1000
 #: The notes that record a check. The violation has their content.
@@ -48,7 +49,6 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     Attributes:
         clients: The number of client hosts, >= 1.
-        found: The run's violations.
         end: The duration of the run in seconds, which is the time of a violation that has none.
         origin: The time that events count as 0, in ns on the history's clock.
     """
@@ -56,7 +56,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
     history: History
     verdict: Verdict
     clients: int
-    found: Sequence[Violation] = ()
+    run_violations: Sequence[Violation] = ()
     end: float = 0.0
     origin: int = 0
 
@@ -66,28 +66,38 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     def with_client_names(self, text: str) -> str:
         """Replace "process 0" and "client 0" with "client c1"."""
-        return re.sub(r"\b(?:process|client) (\d+)\b", lambda one: f"client {self.client(int(one[1]))}", text)
+        return _PROCESS_NUMBER.sub(lambda match: f"client {self.client(int(match[1]))}", text)
 
     def with_history_violation(self, others: Sequence[Violation]) -> list[Violation]:
         """Return the history's violation, if it has one, followed by the others. Clients get their names."""
-        verdict, found = self.verdict, list(others)
-        if verdict.verdict == "invalid":
-            involved = verdict.core or self.history.operations
-            time = verdict.time or max((one.returned or one.invoke for one in involved), default=0)
-            witness = verdict.watch or (verdict.core[-1] if verdict.core else None)
-            host = "" if witness is None else self.client(witness.process)
-            violation = Violation(
-                verdict.checker,
-                verdict.property,
-                verdict.reason,
-                host,
-                time / 1e9,
-                objects=self._objects_of_verdict(),
-                expected=self.with_client_names(verdict.expected),
-                seen=self.with_client_names(verdict.seen),
-            )
-            found.insert(0, violation)
-        return [replace(violation, detail=self.with_client_names(violation.detail)) for violation in found]
+        violations = list(others)
+        if self.verdict.verdict == "invalid":
+            violations.insert(0, self._history_violation())
+        return [
+            replace(violation, detail=self.with_client_names(violation.detail)) for violation in violations
+        ]
+
+    def _history_violation(self) -> Violation:
+        """Convert an invalid verdict. If it has no time, use the end of the last operation that it names."""
+        verdict = self.verdict
+        involved = verdict.core or self.history.operations
+        last_end = max((operation.returned or operation.invoke for operation in involved), default=0)
+        if verdict.watch is not None:
+            host = self.client(verdict.watch.process)
+        elif verdict.core:
+            host = self.client(verdict.core[-1].process)
+        else:
+            host = ""
+        return Violation(
+            verdict.checker,
+            verdict.property,
+            verdict.reason,
+            host,
+            seconds=(verdict.time or last_end) / 1e9,
+            objects=self._objects_of_verdict(),
+            expected=self.with_client_names(verdict.expected),
+            seen=self.with_client_names(verdict.seen),
+        )
 
     def _objects_of_verdict(self) -> tuple[ObjectId, ...]:
         """Return the objects and the watch of the verdict, and the clients whose own checks have failed."""
@@ -118,7 +128,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
                 expected=violation.expected,
                 seen=violation.seen,
             )
-            for violation in self.found
+            for violation in self.run_violations
         ]
 
     def _reportable(self) -> list[Operation]:
@@ -132,9 +142,11 @@ class FailureTimeline(msgspec.Struct, frozen=True):
 
     def _watch_responses(self) -> list[WatchBatch]:
         """Return the last responses of the verdict's watch, if any, up to the one with the violation."""
-        watch, end = self.verdict.watch, self.verdict.time
-        batches = () if watch is None else watch.batches
-        return [one for one in batches if not end or one.time <= end][-_WATCH_RESPONSES:]
+        if self.verdict.watch is None:
+            return []
+        end = self.verdict.time  # 0 if it is unknown
+        batches = [batch for batch in self.verdict.watch.batches if not end or batch.time <= end]
+        return batches[-_WATCH_RESPONSES:]
 
     def event_of(self, operation: Operation) -> CallEvent | NoteEvent:
         """Return the event of a note, or of a call with its member if known, its arguments and its result."""
@@ -171,14 +183,16 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             recorded: Those of ``ClusterRecorder``, if the run had one.
         """
         calls = replace(self, origin=0).client_events()
-        timeline = [*result.timeline, *(() if recorded else _logged_errors(result))]
+        timeline = list(result.timeline)
+        if not recorded:
+            timeline += _logged_errors(result)
         return [*self.violations(), *map(self._shifted, join_events(timeline, calls, recorded))]
 
     def lines(self, result: Result, recorded: Sequence[TimelineEvent] = ()) -> list[str]:
         """Return the story of the first violation, or else of the clients, as text. See ``events``."""
         events = self.events(result, recorded)
         clients = [ObjectId.client(name) for name in client_names(self.clients)]
-        story = tell_story(events, None if self.found else clients)
+        story = tell_story(events, None if self.run_violations else clients)
         return format_story(story, Labels(events))
 
     def annotate(self, trace: bytes, verdict: str) -> bytes:
@@ -191,11 +205,14 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             text = shorten(f"{event.host}: {label}")
             notes.append(Note(0, operation.returned or operation.invoke, "client", text))
         end = max((record.time_ns for record in decoded.records), default=0)
-        notes.append(Note(0, self._time_of(self.found[0]) if self.found else end, "verdict", verdict))
+        notes.append(
+            Note(0, self._time_of(self.run_violations[0]) if self.run_violations else end, "verdict", verdict)
+        )
         records = sorted((*decoded.records, *notes), key=lambda record: record.time_ns)
         return write_trace(replace(decoded, records=tuple(records)))
 
     def _watch_events(self) -> Iterator[NoteEvent]:
+        """Yield the start and the last responses of the verdict's watch, if it has one."""
         watch = self.verdict.watch
         if watch is None:
             return
@@ -211,6 +228,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
             yield NoteEvent(at=at, host=client, text=text, is_suspect=is_suspect, objects=objects)
 
     def _time_of(self, violation: Violation) -> int:
+        """Return the time of a violation in ns."""
         return round((self.end if violation.seconds is None else violation.seconds) * 1e9)
 
     def _shifted(self, event: TimelineEvent) -> TimelineEvent:
@@ -222,6 +240,7 @@ class FailureTimeline(msgspec.Struct, frozen=True):
         return replace(event, **shifted)
 
     def _seconds(self, time: int) -> float:
+        """Convert a time of the history, in ns, to seconds since ``origin``."""
         return max(0, time - self.origin) / 1e9
 
 

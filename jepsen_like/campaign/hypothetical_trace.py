@@ -35,11 +35,11 @@ def hypothetical_trace(trace: bytes, violation: Violation, result: Result) -> by
     if violation.property == "read linearizability":
         invented = [Note(0, now, "hypothetical", _READ, (violation.host,))]
     elif violation.checker == Checker.INVARIANTS and result.failed_probe is not None:
-        origin, steps = result.failed_probe
-        last, position = _step_to(origin, real)
+        initial_state, steps = result.failed_probe
+        last_real_step, position = _step_to(initial_state, real)
         del real[position + 1 :]
-        text = _PROBE if steps[0].before.config == origin.config else _PROBE_WITH_SETTINGS
-        invented = [Note(0, now, "hypothetical", text, (violation.host,)), *_records(steps, last)]
+        text = _PROBE if steps[0].before.config == initial_state.config else _PROBE_WITH_SETTINGS
+        invented = [Note(0, now, "hypothetical", text, (violation.host,)), *_records(steps, last_real_step)]
     return write_trace(replace(decoded, records=(*real, *invented, *verdicts)))
 
 

@@ -51,12 +51,15 @@ KNOWN_ISSUES: Final = (
 
 def known_issue(outcome: RunResult) -> str:
     """Return a note if the failure is a known bug of the server's version, otherwise ""."""
+    if not outcome.violations:
+        return ""
     version = tuple(int(number) for number in re.findall(r"\d+", outcome.version)[:3])
-    for one in KNOWN_ISSUES:
-        if outcome.violations and outcome.violations[0].cause() == (one.checker, one.property):
-            for since, fixed in one.series:
-                if since <= version < fixed:
-                    good = ".".join(map(str, fixed))
-                    remedy = f"; {one.remedy}" if one.remedy else ""
-                    return f"known etcd bug, fixed in {good}: {one.about}{remedy}"
+    for issue in KNOWN_ISSUES:
+        if outcome.violations[0].cause() != (issue.checker, issue.property):
+            continue
+        for first_affected, first_fixed in issue.series:
+            if first_affected <= version < first_fixed:
+                fixed_version = ".".join(map(str, first_fixed))
+                remedy = f"; {issue.remedy}" if issue.remedy else ""
+                return f"known etcd bug, fixed in {fixed_version}: {issue.about}{remedy}"
     return ""

@@ -17,7 +17,7 @@ from tercet.sim.engine.seeds import stream
 
 __all__ = ["FLAGS", "SMALL", "entries_retained", "flags_of_fields", "format_flags", "generate_flags"]
 
-_OLD: Final = "experimental-"
+_OLD_PREFIX: Final = "experimental-"
 #: The candidate values of each flag. A flag that etcd renamed has a row for each name; a run uses only one.
 SMALL: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "snapshot-count": (50, 200, 1_000),
@@ -31,7 +31,8 @@ SMALL: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
 _ALWAYS: Final[Mapping[str, int]] = MappingProxyType({"bcrypt-cost": 4})
 #: Every flag that a plan may contain.
 FLAGS: Final = (*SMALL, *_ALWAYS)
-_SNAPSHOT_COUNT, _CATCHUP_ENTRIES = 100_000, 5_000  # etcd's defaults
+_DEFAULT_SNAPSHOT_COUNT: Final = 100_000  # etcd's
+_DEFAULT_CATCHUP_ENTRIES: Final = 5_000
 _PROBABILITY: Final = 0.5  # the probability that a flag is randomized
 _HELP_SECONDS: Final = 30.0
 
@@ -40,34 +41,42 @@ def generate_flags(seed: int, program: Sequence[str]) -> dict[str, int]:
     """Return the flags for one run, determined by the seed and by the flags that ``program`` supports."""
     rng = stream(seed, "against/flags")
     known = _flags_of(tuple(program))
-    drawn = {name: (rng.random() < _PROBABILITY, rng.choice(values)) for name, values in SMALL.items()}
-    chosen = {**_ALWAYS, **{name: value for name, (small, value) in drawn.items() if small}}
-    return {
-        name: value
-        for name, value in chosen.items()
-        if name in known and not (name.startswith(_OLD) and name.removeprefix(_OLD) in known)
-    }
+    flags = dict(_ALWAYS)
+    for name, values in SMALL.items():
+        is_selected = rng.random() < _PROBABILITY
+        value = rng.choice(values)  # even if it is unused, so that each flag makes the same draws
+        if is_selected:
+            flags[name] = value
+
+    def is_current(name: str) -> bool:
+        is_superseded = name.startswith(_OLD_PREFIX) and name.removeprefix(_OLD_PREFIX) in known
+        return name in known and not is_superseded
+
+    return {name: value for name, value in flags.items() if is_current(name)}
 
 
 def entries_retained(flags: Mapping[str, int]) -> int:
     """Return how many log entries a leader retains. A follower that lags further may need a snapshot."""
     catchup = [value for name, value in flags.items() if name.endswith("snapshot-catchup-entries")]
-    return flags.get("snapshot-count", _SNAPSHOT_COUNT) + max(catchup, default=_CATCHUP_ENTRIES)
+    return flags.get("snapshot-count", _DEFAULT_SNAPSHOT_COUNT) + max(
+        catchup, default=_DEFAULT_CATCHUP_ENTRIES
+    )
 
 
 def flags_of_fields(fields: Mapping[str, object], program: Sequence[str]) -> tuple[str, ...]:
     """Convert ``MemberConfig`` fields to the flags that ``program`` supports. Floats are seconds."""
     known = _flags_of(tuple(program))
-    found = []
+    arguments = []
     for field, value in fields.items():
         if isinstance(value, tuple) and field == "machines" and "machine" in known:
-            found += [f"--machine={one.machine.__module__}:{one.machine.__name__}" for one in value]
+            classes = [definition.machine for definition in value]
+            arguments += [f"--machine={cls.__module__}:{cls.__name__}" for cls in classes]
         flag = field.removesuffix("_ms").replace("_", "-")
-        name = next((name for name in (flag, f"{_OLD}{flag}") if name in known), None)
+        name = next((name for name in (flag, f"{_OLD_PREFIX}{flag}") if name in known), None)
         if name is not None:
             text = f"{value:g}s" if isinstance(value, float) else str(value).lower()
-            found.append(f"--{name}={text}")
-    return tuple(found)
+            arguments.append(f"--{name}={text}")
+    return tuple(arguments)
 
 
 def format_flags(flags: Mapping[str, int]) -> tuple[str, ...]:

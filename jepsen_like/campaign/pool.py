@@ -38,28 +38,29 @@ class Process:
 
     def run(self, job: Job) -> JobResult:
         """Run a job. Start a new process if the current one crashes or has exited after being idle."""
-        request, status = msgspec.json.encode(job) + b"\n", 0
+        request = msgspec.json.encode(job) + b"\n"
+        program = f"{_TRACE}; {_SERVE}" if job.coverage else _SERVE
+        status = 0
         for _ in range(_MAX_ATTEMPTS):
             if self._closed:
                 raise RuntimeError("the process is closed")
-            if response := self._request(request, f"{_TRACE}; {_SERVE}" if job.coverage else _SERVE):
+            response = self._request(request, program)
+            if response:
                 return msgspec.json.decode(response, type=JobResult)
             status = self._stop()
-        return JobResult(
-            harness_failure(
-                job.plan,
-                f"{_MAX_ATTEMPTS} worker processes died during this run, the last with status {status}",
-            )
-        )
+        reason = f"{_MAX_ATTEMPTS} worker processes died during this run, the last with status {status}"
+        return JobResult(harness_failure(job.plan, reason))
 
     def _request(self, request: bytes, program: str) -> bytes:
         """Send a request and return the response line, or b"" if the process has exited."""
         if self._running is None:
             self._running = subprocess.Popen(
-                (sys.executable, "-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+                (sys.executable, "-c", program),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
                 env=self._environment,
                 start_new_session=True,  # the parent handles Ctrl-C and stops the worker
-            )  # fmt: skip
+            )
         assert self._running.stdin is not None and self._running.stdout is not None
         try:
             self._running.stdin.write(request)
@@ -73,7 +74,8 @@ class Process:
         """Close the pipes, wait for the process and return its exit status."""
         if self._running is None:
             return 0
-        process, self._running = self._running, None
+        process = self._running
+        self._running = None
         assert process.stdin is not None and process.stdout is not None
         with suppress(OSError):  # flushing fails if the process never read the job
             process.stdin.close()
@@ -127,8 +129,10 @@ class Pool:
         return self._threads.submit(self._run, job)
 
     def _run(self, job: Job) -> JobResult:
+        """Run a job in the worker process of the calling thread."""
         process: Process | None = getattr(self._local, "process", None)
         if process is None:
-            process = self._local.process = Process(self._hash_seed)
+            process = Process(self._hash_seed)
+            self._local.process = process
             self._processes.append(process)
         return process.run(job)

@@ -53,7 +53,8 @@ class CampaignProgress(ProgressBar, CampaignListener):
 
     def __init__(self, total: int, summary: Summary) -> None:
         super().__init__(f"0/{total}", total)
-        self._total, self._summary = total, summary
+        self._total = total
+        self._summary = summary
         self._started = time.monotonic()
         self._running = ""
         self._search_began = 0.0  # ``elapsed`` at the start of the latest search for a concrete failure
@@ -66,9 +67,12 @@ class CampaignProgress(ProgressBar, CampaignListener):
 
     def show(self, phase: str = "") -> None:
         """Show the totals, the running seeds and, if only one seed runs, its ``phase``."""
-        runs, failed = self._summary.runs, self._summary.invalid
-        totals = f"{runs}/{self._total}  {failed} failed  {runs / max(self.elapsed, 1e-9):.1f}/s"
-        self.update(runs, f"{totals}  {self._running}{f', {phase}' if phase else ''}")
+        runs = self._summary.runs
+        rate = runs / max(self.elapsed, 1e-9)
+        text = f"{runs}/{self._total}  {self._summary.invalid} failed  {rate:.1f}/s  {self._running}"
+        if phase:
+            text += f", {phase}"
+        self.update(runs, text)
 
     def on_running(self, running: Sequence[int], capacity: int) -> None:
         """Show the running seeds."""
@@ -107,12 +111,17 @@ class ShrinkProgress(ProgressBar):
         self.runs = 0
         self.first: RunResult | None = None
         self.smallest: RunResult | None = None
-        self._started, self._line_due = time.monotonic(), 0.0
+        self._started = time.monotonic()
+        self._line_due = 0.0  # in seconds since the start
 
     def show(self, runs: int, smallest: RunResult) -> None:
         """Show the smallest failure after this many runs."""
-        self.runs, self.first, self.smallest = runs + 1, self.first or smallest, smallest
-        elapsed, text = time.monotonic() - self._started, f"after {runs} runs: {describe_size(smallest)}"
+        self.runs = runs + 1  # including the one that is about to start
+        if self.first is None:
+            self.first = smallest
+        self.smallest = smallest
+        elapsed = time.monotonic() - self._started
+        text = f"after {runs} runs: {describe_size(smallest)}"
         self.update(round(elapsed), text)
         if not sys.stderr.isatty() and elapsed >= self._line_due:
             self._line_due = elapsed + _LINE_SECONDS
@@ -123,9 +132,12 @@ def describe_size(outcome: RunResult) -> str:
     """Return the dimensions of a run that shrinking reduces."""
     plan = outcome.plan
     counts = {
-        "fault": len(plan.all_faults), "workload": len(plan.workloads), "client": plan.clients,
-        "operation": outcome.operations, "knob": len(plan.knobs or ()),
-    }  # fmt: skip
+        "fault": len(plan.all_faults),
+        "workload": len(plan.workloads),
+        "client": plan.clients,
+        "operation": outcome.operations,
+        "knob": len(plan.knobs or ()),
+    }
     sizes = (counted(count, noun) for noun, count in counts.items())
     text = f"{', '.join(sizes)}, {outcome.virtual_seconds:.1f} s"
     if proxy_faults := outcome.faults_fired.get(PROXY_FAULT):  # "0 faults" alone would be false
@@ -136,11 +148,12 @@ def describe_size(outcome: RunResult) -> str:
 def valid_line(outcome: RunResult) -> str:
     """Return a status line for a valid run. Used for real processes, whose runs are slow."""
     faults = ", ".join(f"{kind} {count}" for kind, count in outcome.faults_fired.items())
-    return (
-        f"seed {outcome.seed}: valid, {outcome.operations} operations in {outcome.virtual_seconds:.0f} "
-        f"s{f', despite {faults}' if faults else ''}"
-        + (f"; longest write gap {outcome.write_gap_ms:.0f} ms" if outcome.write_gap_ms else "")
-    )
+    line = f"seed {outcome.seed}: valid, {outcome.operations} operations in {outcome.virtual_seconds:.0f} s"
+    if faults:
+        line += f", despite {faults}"
+    if outcome.write_gap_ms:
+        line += f"; longest write gap {outcome.write_gap_ms:.0f} ms"
+    return line
 
 
 def show_failure(outcome: RunResult, folder: Path) -> None:
@@ -150,43 +163,44 @@ def show_failure(outcome: RunResult, folder: Path) -> None:
         f"seed {outcome.seed}: {click.style(outcome.verdict, fg='red')} ({outcome.checker}): {headline}"
     )
     reason = outcome.reason.strip().splitlines()[-1] if outcome.reason else ""
-    click.echo(f"  {reason if len(reason) <= _MAX_REASON else reason[:_MAX_REASON] + ' ...'}")
-    kept = [str(folder / f"seed-{outcome.seed}"), *trust_options(outcome.plan)]
-    click.echo(f"  replay: {command('tercet', 'campaign', 'replay', *kept)}")
+    if len(reason) > _MAX_REASON:
+        reason = f"{reason[:_MAX_REASON]} ..."
+    click.echo(f"  {reason}")
+    arguments = [str(folder / f"seed-{outcome.seed}"), *trust_options(outcome.plan)]
+    click.echo(f"  replay: {command('tercet', 'campaign', 'replay', *arguments)}")
     if can_shrink(outcome):
-        click.echo(f"  shrink: {command('tercet', 'campaign', 'shrink', *kept)}")
+        click.echo(f"  shrink: {command('tercet', 'campaign', 'shrink', *arguments)}")
 
 
 def summary_lines(summary: Summary) -> list[str]:
     """Return the summary of a campaign in 4 or 5 lines."""
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(summary.faults_fired.items()))
     features = ", ".join(f"{name} {runs}" for name, runs in sorted(summary.features.items()))
-    return [
-        f"{summary.runs} runs: {summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
-        + ("" if summary.real else f", {summary.mismatches} digest mismatches"),
-        f"{summary.operations} operations"
-        + (
-            f" on real processes in {summary.virtual_seconds:.0f} s"
-            if summary.real
-            else f", {summary.virtual_seconds:.0f} virtual s in {summary.cpu_seconds:.0f} CPU s"
-        ),
-        f"faults fired: {fired or 'none'}",
-        f"runs per feature: {features or 'none'}",
-        *([f"failing seeds: {', '.join(map(str, summary.failing))}"] if summary.failing else []),
-    ]
+    runs = f"{summary.runs} runs: {summary.valid} valid, {summary.invalid} invalid, {summary.unknown} unknown"
+    operations = f"{summary.operations} operations"
+    if summary.real:
+        operations += f" on real processes in {summary.virtual_seconds:.0f} s"
+    else:
+        runs += f", {summary.mismatches} digest mismatches"
+        operations += f", {summary.virtual_seconds:.0f} virtual s in {summary.cpu_seconds:.0f} CPU s"
+    lines = [runs, operations, f"faults fired: {fired or 'none'}", f"runs per feature: {features or 'none'}"]
+    if summary.failing:
+        lines.append(f"failing seeds: {', '.join(map(str, summary.failing))}")
+    return lines
 
 
 def cause_lines(outcomes: Iterable[RunResult], folder: Path) -> list[str]:
     """Return, for each cause of failure, an explanation and the simplest run that shows it."""
     lines = []
     for cause in group_by_cause(outcomes):
-        runs = "1 run" if len(cause.seeds) == 1 else f"{len(cause.seeds)} runs"
-        one = cause.example
-        shown = one.violations[0] if one.violations else one.reason
-        lines += wrap(f"{runs} ({one.checker}): {shown}"[:_MAX_REASON], _WIDTH, subsequent_indent="  ")
-        for text in (". ".join(explain_verdict(one.verdict, one.violations)), known_issue(one)):
+        example = cause.example
+        reason = example.violations[0] if example.violations else example.reason
+        heading = f"{counted(len(cause.seeds), 'run')} ({example.checker}): {reason}"
+        lines += wrap(heading[:_MAX_REASON], _WIDTH, subsequent_indent="  ")
+        explanation = ". ".join(explain_verdict(example.verdict, example.violations))
+        for text in (explanation, known_issue(example)):
             lines += wrap(text, _WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
-        lines.append(f"  simplest run: {folder / f'seed-{one.seed}'}")
+        lines.append(f"  simplest run: {folder / f'seed-{example.seed}'}")
     return lines
 
 
@@ -197,17 +211,23 @@ def coverage_lines(summary: Summary, folder: Path | None = None) -> list[str]:
         folder: The campaign's directory, to print a short table and the command that shows the rest. None
             lists all marks, including those that were never hit.
     """
-    reached = sorted(summary.reached.items(), key=lambda row: (row[1], row[0]))
-    if not reached:
+    rarest_first = sorted(summary.reached, key=lambda name: (summary.reached[name], name))
+    if not rarest_first:
         return []  # real processes do not report coverage marks
-    never = [name for name in COVERAGE_MARKS if name not in summary.reached]
-    rows = reached if folder is None else reached[:_RAREST]
-    rest = "" if folder is None else command("tercet", "campaign", "report", str(folder))
-    missed = f"never hit: {', '.join(never) or 'none'}"
-    return [
-        f"coverage: {len(reached)}/{len(COVERAGE_MARKS)} marks hit; "
-        + (f"rarest ({rest} shows all):" if rest else "rarest first:"),
-        f"{'runs':>7}{'times':>9}",
-        *(f"{runs:>7}{times:>9}  {name:<27} {COVERAGE_MARKS.get(name, '')}" for name, (runs, times) in rows),
-        *(wrap(missed, _WIDTH, subsequent_indent="  ", break_on_hyphens=False) if folder is None else ()),
-    ]
+    heading = f"coverage: {len(rarest_first)}/{len(COVERAGE_MARKS)} marks hit; "
+    if folder is None:
+        heading += "rarest first:"
+        shown = rarest_first
+    else:
+        heading += f"rarest ({command('tercet', 'campaign', 'report', str(folder))} shows all):"
+        shown = rarest_first[:_RAREST]
+    lines = [heading, f"{'runs':>7}{'times':>9}"]
+    for name in shown:
+        runs, times = summary.reached[name]
+        lines.append(f"{runs:>7}{times:>9}  {name:<27} {COVERAGE_MARKS.get(name, '')}")
+    if folder is None:
+        missed = ", ".join(name for name in COVERAGE_MARKS if name not in summary.reached)
+        lines += wrap(
+            f"never hit: {missed or 'none'}", _WIDTH, subsequent_indent="  ", break_on_hyphens=False
+        )
+    return lines

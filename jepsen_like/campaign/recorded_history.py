@@ -52,12 +52,14 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     """Return the story of a verdict. A process's name is ``process_prefix`` followed by its number."""
     times = [operation.invoke for operation in history.operations]
     # No format states its unit. The positions of events are dense, and nanoseconds are not.
-    has_clock = max(times) - min(times) > INSTANT_NS * len(times) or min(times) > _WALL_CLOCK_NS
+    is_sparse = max(times) - min(times) > INSTANT_NS * len(times)
+    is_wall_clock = min(times) > _WALL_CLOCK_NS
+    has_clock = is_sparse or is_wall_clock
     timeline = _RecordedTimeline(
         history,
         verdict,
         clients=1,
-        origin=min(times) if min(times) > _WALL_CLOCK_NS else 0,
+        origin=min(times) if is_wall_clock else 0,
         process_prefix=process_prefix,
         has_clock=has_clock,
     )
@@ -69,7 +71,7 @@ def explain_history(history: History, verdict: Verdict, process_prefix: str) -> 
     considered = {operation.invoke for operation in (*earlier[-_OPERATIONS_MAX:], *verdict.core)}
     operations = tuple(operation for operation in history.operations if operation.invoke in considered)
 
-    timeline = replace(timeline, history=replace(history, operations=operations), found=violations)
+    timeline = replace(timeline, history=replace(history, operations=operations), run_violations=violations)
     others = sorted((*timeline.nemesis_events(), *timeline.client_events()), key=lambda event: event.at)
     events = [*timeline.violations(), *others]
     story = tell_story(events)

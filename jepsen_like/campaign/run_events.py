@@ -41,21 +41,21 @@ def join_events(
         timeline = [
             event for event in timeline if not isinstance(event, ElectionEvent | RestartEvent | SnapshotEvent)
         ]
-    requests: dict[ObjectId, list[RpcEvent]] = {}
+    requests_by_client: dict[ObjectId, list[RpcEvent]] = {}  # the client is an event's first object
     for event in recorded:
         if isinstance(event, RpcEvent) and not event.is_pushed:
-            requests.setdefault(event.objects[0], []).append(event)
-    replaced: set[int] = set()
+            requests_by_client.setdefault(event.objects[0], []).append(event)
+    replaced: set[int] = set()  # the ``id`` of each request whose call is shown instead
     kept_calls: list[TimelineEvent] = []
     for call in calls:
         if not isinstance(call, CallEvent):
             if call.is_suspect or not recorded or not _is_about_watch(call):
                 kept_calls.append(call)
             continue
-        during = list(_requests_during(call, requests.get(call.objects[0], [])))
+        during = list(_requests_during(call, requests_by_client.get(call.objects[0], [])))
         # The other tasks of a workload may send requests meanwhile, even equal ones to several members.
         spanning = [request for request in during if _spans(call, request)]
-        if spanning and not call.is_suspect:
+        if spanning and not call.is_suspect:  # the request's own event shows the call
             continue
         if len(spanning) == 1:  # the checker has checked what the client returned, so the story shows that
             replaced.add(id(spanning[0]))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import cycle
 from types import MappingProxyType
 from typing import Final
 
@@ -45,30 +46,32 @@ _EAGER_DEFRAGMENTATION: Final = {
 #: With these knobs, members truncate their logs and rotate their WAL segments several times per second.
 _SHORT_LOG: Final = {"snapshot_count": 5, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
 
+#: Takes a random generator, the members, and the time in ms at which the scenario starts.
 Scenario = Callable[[random.Random, Sequence[str], int], list[Fault]]
 
 
 def _unsynced_majority(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Slow down a majority of the disks, then cut the power. Acknowledged writes must be durable."""
     spared = rng.choice(nodes)
-    times = rng.choice((20, 60, 200))
+    slowdown = rng.choice((20, 60, 200))
     length = rng.randint(600, 2500)
-    slow = [Fault(at, "slow-disk", length, (name,), times) for name in nodes if name != spared]
-    cut = at + rng.randint(200, length)
+    slow = [Fault(at, "slow-disk", length, (name,), slowdown) for name in nodes if name != spared]
+    cut_at = at + rng.randint(200, length)
     if rng.random() < 0.5:
-        return [*slow, Fault(cut, "power-cut-all", rng.randint(100, 1500))]
+        return [*slow, Fault(cut_at, "power-cut-all", rng.randint(100, 1500))]
     others = [name for name in nodes if name != spared]
-    power_cuts = [Fault(cut, "power-cut", rng.randint(200, 800), (name,)) for name in others]
+    power_cuts = [Fault(cut_at, "power-cut", rng.randint(200, 800), (name,)) for name in others]
     return [
         *slow,
         *power_cuts,
-        Fault(cut + rng.randint(0, 60), "isolate", rng.randint(1500, 4000), (spared,)),
+        Fault(cut_at + rng.randint(0, 60), "isolate", rng.randint(1500, 4000), (spared,)),
     ]
 
 
 def _deposed(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Isolate the leader repeatedly, each time long enough for a new election."""
-    faults, time = [], at
+    faults = []
+    time = at
     for _ in range(rng.randint(2, 4)):
         faults.append(Fault(time, "isolate-leader", rng.randint(1200, 3500), (LEADER,)))
         time += rng.randint(1200, 3000)
@@ -106,13 +109,13 @@ def _rolling_crash(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fa
     order = rng.sample(list(nodes), len(nodes))
     return [
         Fault(
-            at + place * rng.randint(100, 700),
+            at + position * rng.randint(100, 700),
             "crash-at-disk",
             rng.randint(100, 600),
             (name,),
             rng.randint(1, 40),
         )
-        for place, name in enumerate(order)
+        for position, name in enumerate(order)
     ]
 
 
@@ -143,13 +146,13 @@ def _left_behind(rng: random.Random, nodes: Sequence[str], at: int) -> list[Faul
     kind = rng.choice(("isolate", "power-cut", "kill", "deaf", "cut-snapshot"))
     faults = [Fault(at, kind, length, (victim,), rng.randint(1, 4) if kind == "cut-snapshot" else 0)]
     if rng.random() < 0.5:
-        again = rng.choice(("crash-at-rare-point", "crash-at-disk", "isolate", "reset"))
-        amount = rng.randint(1, 8) if again.startswith("crash") else 0
-        pause = 0 if again == "reset" else rng.randint(500, 2500)
-        faults.append(Fault(at + length + rng.randint(0, 400), again, pause, (victim,), amount))
+        second_kind = rng.choice(("crash-at-rare-point", "crash-at-disk", "isolate", "reset"))
+        amount = rng.randint(1, 8) if second_kind.startswith("crash") else 0
+        duration = 0 if second_kind == "reset" else rng.randint(500, 2500)
+        faults.append(Fault(at + length + rng.randint(0, 400), second_kind, duration, (victim,), amount))
     if rng.random() < 0.4:
-        faults.append(Fault(at + rng.randint(0, length), "compact", rng.randint(500, 2500), (victim,),
-                            rng.randint(0, 20)))  # fmt: skip
+        compact_at = at + rng.randint(0, length)
+        faults.append(Fault(compact_at, "compact", rng.randint(500, 2500), (victim,), rng.randint(0, 20)))
     return faults
 
 
@@ -157,23 +160,28 @@ def _two_snapshots(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fa
     """Have new leaders send further snapshots while a lagging member installs the first on a slow disk."""
     victim = rng.choice(nodes)
     others = [name for name in nodes if name != victim] or nodes
-    back, times = at + rng.randint(1500, 2500), rng.choice((1000, 2000, 3000))
-    moves = range(back + rng.randint(300, times), back + 4000, rng.randint(times // 2, times))
-    return [
-        Fault(at, rng.choice(("isolate", "kill", "deaf")), back - at, (victim,)),
-        Fault(back, "slow-disk", 5000, (victim,), times),
-        *(Fault(move, "move-leader", 0, (others[turn % len(others)],)) for turn, move in enumerate(moves)),
+    returns_at = at + rng.randint(1500, 2500)
+    slowdown = rng.choice((1000, 2000, 3000))  # also about the ms that an fsync then takes
+    first_transfer = returns_at + rng.randint(300, slowdown)
+    interval = rng.randint(slowdown // 2, slowdown)
+    transfer_times = range(first_transfer, returns_at + 4000, interval)
+    faults = [
+        Fault(at, rng.choice(("isolate", "kill", "deaf")), returns_at - at, (victim,)),
+        Fault(returns_at, "slow-disk", 5000, (victim,), slowdown),
     ]
+    for time, new_leader in zip(transfer_times, cycle(others)):
+        faults.append(Fault(time, "move-leader", 0, (new_leader,)))
+    return faults
 
 
 def _snapshot_then_lead(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Make a member leader right after it catches up by snapshot, so that it lacks leader-tracked state."""
     victim = rng.choice(nodes)
-    back = at + rng.randint(1500, 4000)
-    moves = (back + rng.randint(300, 1200), back + rng.randint(1200, 3000))
+    returns_at = at + rng.randint(1500, 4000)
+    transfer_times = (returns_at + rng.randint(300, 1200), returns_at + rng.randint(1200, 3000))
     return [
-        Fault(at, "black-hole", back - at, (victim,)),
-        *(Fault(move, "move-leader", 0, (victim,)) for move in moves),
+        Fault(at, "black-hole", returns_at - at, (victim,)),
+        *(Fault(time, "move-leader", 0, (victim,)) for time in transfer_times),
     ]
 
 
@@ -185,8 +193,8 @@ def _compacting(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault
     for _ in range(rng.randint(1, 3)):
         kind = rng.choice(("kill", "power-cut", "crash-at-rare-point", "defragment", "crash-at-disk"))
         amount = rng.randint(1, 20) if kind.startswith("crash") else 0
-        pause = 0 if kind == "defragment" else rng.randint(200, 1200)
-        faults.append(Fault(at + rng.randint(0, length), kind, pause, (victim,), amount))
+        duration = 0 if kind == "defragment" else rng.randint(200, 1200)
+        faults.append(Fault(at + rng.randint(0, length), kind, duration, (victim,), amount))
     return faults
 
 
@@ -194,24 +202,26 @@ def _crash_at_commit(rng: random.Random, nodes: Sequence[str], at: int) -> list[
     """Crash members around the time at which they commit their applied state to disk."""
     return [
         Fault(
-            at + place * rng.randint(100, 900),
+            at + position * rng.randint(100, 900),
             rng.choice(("crash-at-point", "crash-at-point", "crash-in-sync", "kill", "power-cut")),
             rng.randint(100, 500),
             (name,),
             rng.randint(1, 30),
         )
-        for place, name in enumerate(rng.choices(list(nodes), k=rng.randint(2, 5)))
+        for position, name in enumerate(rng.choices(list(nodes), k=rng.randint(2, 5)))
     ]
 
 
 def _power_loss_all(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Cut the power of all members, together or in sequence, while their disks are slow."""
-    times = rng.choice((20, 200))
-    slow = [Fault(at, "slow-disk", rng.randint(500, 3000), (name,), times) for name in nodes]
-    cut = at + rng.randint(100, 500)
+    slowdown = rng.choice((20, 200))
+    slow = [Fault(at, "slow-disk", rng.randint(500, 3000), (name,), slowdown) for name in nodes]
+    cut_at = at + rng.randint(100, 500)
     if rng.random() < 0.5:
-        return [*slow, Fault(cut, "power-cut-all", rng.randint(100, 800))]
-    power_cuts = [Fault(cut + rng.randint(0, 300), "power-cut", rng.randint(100, 800), (n,)) for n in nodes]
+        return [*slow, Fault(cut_at, "power-cut-all", rng.randint(100, 800))]
+    power_cuts = [
+        Fault(cut_at + rng.randint(0, 300), "power-cut", rng.randint(100, 800), (name,)) for name in nodes
+    ]
     return [*slow, *power_cuts]
 
 
@@ -221,24 +231,24 @@ def _trusted_page_cache(rng: random.Random, nodes: Sequence[str], at: int) -> li
     others = [name for name in nodes if name not in victims]
     spared = (rng.choice(others),) if others else ()
     crash_at = at + rng.randint(300, 900)
-    back = crash_at + rng.randint(40, 150)
-    cut = back + rng.randint(60, 500)
+    returns_at = crash_at + rng.randint(40, 150)
+    cut_at = returns_at + rng.randint(60, 500)
     faults: list[Fault] = []
     for name in victims:
         faults += [
             Fault(at, "slow-disk", crash_at + 5 - at, (name,), 20_000),
-            Fault(crash_at, "kill", back - crash_at, (name,)),
-            Fault(back + rng.randint(1, 30), "slow-disk", 2000, (name,), 20_000),
-            Fault(cut, "power-cut", rng.randint(100, 400), (name,)),
+            Fault(crash_at, "kill", returns_at - crash_at, (name,)),
+            Fault(returns_at + rng.randint(1, 30), "slow-disk", 2000, (name,), 20_000),
+            Fault(cut_at, "power-cut", rng.randint(100, 400), (name,)),
         ]
-    alone = Fault(cut + rng.randint(0, 30), "isolate", rng.randint(1500, 4000), spared)
+    alone = Fault(cut_at + rng.randint(0, 30), "isolate", rng.randint(1500, 4000), spared)
     return [*faults, alone] if spared else faults  # with fewer than 3 members, none is spared
 
 
 def _leader_transfers(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Transfer leadership repeatedly at short intervals."""
-    step = rng.randint(1500, 5000)
-    times = range(at, at + step * rng.randint(2, 6), step)
+    interval = rng.randint(1500, 5000)
+    times = range(at, at + interval * rng.randint(2, 6), interval)
     return [Fault(time, "move-leader", 0, (rng.choice(nodes),)) for time in times]
 
 
@@ -247,13 +257,15 @@ def _transfer_to_dead(rng: random.Random, nodes: Sequence[str], at: int) -> list
     victim = rng.choice(nodes)
     length = rng.randint(3000, 6000)
     kind = rng.choice(("kill", "power-cut", "pause", "isolate"))
-    moves = [at + rng.randint(50, 1500) for _ in range(rng.randint(1, 2))]
-    return [Fault(at, kind, length, (victim,)), *(Fault(move, "move-leader", 0, (victim,)) for move in moves)]
+    transfer_times = [at + rng.randint(50, 1500) for _ in range(rng.randint(1, 2))]
+    transfers = [Fault(time, "move-leader", 0, (victim,)) for time in transfer_times]
+    return [Fault(at, kind, length, (victim,)), *transfers]
 
 
 def _old_terms(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Change leaders while logs are truncated, then restart members, which must recover their terms."""
-    faults, time = [], at
+    faults = []
+    time = at
     for _ in range(rng.randint(2, 4)):
         if rng.random() < 0.5:
             faults.append(Fault(time, "move-leader", 0, (rng.choice(nodes),)))
@@ -262,19 +274,23 @@ def _old_terms(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]
         time += rng.randint(800, 2500)
     kind = rng.choice(("kill", "power-cut"))
     restarts = rng.sample(list(nodes), rng.randint(1, len(nodes)))
-    return [*faults, *(Fault(time + 150 * place, kind, 100, (name,)) for place, name in enumerate(restarts))]
+    for position, name in enumerate(restarts):
+        faults.append(Fault(time + 150 * position, kind, 100, (name,)))
+    return faults
 
 
 def _leader_flap(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
-    """Let a member lead for longer than a short lease's TTL, isolate it with work in flight, and make it
-    leader again before the others have finished that work.
+    """Isolate a leader with work in flight, and make it leader again before that work is finished.
+
+    Before that, it leads for longer than the TTL of a short lease.
     """
     victim = rng.choice(nodes)
-    cut = at + rng.randint(2300, 3200)
-    back = cut + rng.randint(2200, 2800)
-    moves = (at, at + 400, back + rng.randint(300, 500), back + 900)  # one transfer of each pair may fail
-    transfers = [Fault(move, "move-leader", 0, (victim,)) for move in moves]
-    return [*transfers, Fault(cut, "isolate", back - cut, (victim,))]
+    cut_at = at + rng.randint(2300, 3200)
+    returns_at = cut_at + rng.randint(2200, 2800)
+    # One transfer of each pair may fail.
+    transfer_times = (at, at + 400, returns_at + rng.randint(300, 500), returns_at + 900)
+    transfers = [Fault(time, "move-leader", 0, (victim,)) for time in transfer_times]
+    return [*transfers, Fault(cut_at, "isolate", returns_at - cut_at, (victim,))]
 
 
 def _stale_leader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -287,13 +303,12 @@ def _stale_leader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fau
 def _auth_enable_lag(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Enable authentication while a member lags, then crash and restart a member."""
     victim = rng.choice(nodes)
-    return [
-        Fault(at, rng.choice(("isolate", "clog", "slow-disk", "latency")), rng.randint(500, 2500),
-              (victim,), rng.randint(20, 100)),
-        Fault(at + rng.randint(0, 600), "auth", rng.randint(1500, 4000)),
-        Fault(at + rng.randint(600, 3000), rng.choice(("kill", "power-cut")), rng.randint(200, 900),
-              (rng.choice(nodes),)),
-    ]  # fmt: skip
+    lag_kind = rng.choice(("isolate", "clog", "slow-disk", "latency"))
+    lag = Fault(at, lag_kind, rng.randint(500, 2500), (victim,), amount=rng.randint(20, 100))
+    enable_auth = Fault(at + rng.randint(0, 600), "auth", rng.randint(1500, 4000))
+    crash_at = at + rng.randint(600, 3000)
+    crash = Fault(crash_at, rng.choice(("kill", "power-cut")), rng.randint(200, 900), (rng.choice(nodes),))
+    return [lag, enable_auth, crash]
 
 
 def _slow_watchers(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
@@ -310,46 +325,48 @@ def _slow_watchers(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fa
 
 def _membership_churn(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Add, remove and replace members while another member fails."""
-    return [
-        Fault(at, "grow", rng.randint(1500, 4000), (), rng.randint(0, 1)),
-        Fault(at + rng.randint(500, 4000), "replace", 0, (rng.choice((LEADER, *nodes)),)),
-        Fault(at + rng.randint(0, 3000), rng.choice(("kill", "power-cut", "isolate")),
-              rng.randint(300, 1500), (rng.choice(nodes),)),
-    ]  # fmt: skip
+    growth = Fault(at, "grow", rng.randint(1500, 4000), amount=rng.randint(0, 1))
+    replacement = Fault(at + rng.randint(500, 4000), "replace", targets=(rng.choice((LEADER, *nodes)),))
+    fails_at = at + rng.randint(0, 3000)
+    kind = rng.choice(("kill", "power-cut", "isolate"))
+    failure = Fault(fails_at, kind, rng.randint(300, 1500), (rng.choice(nodes),))
+    return [growth, replacement, failure]
 
 
 def _unsynced_truncate(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Isolate a leader that has unsynced entries, so that its successor overwrites the last of them."""
-    cut = at + rng.randint(600, 1200)
+    cut_at = at + rng.randint(600, 1200)
     length = rng.randint(1500, 3000)
     return [
         Fault(at, "slow-disk", 300, (LEADER,), 200),  # makes it stop writing inline in its loop
         Fault(at + 300, "slow-disk", length + 2500, (LEADER,), rng.choice((2000, 5000))),
-        Fault(cut, "isolate-leader", length, (LEADER,)),
+        Fault(cut_at, "isolate-leader", length, (LEADER,)),
     ]
 
 
 def _commit_lag(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Withhold the commit index from followers, then elect one of them and delay its first entry."""
-    faults, time = [], at
+    faults = []
+    time = at
     for _ in range(rng.randint(1, 3)):
-        quiet = rng.randint(200, 800)
+        silence_ms = rng.randint(200, 800)
         faults += [
-            Fault(time, "no-heartbeats", quiet, (LEADER,)),
-            Fault(time + quiet - 50, "isolate-leader", rng.randint(1500, 2500), (LEADER,)),
-            *(Fault(time + quiet, "slow-disk", 2500, (name,), rng.choice((200, 500))) for name in nodes),
+            Fault(time, "no-heartbeats", silence_ms, (LEADER,)),
+            Fault(time + silence_ms - 50, "isolate-leader", rng.randint(1500, 2500), (LEADER,)),
+            *(Fault(time + silence_ms, "slow-disk", 2500, (name,), rng.choice((200, 500))) for name in nodes),
         ]
-        time += quiet + rng.randint(2500, 3500)
+        time += silence_ms + rng.randint(2500, 3500)
     return faults
 
 
 def _slow_read_index(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Delay the leader's ReadIndex confirmations while writes continue."""
-    faults, time = [], at
+    faults = []
+    time = at
     for _ in range(rng.randint(3, 6)):
-        quiet = rng.randint(200, 800)
-        faults.append(Fault(time, "no-heartbeats", quiet, (LEADER,)))
-        time += quiet + rng.randint(50, 800)
+        silence_ms = rng.randint(200, 800)
+        faults.append(Fault(time, "no-heartbeats", silence_ms, (LEADER,)))
+        time += silence_ms + rng.randint(50, 800)
     return faults
 
 
@@ -403,13 +420,13 @@ def draw_scenarios(
 ) -> Schedule:
     """Generate a schedule of scenarios over ``seconds`` of virtual time. Deterministic in its arguments."""
     rng = stream(seed, "scenarios")
-    total = int(seconds * 1000)
-    menu = rng.sample(names, rng.randint(1, min(3, len(names))))
+    total_ms = int(seconds * 1000)
+    selected = rng.sample(names, rng.randint(1, min(3, len(names))))
     faults: list[Fault] = []
     for _ in range(rng.randint(2, 5)):
-        at = rng.randrange(max(1, total - 1500))
-        faults += SCENARIOS[rng.choice(menu)](rng, nodes, at)
-    return tuple(sorted(fault for fault in faults if fault.at < total))
+        at = rng.randrange(max(1, total_ms - 1500))
+        faults += SCENARIOS[rng.choice(selected)](rng, nodes, at)
+    return tuple(sorted(fault for fault in faults if fault.at < total_ms))
 
 
 def needs_snapshot(kind: str) -> bool:
@@ -419,26 +436,29 @@ def needs_snapshot(kind: str) -> bool:
 
 def reach_failpoint(rng: random.Random, kind: str, nodes: Sequence[str], target: str, at: int) -> list[Fault]:
     """Return a fault of a kind such as ``disk-errors:NAME``, and the faults that lead to that failpoint."""
-    point, cause = failpoint_of(kind), at + rng.randint(100, 600)
-    amount = generate_fault(rng, kind, tuple(nodes), 1).amount
-    fault = Fault(cause, kind, _FAILPOINT_WINDOW_MS, (target,), amount)
+    point = failpoint_of(kind)
+    start = at + rng.randint(100, 600)
+    amount = generate_fault(rng, kind, tuple(nodes), total_ms=1).amount
+    fault = Fault(start, kind, _FAILPOINT_WINDOW_MS, (target,), amount)
     if kind.startswith("crash") and not point.startswith(_FREQUENT):
         fault = replace(fault, amount=1)  # there may be no second hit
     if point.startswith(_STARTING):
-        return [Fault(cause, "kill", 200, (target,)), replace(fault, at=cause + 100)]
+        return [Fault(start, "kill", 200, (target,)), replace(fault, at=start + 100)]
     if point.startswith("committer.defragment."):
-        return [fault, Fault(cause + 1, "defragment", 0, (target,))]
+        return [fault, Fault(start + 1, "defragment", 0, (target,))]
     if point.startswith("committer.purge."):
-        return [fault, Fault(cause + 500, "compact", 1000, (target,))]
+        return [fault, Fault(start + 500, "compact", 1000, (target,))]
     if needs_snapshot(kind):
         host = LEADER if point.startswith("snapshot.send.") else target
-        return [replace(fault, targets=(host,)), Fault(cause, "black-hole", 2500, (target,))]
+        return [replace(fault, targets=(host,)), Fault(start, "black-hole", 2500, (target,))]
     return [fault]
 
 
 def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -> dict[str, int]:
     """Return the knobs without which these faults and scenarios would rarely have their effect."""
-    knobs = dict(_SHORT_LOG) if any(name in ("left-behind", "two-snapshots") for name in scenarios) else {}
+    knobs: dict[str, int] = {}
+    if "left-behind" in scenarios or "two-snapshots" in scenarios:
+        knobs |= _SHORT_LOG
     if "two-snapshots" in scenarios:  # one chunk, so that the transfer completes on a slow disk
         knobs["net.peers.snapshot_send.CHUNK_BYTES"] = 1 << 20
     if "compacting" in scenarios:  # the members also defragment by themselves, between the crashes
@@ -453,7 +473,8 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
                 "net.peers.snapshot_receive.COMMIT_CHUNKS": 1,
             }
         if fault.kind == "cut-snapshot" or point.startswith("snapshot."):
-            # With one attempt, an interrupted transfer fails. With more, it resumes.
+            # With one attempt, an interrupted transfer fails. With more, it resumes. The fault's
+            # random start time selects one attempt in a third of the runs.
             knobs["net.peers.snapshot_send.ATTEMPTS_MAX"] = 5 if fault.at % 3 else 1
         if fault.kind == "stalled-readers":
             knobs |= SMALL_RESPONSE_MEMORY

@@ -105,9 +105,10 @@ def shrink_plan(
     shrinker.progress = progress or shrinker.progress
 
     def stop_early(plan: Plan) -> Iterator[Plan]:
-        violation = shrinker.reproduction.seconds
-        if violation is not None and violation + 1.5 * _SLACK_SECONDS < (plan.until or inf):
-            yield replaced(plan, until=round(violation + _SLACK_SECONDS, 3))
+        """End the run shortly after the violation, if it goes on for much longer."""
+        violation_at = shrinker.reproduction.seconds
+        if violation_at is not None and violation_at + 1.5 * _SLACK_SECONDS < (plan.until or inf):
+            yield replaced(plan, until=round(violation_at + _SLACK_SECONDS, 3))
 
     def with_simpler_kind(plan: Plan) -> Iterator[Plan]:
         observed = shrinker.reproduction.faults
@@ -115,6 +116,7 @@ def shrink_plan(
         yield from timed_faults(plan, observed)
 
     def one_round() -> None:
+        """Apply every pass once."""
         shrinker.apply(stop_early, _fewer_workloads)
         _remove_operations(shrinker, _WHOLE_RUN_MS)  # early, because it makes all later runs cheaper
         shrinker.apply(_no_knobs, _same_settings, _no_runbook, stop_early)
@@ -138,14 +140,15 @@ def _remove_operations(
 ) -> None:
     """For each length in ms, try to make each workload idle in each interval in which it is active."""
     for length in lengths:
-        intervals = (
-            Idle(workload, process if in_one_process else None, ms - ms % length, ms - ms % length + length)
-            for workload, process, ms in shrinker.reproduction.activity
-        )
-        for idle in dict.fromkeys(intervals):
-            plan, activity = shrinker.plan, shrinker.reproduction.activity
+        candidates = []
+        for workload, process, started_ms in shrinker.reproduction.activity:
+            start = started_ms - started_ms % length
+            candidates.append(Idle(workload, process if in_one_process else None, start, start + length))
+        for idle in dict.fromkeys(candidates):
+            activity = shrinker.reproduction.activity  # each successful attempt changes it
             if any(map(idle.covers, activity)):
-                shrinker.attempt(replaced(plan, idle=(*plan.idle, idle)), partial(_is_smaller, len(activity)))
+                plan = replaced(shrinker.plan, idle=(*shrinker.plan.idle, idle))
+                shrinker.attempt(plan, partial(_is_smaller, len(activity)))
 
 
 def _is_smaller(operations: int, reproduction: Reproduction) -> bool:
@@ -154,7 +157,8 @@ def _is_smaller(operations: int, reproduction: Reproduction) -> bool:
 
 def _fewer_workloads(plan: Plan) -> Iterator[Plan]:
     """Remove all feature workloads or one of them, or simplify the main workload."""
-    for removed in (plan.features, *((name,) for name in plan.features)):
+    single_features = [(name,) for name in plan.features]
+    for removed in (plan.features, *single_features):
         yield replaced(plan, workloads=tuple(name for name in plan.workloads if name not in removed))
     if plan.main_workload and not plan.main_workload.endswith(".py") and not plan.is_real:
         yield replaced(plan, workloads=(_SIMPLEST_WORKLOAD, *plan.features))
@@ -186,13 +190,14 @@ def _no_runbook(plan: Plan) -> Iterator[Plan]:
 
 def _default_knobs(plan: Plan) -> Iterator[Plan]:
     """Reset knobs to their production values: all of them, then halves, down to one at a time."""
-    names = list(plan.knobs or ())
-    step = len(names)
-    while step:
-        for start in range(0, len(names), step):
-            left = names[:start] + names[start + step :]
-            yield replaced(plan, knobs={name: (plan.knobs or {})[name] for name in left})
-        step //= 2
+    knobs = plan.knobs or {}
+    names = list(knobs)
+    reset_count = len(names)
+    while reset_count:
+        for start in range(0, len(names), reset_count):
+            remaining = names[:start] + names[start + reset_count :]
+            yield replaced(plan, knobs={name: knobs[name] for name in remaining})
+        reset_count //= 2
 
 
 def _fewer_hosts(plan: Plan) -> Iterator[Plan]:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
-from itertools import chain, count
 from pathlib import Path
 from textwrap import wrap
 from types import MappingProxyType
@@ -52,7 +51,7 @@ __all__ = [
     "save_run",
     "unused_path",
     "write_files",
-]  # fmt: skip
+]
 
 _encoder = msgspec.json.Encoder()
 
@@ -95,9 +94,11 @@ def run_files(
         "timeline.jsonl": _encoder.encode_lines(timeline.events(record.result, record.recorded)),
         "logs.jsonl": _encoder.encode_lines(_merged_logs(record.result.logs)),
         "history.cbor": encode(record.history),
-        **({"run.trace": trace} if trace else {}),
-        **{f"{name}.log": text for name, text in logs.items()},
     }
+    if trace:
+        files["run.trace"] = trace
+    for name, text in logs.items():
+        files[f"{name}.log"] = text
     if trace and outcome.is_hypothetical:
         files["hypothetical.trace"] = hypothetical_trace(trace, outcome.violations[0], record.result)
     files["replay.txt"] = ("\n".join(describe_run(Path(directory), outcome, record)) + "\n").encode()
@@ -108,6 +109,7 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
     """Return a text description of the run, starting with the replay command."""
     plan = outcome.plan
     headline, guarantee = explain_verdict(outcome.verdict, outcome.violations)
+    time_base = f", timed from the start of the clients at {outcome.began_seconds:.3f} s"
     lines = [
         shlex.join(["tercet", "campaign", "replay", str(directory), *trust_options(plan)]),
         "",
@@ -124,12 +126,7 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
         *(["settings  differ between members and starts; see logs.jsonl"] if plan.mixed_settings else []),
         *([f"runbook   {plan.runbook}, after the clients have finished"] if plan.runbook else []),
-        f"schedule  {counted(len(plan.all_faults), 'fault')}"
-        + (
-            f", timed from the start of the clients at {outcome.began_seconds:.3f} s"
-            if plan.all_faults
-            else ""
-        ),
+        f"schedule  {counted(len(plan.all_faults), 'fault')}{time_base if plan.all_faults else ''}",
         *(f"  {line}" for line in describe_schedule(plan.all_faults)),
     ]
     conditions = plan.conditions
@@ -142,10 +139,8 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
     if outcome.verdict == "valid" and unfired:
         lines.append(f"not fired {', '.join(unfired)}")
     if outcome.verdict == "invalid":
-        lines += [
-            "",
-            *timeline_of(outcome, record.history, record.verdict).lines(record.result, record.recorded),
-        ]
+        timeline = timeline_of(outcome, record.history, record.verdict)
+        lines += ["", *timeline.lines(record.result, record.recorded)]
     return lines
 
 
@@ -156,8 +151,12 @@ def counted(count: int, noun: str) -> str:
 
 def unused_path(directory: Path) -> Path:
     """Return the path, with a numeric suffix if it exists, so that stored runs are never overwritten."""
-    numbered = (directory.with_name(f"{directory.name}-{number}") for number in count(2))
-    return next(one for one in chain((directory,), numbered) if not one.exists())
+    path = directory
+    number = 1
+    while path.exists():
+        number += 1
+        path = directory.with_name(f"{directory.name}-{number}")
+    return path
 
 
 def load_plan(directory: Path) -> Plan:
@@ -181,13 +180,12 @@ class StoredLogLine(msgspec.Struct, frozen=True, order=True):
 
 def _merged_logs(logs: Mapping[str, Iterable[LogLine]]) -> list[StoredLogLine]:
     """Return the log lines of all members in time order."""
-    return sorted(
-        StoredLogLine(
-            time / 1e9, name, level, message, " ".join(f"{key}={value}" for key, value in fields.items())
-        )
-        for name, lines in logs.items()
-        for time, level, message, fields in lines
-    )
+    merged = []
+    for member, lines in logs.items():
+        for time_ns, level, message, fields in lines:
+            details = " ".join(f"{key}={value}" for key, value in fields.items())
+            merged.append(StoredLogLine(time_ns / 1e9, member, level, message, details))
+    return sorted(merged)
 
 
 class StoredRun(msgspec.Struct, frozen=True):
@@ -204,18 +202,22 @@ class StoredRun(msgspec.Struct, frozen=True):
 
 def load_run(directory: Path) -> StoredRun:
     """Load a run's directory. Raise ``ValueError`` if it is not a run or is incomplete."""
-    trace, logs = directory / "run.trace", directory / "logs.jsonl"
+    trace = directory / "run.trace"
+    timeline = directory / "timeline.jsonl"
+    logs = directory / "logs.jsonl"
     hypothetical = directory / "hypothetical.trace"
     try:
         outcome = msgspec.json.decode((directory / "outcome.json").read_bytes(), type=RunResult)
+        log_lines = logs.read_bytes() if logs.exists() else b""
+        has_hypothetical_trace = outcome.is_hypothetical and hypothetical.exists()
         return StoredRun(
-            outcome,
-            msgspec.json.decode((directory / "verdict.json").read_bytes(), type=Verdict),
-            decode((directory / "history.cbor").read_bytes()),
-            msgspec.json.Decoder(TimelineEvent).decode_lines((directory / "timeline.jsonl").read_bytes()),
-            trace.read_bytes() if trace.exists() else b"",
-            msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
-            hypothetical.read_bytes() if outcome.is_hypothetical and hypothetical.exists() else b"",
+            outcome=outcome,
+            verdict=msgspec.json.decode((directory / "verdict.json").read_bytes(), type=Verdict),
+            history=decode((directory / "history.cbor").read_bytes()),
+            timeline=msgspec.json.Decoder(TimelineEvent).decode_lines(timeline.read_bytes()),
+            trace=trace.read_bytes() if trace.exists() else b"",
+            logs=msgspec.json.Decoder(StoredLogLine).decode_lines(log_lines),
+            hypothetical_trace=hypothetical.read_bytes() if has_hypothetical_trace else b"",
         )
     except (OSError, msgspec.MsgspecError) as error:
         raise _unreadable_run(directory, directory, error) from error
@@ -228,7 +230,9 @@ def _unreadable_run(directory: Path, path: Path, error: Exception) -> ValueError
 
 
 def _reason(error: Exception) -> str:
-    return (isinstance(error, OSError) and error.strerror) or str(error)
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error)
 
 
 def load_outcomes(directory: Path) -> list[RunResult]:

@@ -26,11 +26,12 @@ NODES_MAX: Final = 9
 
 def _external_actions(plan: Plan) -> list[tuple[str, str]]:
     """Return (action, value) for everything outside the simulator that running the plan touches."""
-    return [
-        *([("executes the command", plan.against)] if plan.against else []),
-        *(("executes the Python file", name) for name in plan.workloads if name.endswith(".py")),
-        *(("writes to the cluster at", url) for url in plan.endpoints),
-    ]
+    actions = []
+    if plan.against:
+        actions.append(("executes the command", plan.against))
+    actions += [("executes the Python file", name) for name in plan.workloads if name.endswith(".py")]
+    actions += [("writes to the cluster at", url) for url in plan.endpoints]
+    return actions
 
 
 def trust_options(plan: Plan) -> list[str]:
@@ -54,7 +55,7 @@ def require_trusted(plan: Plan, trusted: Collection[str]) -> None:
     else:
         require_knobs(plan.knobs or {})
     require_workloads(plan.workloads)
-    mutation_named(plan.mutation)
+    mutation_named(plan.mutation)  # raises if it is unknown
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"need 1 to {NODES_MAX} nodes, got {plan.nodes}")
     if plan.schedule is not None:

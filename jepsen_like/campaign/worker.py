@@ -79,15 +79,18 @@ def run_job(job: Job) -> JobResult:
             "hosts"
         )
     try:
-        parts: list[bytes] = []
+        trace_parts: list[bytes] = []
         tracer = start_tracing() if job.coverage else None
         with _local_workload(job) as plan:
-            outcome, record = run_plan(plan, parts.append if job.keep else None, explains=bool(job.keep))
+            outcome, record = run_plan(
+                plan, trace_parts.append if job.keep else None, explains=bool(job.keep)
+            )
         if job.workload is not None:  # report the original path, not the temporary one
             outcome.plan = msgspec.structs.replace(outcome.plan, workloads=job.plan.workloads)
         if tracer is not None:
             outcome.arcs = tracer.new_arcs()
-        return JobResult(outcome, run_files(job.keep, outcome, record, b"".join(parts)) if job.keep else {})
+        files = run_files(job.keep, outcome, record, b"".join(trace_parts)) if job.keep else {}
+        return JobResult(outcome, files)
     except Exception:  # report this seed and continue the campaign
         return JobResult(harness_failure(job.plan, traceback.format_exc()))
 
@@ -127,8 +130,10 @@ def main() -> None:
     """Serve jobs until stdin closes or stays idle for 60 s. The pool restarts the process on demand."""
     sources_digest()  # cache it now, in case other sources are installed later
     gc.freeze()  # exclude loaded modules from the collections between runs
-    decoder, encoder = msgspec.json.Decoder(Job), msgspec.json.Encoder()
-    responses, sys.stdout = sys.stdout.buffer, sys.stderr
+    decoder = msgspec.json.Decoder(Job)
+    encoder = msgspec.json.Encoder()
+    responses = sys.stdout.buffer
+    sys.stdout = sys.stderr  # what a workload prints must not end up among the responses
     # Requests are not pipelined, so no line can be waiting in the buffer during the wait.
     while portable.wait_for_input(sys.stdin, _IDLE_SECONDS):
         line = sys.stdin.buffer.readline()

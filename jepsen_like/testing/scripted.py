@@ -158,7 +158,7 @@ class Run:
             return
         # ``guarantee`` is a sentence that describes the first violated property.
         _, guarantee = explain_verdict("invalid", violations)
-        timeline = replace(self._timeline, found=violations)
+        timeline = replace(self._timeline, run_violations=violations)
         details = [guarantee, *map(str, violations), self._describe(timeline)]
         raise PropertyViolation(violations[0].property, "\n".join(details))
 

@@ -1,4 +1,4 @@
-"""Grade the report of a planted bug: does its story show the step at which the bug first acts?
+"""Grade the report of a planted bug: does its story show the moment at which the bug first acts?
 
 Most bugs run thousands of times, and mostly do no harm. So the grader plants the bug as late as the failure
 allows: it lets the correct code serve the first calls of the replaced functions, and bisects their number.
@@ -22,9 +22,9 @@ from tercet.sim.world.host import CURRENT_PROCESS
 from ..campaign.plan import Plan, run_plan, timeline_of
 from ..mutations.mutation import planted_only_if
 
-__all__ = ["Grade", "Step", "first_act", "grade_report", "grade_story", "harmless_calls"]
+__all__ = ["Act", "Grade", "first_act", "grade_report", "grade_story", "harmless_calls"]
 
-#: A line of the same host shows a step if it is at most this much later, as the entry that the step applies.
+#: A line of the same host shows an act if it is at most this much later, as the entry that the act applies.
 _RESULT_SECONDS: Final = 0.002
 _ROUNDING_SECONDS: Final = 1e-6
 #: A violation comes *later* if it follows the first act by more than this.
@@ -33,8 +33,8 @@ _DELAY_SECONDS: Final = 0.01
 _SLACK_SECONDS: Final = 1.0
 
 
-class Step(NamedTuple):
-    """A host, and a time in seconds since the start of the run."""
+class Act(NamedTuple):
+    """Something that a host does, at a time in seconds since the start of the run."""
 
     at: float
     host: str
@@ -48,19 +48,19 @@ class Grade(msgspec.Struct, frozen=True):
         is_shown: The story has a line for the first act or for its direct result.
     """
 
-    first_act: Step
+    first_act: Act
     delay_seconds: float
     is_shown: bool
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the violation comes later than the step that causes it."""
+        """Whether the violation comes later than the act that causes it."""
         return self.delay_seconds > _DELAY_SECONDS
 
 
 class _Run(NamedTuple):
     violation: Violation | None  # the first
-    calls: list[Step]  # of the replaced functions
+    calls: list[Act]  # of the replaced functions
     events: list[TimelineEvent]  # empty unless they were recorded
 
 
@@ -84,6 +84,7 @@ def harmless_calls(plan: Plan) -> int | None:
     correct_run = _run(plan, sys.maxsize)
     if fails(correct_run):
         return None
+    # Bisect the number of correct calls.
     failing = 0
     passing = len(correct_run.calls)
     while passing - failing > 1:
@@ -95,7 +96,7 @@ def harmless_calls(plan: Plan) -> int | None:
     return failing
 
 
-def first_act(plan: Plan, correct_calls: int | None) -> tuple[list[TimelineEvent], list[Step]]:
+def first_act(plan: Plan, correct_calls: int | None) -> tuple[list[TimelineEvent], list[Act]]:
     """Return the events of the failing run, and its first act and direct result as far as they are known.
 
     Args:
@@ -112,25 +113,25 @@ def first_act(plan: Plan, correct_calls: int | None) -> tuple[list[TimelineEvent
     return with_act.events, [*acts, *_first_difference(with_act.events, without_act.events, since)]
 
 
-def grade_story(events: Sequence[TimelineEvent], steps: Sequence[Step]) -> Grade:
-    """Grade the story of a run. Without ``steps``, only its checker has seen the bug act."""
+def grade_story(events: Sequence[TimelineEvent], acts: Sequence[Act]) -> Grade:
+    """Grade the story of a run. Without ``acts``, only its checker has seen the bug act."""
     violation = next(event for event in events if isinstance(event, ViolationEvent))
-    steps = steps or [Step(violation.at, violation.host)]
+    acts = acts or [Act(violation.at, violation.host)]
     story = tell_story(events)
-    is_shown = any(_shows(story, step) for step in steps)
-    return Grade(steps[0], max(0.0, violation.at - steps[0].at), is_shown)
+    is_shown = any(_shows(story, act) for act in acts)
+    return Grade(acts[0], max(0.0, violation.at - acts[0].at), is_shown)
 
 
 def _run(plan: Plan, correct_calls: int, *, records: bool = False) -> _Run:
     """Run a plan, with the correct code for the first calls of the functions that its bug replaces."""
-    calls: list[Step] = []
+    calls: list[Act] = []
     if plan.until is not None:
         plan = msgspec.structs.replace(plan, until=plan.until + _SLACK_SECONDS, fail_fast=True)
 
     def is_planted() -> bool:
         process = CURRENT_PROCESS.get(None)
         if process is not None:
-            calls.append(Step(process.host.engine.now / 1e9, process.host.name))
+            calls.append(Act(process.host.engine.now / 1e9, process.host.name))
         return len(calls) > correct_calls  # a checker gets the code that the members have at that time
 
     with planted_only_if(is_planted):
@@ -142,47 +143,45 @@ def _run(plan: Plan, correct_calls: int, *, records: bool = False) -> _Run:
 
 def _first_difference(
     events: Sequence[TimelineEvent], others: Sequence[TimelineEvent], since: float
-) -> Iterator[Step]:
-    """Yield the step of the first fact that only one of two runs has, if there is one."""
+) -> Iterator[Act]:
+    """Yield the act of the first fact that only one of two runs has, if there is one."""
     # An earlier event can differ in its text, which may tell how it ended.
-    differences = [
-        (step, text) for step, text in set(_facts(events)) ^ set(_facts(others)) if step.at >= since
-    ]
+    differences = [(act, text) for act, text in set(_facts(events)) ^ set(_facts(others)) if act.at >= since]
     if differences:
-        step, _text = min(differences)
-        yield step
+        act, _text = min(differences)
+        yield act
 
 
-def _facts(events: Sequence[TimelineEvent]) -> Iterator[tuple[Step, str]]:
+def _facts(events: Sequence[TimelineEvent]) -> Iterator[tuple[Act, str]]:
     """Yield what the events say, each at the time when it became true: a response later than its request."""
     for event in events:
         if isinstance(event, RpcEvent):
             if not event.is_pushed:
-                yield Step(event.at, event.host), event.call
+                yield Act(event.at, event.host), event.call
             if event.responded is not None:
-                yield Step(event.responded, event.server), event.outcome
+                yield Act(event.responded, event.server), event.outcome
         # A history has other calls, and marks them, depending on its verdict.
         elif not isinstance(event, CallEvent | FaultEvent | ViolationEvent) and event.kind != "note":
-            yield Step(event.at, event.host), event.text
+            yield Act(event.at, event.host), event.text
 
 
-def _shows(story: Story, step: Step) -> bool:
-    """Return whether a line has an event of the step's host at its time, or a call that this host served."""
+def _shows(story: Story, act: Act) -> bool:
+    """Return whether a line has an event of the act's host at its time, or a call that this host served."""
     for line in story.lines:
         for event in line.events:
-            if isinstance(event, RpcEvent | CallEvent) and _is_served_at(event, step):
+            if isinstance(event, RpcEvent | CallEvent) and _is_served_at(event, act):
                 return True
             times = (event.at, getattr(event, "end", None) or event.at)
-            is_at_step = any(-_ROUNDING_SECONDS <= time - step.at <= _RESULT_SECONDS for time in times)
+            is_at_act = any(-_ROUNDING_SECONDS <= time - act.at <= _RESULT_SECONDS for time in times)
             hosts = event.targets if isinstance(event, FaultEvent) else (event.host,)
-            if is_at_step and step.host in hosts:
+            if is_at_act and act.host in hosts:
                 return True
     return False
 
 
-def _is_served_at(call: RpcEvent | CallEvent, step: Step) -> bool:
-    """Return whether the step's host was serving a call. One without a response says nothing of the time."""
+def _is_served_at(call: RpcEvent | CallEvent, act: Act) -> bool:
+    """Return whether the act's host was serving a call. One without a response says nothing of the time."""
     if isinstance(call, RpcEvent) and call.is_pushed:
-        return call.server == step.host and -_ROUNDING_SECONDS <= call.at - step.at <= _RESULT_SECONDS
+        return call.server == act.host and -_ROUNDING_SECONDS <= call.at - act.at <= _RESULT_SECONDS
     end = call.responded if isinstance(call, RpcEvent) and call.responded else call.end
-    return call.server == step.host and call.at <= step.at <= (end or call.at + _DELAY_SECONDS)
+    return call.server == act.host and call.at <= act.at <= (end or call.at + _DELAY_SECONDS)

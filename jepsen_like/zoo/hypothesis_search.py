@@ -63,7 +63,8 @@ def find_planted_bug(name: str, hypothesis_seed: int, examples: int, *, internal
             run.check(internals=internals)
         except PropertyViolation:
             attempt.found_after = attempt.found_after or attempt.runs
-            attempt.faults, attempt.operations = len(run.faults), len(run.operations)
+            attempt.faults = len(run.faults)
+            attempt.operations = len(run.operations)
             raise
 
     try:
@@ -98,7 +99,7 @@ def main(
             if verbose and attempt.violation:
                 click.echo(attempt.violation)
             passed &= attempt.is_minimal
-    raise SystemExit(not passed)
+    raise SystemExit(0 if passed else 1)
 
 
 if __name__ == "__main__":

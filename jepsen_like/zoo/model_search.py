@@ -52,10 +52,10 @@ def search_model(
         ]
     result = MutationResult(
         mutation=name,
-        found=all(each.failure is not None for each in searches),
-        seeds_tried=int(statistics.median(each.schedules for each in searches)),
-        cpu_seconds=statistics.median(each.cpu_seconds for each in searches),
-        worst_seconds=max(each.cpu_seconds for each in searches),
+        found=all(exploration.failure is not None for exploration in searches),
+        seeds_tried=int(statistics.median(exploration.schedules for exploration in searches)),
+        cpu_seconds=statistics.median(exploration.cpu_seconds for exploration in searches),
+        worst_seconds=max(exploration.cpu_seconds for exploration in searches),
         starts=starts,
         exhaustive=_search_exhaustively(mutation) if exhaustive else "",
     )
@@ -64,7 +64,8 @@ def search_model(
         return result
     with mutation.apply():
         short = _shortest(failure, search, cpu_seconds - searches[0].cpu_seconds)
-        again = [replay(short.schedule) for _ in range(replays)]
+        repetitions = [replay(short.schedule) for _ in range(replays)]
+    expected = (short.digest, short.rule, short.text)
     return replace(
         result,
         violation=short.rule,
@@ -72,7 +73,7 @@ def search_model(
         faults=len(failure.schedule.actions),
         shrunk_to=len(short.schedule.actions),
         replays=replays,
-        replayed=all((r.digest, r.rule, r.text) == (short.digest, short.rule, short.text) for r in again),
+        replayed=all((run.digest, run.rule, run.text) == expected for run in repetitions),
         valid_without_mutation=replay(short.schedule).valid,
         schedule=schedule_to_text(short.schedule),
     )
@@ -85,8 +86,8 @@ def _shortest(failure: SearchResult, search: Callable[..., Exploration], cpu_sec
     for _ in range(_OTHER_SEEDS):
         if len(short.schedule.actions) <= SHORT:
             break
-        left = max(deadline - time.process_time(), 1.0)
-        other = search(first_seed=failure.seed + 1, cpu_seconds=left).failure
+        seconds_left = max(deadline - time.process_time(), 1.0)
+        other = search(first_seed=failure.seed + 1, cpu_seconds=seconds_left).failure
         if other is None:
             break
         failure = other
@@ -95,6 +96,7 @@ def _shortest(failure: SearchResult, search: Callable[..., Exploration], cpu_sec
 
 
 def _search_exhaustively(mutation: Mutation) -> str:
+    """Search the bug's small scope, and return the text for ``MutationResult.exhaustive``."""
     if mutation.scope is None:
         return f"outside: {mutation.outside}" if mutation.outside else ""
     with mutation.apply():

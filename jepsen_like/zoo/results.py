@@ -57,7 +57,8 @@ def format_results(results: Sequence[MutationResult]) -> str:
         f"{'faults':>12}  {'replayed':<10}exhaustive: moves, states"
     ]
     for result in results:
-        shrunk, replayed = "", "NOT FOUND"
+        shrunk = ""
+        replayed = "NOT FOUND"
         if result.found:
             shrunk = f"{result.faults} -> {result.shrunk_to}"
             replayed = f"{result.replays}/{result.replays}" if result.confirmed else "NO"
@@ -70,10 +71,12 @@ def format_results(results: Sequence[MutationResult]) -> str:
         if result.is_hypothetical:
             reason = MUTATIONS[result.mutation].stays_hypothetical or "NO REASON IS KNOWN"
             lines.append(f"{result.mutation} is only hypothetical: {reason}")
+    found_count = sum(result.found for result in results)
+    slowest_median = max(result.cpu_seconds for result in results)
+    worst = max(result.worst_seconds for result in results)
     lines.append(
-        f"{sum(result.found for result in results)} of {len(results)} found; CPU seconds over "
-        f"{results[0].starts} starting seeds: slowest median {max(r.cpu_seconds for r in results):.1f}, "
-        f"worst {max(r.worst_seconds for r in results):.1f}"
+        f"{found_count} of {len(results)} found; CPU seconds over {results[0].starts} starting seeds: "
+        f"slowest median {slowest_median:.1f}, worst {worst:.1f}"
     )
     return "\n".join([*lines, *_format_grades(results)])
 

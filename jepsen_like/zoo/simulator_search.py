@@ -1,6 +1,6 @@
 """Search for a planted bug in the full-stack simulator, then shrink and replay the failure.
 
-The explorer (``mutations.model_search``) runs only the Raft core and is hundreds of times faster. Here the
+The explorer (``model_search``) runs only the Raft core and is hundreds of times faster. Here the
 bugs run in members with disks, sockets and clients, and are detected by history checkers or by the invariants
 that are checked at every step.
 """
@@ -16,6 +16,7 @@ import msgspec
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import Schedule
 
 from ..campaign.plan import Plan, RunResult, resolve_choices, run_plan
 from ..campaign.runner import run_campaign, shrink_run
@@ -214,21 +215,14 @@ def _passes_without_mutation(plan: Plan) -> bool:
 
 
 def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) -> Iterator[Plan]:
+    """Yield a plan with the bug's hint for each seed. ``seconds`` overrides the hint's length of a run."""
     hint = SEARCH_HINTS.get(mutation, SearchHint())
     for seed in range(first_seed, first_seed + seeds):
-        nodes, schedule = hint.sizes[seed % len(hint.sizes)], None
-        if hint.once:
-            (name,) = scenarios_named(hint.scenarios)
-            schedule = tuple(sorted(SCENARIOS[name](stream(seed, "scenarios"), member_names(nodes), 0)))
-        elif hint.failpoint:
-            names = member_names(nodes)
-            schedule = tuple(
-                sorted(reach_failpoint(stream(seed, "scenarios"), hint.failpoint, names, names[-1], 0))
-            )
+        nodes = hint.sizes[seed % len(hint.sizes)]
         plan = Plan(
             seed=seed,
             nodes=nodes,
-            schedule=schedule,
+            schedule=_schedule_for(hint, seed, nodes),
             seconds=seconds or hint.seconds,
             workloads=(hint.workload,) if hint.workload else (),
             pause_ms=hint.pause_ms,
@@ -241,3 +235,15 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             plan = resolve_choices(plan)
             plan = msgspec.structs.replace(plan, knobs={**(plan.knobs or {}), **hint.knobs})
         yield plan
+
+
+def _schedule_for(hint: SearchHint, seed: int, nodes: int) -> Schedule | None:
+    """Return the faults that a hint prescribes, or None if the plan generates them as usual."""
+    rng = stream(seed, "scenarios")
+    members = member_names(nodes)
+    if hint.once:
+        (name,) = scenarios_named(hint.scenarios)
+        return tuple(sorted(SCENARIOS[name](rng, members, 0)))
+    if hint.failpoint:
+        return tuple(sorted(reach_failpoint(rng, hint.failpoint, members, target=members[-1], at=0)))
+    return None

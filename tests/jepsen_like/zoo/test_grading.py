@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
-from tercet.jepsen_like.zoo.grading import Grade, Step, first_act, grade_story, harmless_calls
+from tercet.jepsen_like.zoo.grading import Act, Grade, first_act, grade_story, harmless_calls
 from tercet.jepsen_like.zoo.results import MutationResult, format_results
 from tercet.sim.timeline import EntryEvent, ViolationEvent
 
@@ -41,9 +41,9 @@ def test_first_act_is_the_compaction_that_the_violation_is_about(scan: Scan) -> 
 
 def test_table_counts_the_stories_and_those_of_later_violations() -> None:
     grades = {
-        "double-vote": Grade(Step(1.0, "n1"), 0.0, is_shown=True),
-        "ack-whole-log": Grade(Step(1.0, "n2"), 2.0, is_shown=True),
-        "commit-old-term": Grade(Step(1.0, "n3"), 2.0, is_shown=False),
+        "double-vote": Grade(Act(1.0, "n1"), 0.0, is_shown=True),
+        "ack-whole-log": Grade(Act(1.0, "n2"), 2.0, is_shown=True),
+        "commit-old-term": Grade(Act(1.0, "n3"), 2.0, is_shown=False),
     }
     results = [
         MutationResult(mutation=name, found=True, seeds_tried=1, cpu_seconds=1, worst_seconds=1, grade=grade)
