@@ -51,6 +51,13 @@ class _Transfer(NamedTuple):
     author: Author | None  # only for what a client sends
 
 
+class RecordedEnding(NamedTuple):
+    """How and when one end of a connection was closed."""
+
+    how: Ending
+    moment: Moment
+
+
 class RecordedEnd:
     """What one end of a connection has done. It implements ``connection.EndpointObserver``."""
 
@@ -61,7 +68,7 @@ class RecordedEnd:
         #: All that it has sent.
         self.stream = bytearray()
         #: How and when this end was closed; None while it is open.
-        self.ending: tuple[Ending, Moment] | None = None
+        self.ending: RecordedEnding | None = None
         self._sends: list[_Transfer] = []  # of ``stream``
         self._reads: list[_Transfer] = []  # of the peer's stream
 
@@ -73,7 +80,7 @@ class RecordedEnd:
     @property
     def ending_text(self) -> str:
         """Why this end no longer exists, such as "web lost power"; "" while it is open."""
-        return "" if self.ending is None else _ENDINGS[self.ending[0]].format(self.host)
+        return "" if self.ending is None else _ENDINGS[self.ending.how].format(self.host)
 
     @property
     def send_moments(self) -> list[Moment]:
@@ -116,7 +123,7 @@ class RecordedEnd:
 
     def on_end(self, ending: Ending) -> None:
         if self._connection.is_recorded and self.ending is None:
-            self.ending = (ending, self._connection.traffic.moment())
+            self.ending = RecordedEnding(ending, self._connection.traffic.moment())
 
     def clear(self) -> None:
         """Release the memory of the recording."""

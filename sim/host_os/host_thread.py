@@ -71,6 +71,7 @@ class ThreadTable:
     """The simulated threads of a run, and which of them has the turn. This is the base of ``Kernel``."""
 
     def __init__(self, sim: SimWorld) -> None:
+        """Start without threads, and with callbacks that do nothing."""
         self.sim = sim  # the hosts, the network and the engine
         self.nursery: trio.Nursery  # for the tasks of threads; set while the run lasts
         self.running_thread: HostThread | None = None  # None while Trio's own thread runs

@@ -71,6 +71,7 @@ class Description:
     has_local_peer = False  # another description, perhaps of another process, sees when it is closed
 
     def __init__(self) -> None:
+        """Create a blocking description of the calling process. No descriptor refers to it yet."""
         #: The description ends with this process: its creator, or later a process that has inherited it.
         self.process = current_process()
         #: Empty until a child process inherits the description. Then, all processes that have ever had it.
@@ -170,6 +171,7 @@ class Kernel(ThreadTable):
     is_single_run_process = False
 
     def __init__(self, sim: SimWorld, on_thread_error: Callable[[str, BaseException], None]) -> None:
+        """Start without descriptors and processes. The callbacks do nothing until the world sets them."""
         super().__init__(sim)
         self.on_thread_error = on_thread_error
         #: The real ``time.monotonic()`` after which the watchdog stops the run.

@@ -127,6 +127,7 @@ class NativeThreads:
     """
 
     def __init__(self, table: ThreadTable, assumptions: set[str]) -> None:
+        """Note the native threads that exist already, so that this run is not blamed for them."""
         self._table = table
         self._assumptions = assumptions
         #: Returns whether a simulated thread waits for a lock or queue, although that is ready.

@@ -192,6 +192,7 @@ def _replacement_for_some_calls(
     real_call_context = harness if applies in MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
+        """Call ``stand_in`` for a simulated path or descriptor, and ``original`` for anything else."""
         if Kernel.current is None or not is_guarded_thread():  # the caller is outside the simulation
             return original(*args, **options)
 
@@ -260,6 +261,7 @@ class _Patches:
     """
 
     def __init__(self) -> None:
+        """Start with all stand-ins unresolved. Nothing is installed yet."""
         #: The attributes to replace. Each value is the replacement or, for a variable that gets a new value
         #: in every run, a ``FreshValue`` that creates that value.
         self.targets: list[_Attribute] = []

@@ -197,6 +197,7 @@ class Preemptor:
     unsafe_sites: Final[set[str]] = set()
 
     def __init__(self, engine: Engine) -> None:
+        """Preempt no thread until ``plan`` is called."""
         #: The preemptions so far. As a schedule, they repeat the run without the seed's decisions.
         self.fired: list[Preemption] = []
         #: Whether a thread has run beside another thread of its host, or on behalf of a Trio task.
@@ -355,6 +356,7 @@ class Preemptor:
         """
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
+            """Offer a preemption if CPython could switch threads at this profiling event."""
             self._profile_events_left -= 1
             if self._profile_events_left < 0:  # profiling is slow, so each run has a budget of events
                 self.stop_preempting_in_code()

@@ -34,6 +34,7 @@ class ProcessState:
     """The state of a process in the operating system, apart from its descriptors."""
 
     def __init__(self, process: Process) -> None:
+        """Describe a program's first process, which has no parent and leads its own group and session."""
         self.program = process  # the first process of its program, which the service manager has started
         self.parent: Process | None = None  # None for that process, and for an orphan
         self.children: list[Process] = []  # those for which it has not waited yet, alive or not
@@ -42,7 +43,7 @@ class ProcessState:
         self.group = process.pid  # the ID of its process group
         self.session = process.pid  # the ID of its session
         self.exit_code = 0  # from 0 to 255, once a child has exited
-        self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
+        self.exit_process: Callable[[int], object] | None = None  # None unless it runs a command
         self.arguments: tuple[str, ...] = ()  # the program and the arguments of a command
         #: The calls of ``os.putenv`` and ``os.unsetenv`` (None) of a command, which its children inherit.
         self.changed_variables: dict[str, str | None] = {}

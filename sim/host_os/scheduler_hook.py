@@ -74,6 +74,10 @@ class HostScheduler:
         self._charged: list[trio.lowlevel.Task] = []  # their charge has ended
 
     def __call__(self, batch: list[trio.lowlevel.Task], shuffle: Shuffle) -> None:
+        """Add the tasks that may continue to ``batch``, order it, and remove the tasks that must wait.
+
+        Trio runs a batch from its end.
+        """
         for host in self._resumed():
             batch += self._deferred.pop(host)
         if self._charged:
@@ -94,6 +98,10 @@ class HostScheduler:
         return [host for host in self._deferred if not (host.paused and host.process and host.process.alive)]
 
     def _may_run(self, task: trio.lowlevel.Task) -> bool:
+        """Return whether a task runs now. If not, it is put aside until its host resumes or its charge ends.
+
+        This also fires ``pause-at-step``, and makes the task of a killed process raise ``ProcessDied``.
+        """
         process = task.context.get(CURRENT_PROCESS)
         if process is None:
             return True
@@ -111,8 +119,12 @@ class HostScheduler:
         if host.engine.now != self._counted_at:
             self._counted_at = host.engine.now
             self._steps.clear()
-        steps = self._steps[task] = self._steps.get(task, 0) + 1
-        return bool(steps % _FREE_STEPS) or not self._charge(task, host.engine)
+        steps = self._steps.get(task, 0) + 1
+        self._steps[task] = steps
+        if steps % _FREE_STEPS != 0:
+            return True
+        is_charged = self._charge(task, host.engine)
+        return not is_charged
 
     def _charge(self, task: trio.lowlevel.Task, engine: Engine) -> bool:
         """Delay a task that keeps running at one instant, if it runs a user's code. Return whether so."""

@@ -360,7 +360,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "asyncio.unix_events.can_use_pidfd": _returns(False),
     "os.execv os.execve": subprocesses.execute,
     "os.system": subprocesses.system,
-    "os._exit": children.exit_now,
+    "os._exit": children.os_exit,
     "os.waitpid": family.wait_for_pid,
     "os.wait": lambda: family.wait_for_pid(-1, 0),
     "os.wait3": lambda options: os.wait4(-1, options),

@@ -104,6 +104,7 @@ def _retried(name: str, wait: Callable[[Any], Awaitable[None]]) -> Any:
     """
 
     async def method(self: TrioSocket, *args: Any, **options: Any) -> Any:
+        """Return the result of the socket's method. Wait with ``wait`` whenever it would block."""
         call = partial(getattr(self._sock, name), *args, **options)
         # As in Trio, a call that succeeds is a checkpoint, and is not cancelled after it has taken effect.
         await trio.lowlevel.checkpoint_if_cancelled()

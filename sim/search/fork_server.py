@@ -83,6 +83,7 @@ class ForkServer:
     total_cpu_seconds = 0.0
 
     def __init__(self, command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> None:
+        """Choose the server's environment and hash seed, without starting it."""
         self._command = command
         self._working_directory = directory
         # Leave out the variables that would make coverage.py measure the server and write a data file.

@@ -353,6 +353,7 @@ class FaultPlacer:
         loses_writes: bool = False,
         longest_fault_seconds: float | None = None,
     ) -> None:
+        """Index the baseline's operations, and select the kinds and scenarios that apply to the test."""
         self._longest_fault_ms = None if longest_fault_seconds is None else int(longest_fault_seconds * 1000)
         self._exempt_hosts = baseline.exempt_hosts
         self._has_members = members > 0

@@ -216,6 +216,7 @@ class PointSearch:
         shard: Shard,
         coverage: PointCoverage,
     ) -> None:
+        """List the baseline's fault points, and report this shard's requests to ``coverage``."""
         self._run_and_charge = run_and_charge
         self._baseline = baseline
         self._lengths = lengths
@@ -377,6 +378,7 @@ class _CrashSweep:
         shard: Shard,
         coverage: PointCoverage,
     ) -> None:
+        """Plan this shard's single crashes, and report them to ``coverage``."""
         self.allowance = allowance
         self._kind = kind
         self._baseline_points = points

@@ -53,6 +53,7 @@ class ProgressLine:
     def __init__(
         self, output: ProgressOutput | None, test_name: str, clock: Callable[[], float] = monotonic
     ) -> None:
+        """Start the clock. Nothing is shown in the first ``_FIRST_DRAW_SECONDS``."""
         self._output = output
         self._test_name = test_name
         self._clock = clock
@@ -114,6 +115,7 @@ class ProgressLine:
         self._output = None
 
     def _draw(self, output: ProgressOutput) -> None:
+        """Redraw the line, or print a new one if the output cannot redraw, and plan the next refresh."""
         if output.is_quiet:
             return
         now = self._clock()

@@ -181,6 +181,7 @@ class _FaultBuilder:
     """Builds the faults at the requests of one baseline."""
 
     def __init__(self, baseline: SimulationResult, kinds: Collection[str], lengths: FaultLengths) -> None:
+        """Number the baseline's operations as a trigger counts them, and find the wait before each."""
         self._baseline = baseline
         self._activity = baseline.activity
         self._kinds = kinds

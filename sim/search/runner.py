@@ -162,6 +162,7 @@ class Runner:
         directory: Path | None,
         progress: ProgressLine,
     ) -> None:
+        """Also tell the session if the test is already known to need the fork server."""
         self._set_up_function = set_up_function
         self._server_directory = directory
         self._test = test

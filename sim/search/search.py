@@ -134,6 +134,7 @@ class Search:
         on_smaller: Callable[[SimulationResult], None] = lambda smaller: None,
         longest_fault_seconds: float | None = None,
     ) -> None:
+        """Derive the stages, the lengths of faults and the fault points from the baseline."""
         self._longest_fault_seconds = longest_fault_seconds
         self._run = run
         self._baseline = baseline
@@ -149,10 +150,9 @@ class Search:
         self._stages = stages_for(baseline, kinds, file_system)
         #: How many batches of random runs each stage has had, by its name.
         self._batch_counts: Counter[str] = Counter()
-        run_and_charge = self._count  # runs a plan, and counts the run in the summary and in a budget
         self._lengths = choose_fault_lengths(baseline, longest_fault_seconds)
         self._point_search = PointSearch(
-            run_and_charge, baseline, members, self._lengths, shard, summary.points
+            self._run_and_count, baseline, members, self._lengths, shard, summary.points
         )
 
     @_frozen_heap()
@@ -298,7 +298,7 @@ class Search:
             cumulative_weight += stage.weight
             yield stage, cumulative_weight / total_weight
 
-    def _count(self, plan: TestPlan, budget: SearchBudget | None = None) -> SimulationResult:
+    def _run_and_count(self, plan: TestPlan, budget: SearchBudget | None = None) -> SimulationResult:
         """Run a plan, and count the run in the summary and in ``budget``, if that is given.
 
         Callers stop at the first result that has an error. A search that collects its failures must go on, so
@@ -357,7 +357,7 @@ class Search:
             schedule = placer.generate_schedule(stream(seed, "schedule"))
             uses_pct = seed % 2 == 1  # half of the runs schedule their tasks by random priorities
             plan = self._random_plan(stage, placer, schedule, seed, pct=uses_pct)
-            result = self._count(plan)  # runs the plan, and counts the run in the summary
+            result = self._run_and_count(plan)
             if result.error is not None:
                 return result
         return None
@@ -463,6 +463,7 @@ class Search:
         verdicts: dict[TestPlan, _Verdict] = {}
 
         def test(plan: TestPlan) -> None:
+            """Run a plan unless its verdict is known, pass its scores to Hypothesis, and raise its error."""
             if plan not in verdicts:
                 if budget.spent >= end:
                     raise _StageEnded
@@ -487,7 +488,7 @@ class Search:
             _SearchAborted: The run has no result, for example because a fixture could not be set up.
         """
         try:
-            result = self._count(plan, budget)
+            result = self._run_and_count(plan, budget)
         except BaseException as error:
             raise _SearchAborted(error) from None
         failure = None if result.error is None else result

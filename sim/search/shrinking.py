@@ -123,6 +123,7 @@ class _Shrinker:
         error_key: Callable[[BaseException], Hashable],
         on_smaller: Callable[[SimulationResult], None],
     ) -> None:
+        """Start from ``failure``. The limit of ``_SHRINK_CPU_SECONDS`` counts from now."""
         assert failure.error is not None
         #: The simplest failing run so far.
         self.smallest = failure

@@ -294,6 +294,7 @@ class DecoratedTest:
         seeds: int | Iterable[int] | None,
         set_up_function: AsyncTest | None,
     ) -> None:
+        """Store the arguments of ``simulate``. An integer ``seeds`` stands for that many seeds from 0."""
         #: The name of the test. The pytest plugin replaces it with the test's ID, without the shard.
         self.name = name
 

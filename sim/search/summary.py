@@ -27,6 +27,7 @@ class Summary:
     """Counts the runs of one test. ``str(summary)`` is a text of a few lines for people."""
 
     def __init__(self) -> None:
+        """Start with no runs counted."""
         #: The runs that Hypothesis has not discarded.
         self.runs = 0
         #: How many of those have reached each situation of ``tercet.reached``.

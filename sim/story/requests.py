@@ -343,7 +343,7 @@ class _EventBuilder:
     def _ending(self) -> tuple[float, str] | None:
         """Return when and why the first end of the connection was closed, or None if both are open."""
         ends = (self._client, self._server)
-        endings = [(end.ending[1].at, end.ending_text) for end in ends if end.ending is not None]
+        endings = [(end.ending.moment.at, end.ending_text) for end in ends if end.ending is not None]
         return min(endings, default=None)
 
     def _pushed_event(self, call: _Call, response: _Sent, objects: tuple[ObjectId, ...]) -> RpcEvent:

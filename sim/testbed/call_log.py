@@ -14,6 +14,7 @@ import stat
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection
+from functools import partial
 from itertools import count
 from pathlib import PurePath
 from types import FrameType
@@ -84,10 +85,14 @@ _LOCK_COMMANDS: Final = {6: "F_SETLK", 7: "F_SETLKW", 37: "F_OFD_SETLK", 38: "F_
 _LOCK_TYPES: Final = {0: "F_RDLCK", 1: "F_WRLCK", 2: "F_UNLCK"}
 #: Libraries read their own files from here.
 _INSTALLATION: Final = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")
-_Connection, _Cursor = sqlite3.Connection, sqlite3.Cursor  # the real classes
+#: The real classes, which a run replaces in ``sqlite3``.
+_Connection = sqlite3.Connection
+_Cursor = sqlite3.Cursor
 
 
 class _Entry(NamedTuple):
+    """The start or the end of a call."""
+
     moment: Moment
     event: ProgramCallEvent
     is_routine: bool = False  # a library uses a lock or reads a file, and nothing unusual happens
@@ -113,6 +118,7 @@ class CallLog:
     """The most recent calls of all programs in one run. It implements ``kernel.CallRecorder``."""
 
     def __init__(self, kernel: Kernel, timeline: Timeline) -> None:
+        """Start an empty log. It receives calls once it is the kernel's ``call_log``."""
         self._kernel = kernel
         self._timeline = timeline
         #: The starts and ends of calls.
@@ -125,14 +131,16 @@ class CallLog:
         self.traffic = Traffic(self._moment, self.sender)
         #: The first failure to reach a wrong address, by its host, process, call and outcome.
         self._wrong_addresses: dict[tuple[str, str, str, str], _Entry] = {}
-        #: When the test ended, and the links that delivered nothing then.
-        self._end: tuple[float, list[tuple[str, str]]] = (0.0, [])
+        #: When the test ended, in seconds.
+        self._ended_at = 0.0
+        #: The links that delivered nothing then, as (source, target).
+        self._blocked_links: list[tuple[str, str]] = []
         #: The threads that are in a recorded call, whose inner calls are left out. None: the Trio thread.
-        self._busy: set[HostThread | None] = set()
+        self._threads_in_call: set[HostThread | None] = set()
         #: The name of each lock that has been used.
         self._lock_names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         #: How many locks have each name, as those from one line do.
-        self._namesakes: Counter[str] = Counter()
+        self._lock_count_by_name: Counter[str] = Counter()
         #: A short number for each inode that has been shown.
         self._inodes: dict[int, int] = {}
         #: Each thread's last call, if that is a query which has not yet returned a row.
@@ -146,48 +154,56 @@ class CallLog:
         Args:
             cluster_clients: The hosts that have sent requests to members.
         """
-        now, blocked_links = self._end
         timeline = [
             replace(event) if isinstance(event, FaultEvent) else event for event in self._timeline.events
         ]
         faults = [event for event in timeline if isinstance(event, FaultEvent)]
+        requests = request_events(self.traffic, self._ended_at, self._is_cut, faults)
+        entries = self._calls_worth_showing(cluster_clients)
+        entries += [_Entry(moment, event) for moment, event in requests]
+        entries += self._wrong_addresses.values()
+        entries.sort(key=lambda entry: entry.moment)
 
-        def is_cut(connection: RecordedConnection) -> bool:
-            hosts = (connection.client.host, connection.server.host)
-            return hosts in blocked_links or hosts[::-1] in blocked_links
+        events: list[TimelineEvent] = []
+        copied_count = 0
+        for entry in entries:
+            events += timeline[copied_count : entry.moment.position]
+            copied_count = entry.moment.position
+            if events and _is_start_of(events[-1], entry.event):  # nothing has happened in between
+                events.pop()
+            events.append(entry.event)
+        events += timeline[copied_count:]
+        if self.traffic.dropped:
+            text = f"there was too much traffic, so {self.traffic.dropped:,} connections are not shown"
+            events.append(NoteEvent(at=self._ended_at, text=text))
+        return events
 
-        requests = [_Entry(*placed) for placed in request_events(self.traffic, now, is_cut, faults)]
-        # Drivers and frameworks take dozens of locks for each request, and read their own files.
-        speakers = {
-            host for item in self.traffic.connections for host in (item.client.host, item.server.host)
-        }
-        speakers.update(entry.event.host for entry in self._wrong_addresses.values())
-        speakers.update(cluster_clients)
-        requests += self._wrong_addresses.values()
+    def _is_cut(self, connection: RecordedConnection) -> bool:
+        """Return whether a connection's link was blocked in either direction when the test ended."""
+        client = connection.client.host
+        server = connection.server.host
+        return (client, server) in self._blocked_links or (server, client) in self._blocked_links
+
+    def _calls_worth_showing(self, cluster_clients: Collection[str]) -> list[_Entry]:
+        """Return the calls, without the routine ones of hosts that use the network.
+
+        Drivers and frameworks take dozens of locks for each request, and read their own files.
+        """
+        networked_hosts = set(cluster_clients)
+        for connection in self.traffic.connections:
+            networked_hosts.update((connection.client.host, connection.server.host))
+        networked_hosts.update(entry.event.host for entry in self._wrong_addresses.values())
         # The holder of a lock matters if another thread has waited long for it.
         unusual_uses = (call.event.lock_use for call in self._calls if not call.is_routine)
         contended = {use.lock for use in unusual_uses if use is not None and use.state != LockState.RELEASED}
-        calls = [
+        return [
             call
             for call in self._calls
             if not call.is_routine
-            or call.event.host not in speakers
+            or call.event.host not in networked_hosts
             or call.file_name in self._changed_names
             or (call.event.lock_use is not None and call.event.lock_use.lock in contended)
         ]
-        events: list[TimelineEvent] = []
-        copied = 0
-        for moment, call, *_ in sorted([*calls, *requests], key=lambda entry: entry.moment):
-            events += timeline[copied : moment.position]
-            copied = moment.position
-            if events and _is_start_of(events[-1], call):  # nothing has happened in between
-                events.pop()
-            events.append(call)
-        events += timeline[copied:]
-        if self.traffic.dropped:
-            text = f"there was too much traffic, so {self.traffic.dropped:,} connections are not shown"
-            events.append(NoteEvent(at=now, text=text))
-        return events
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -195,7 +211,8 @@ class CallLog:
         """Record no more of any connection, because the test has ended. Further calls have no effect."""
         if not self.traffic.is_stopped:
             self.traffic.is_stopped = True
-            self._end = (self._timeline.now(), self._kernel.sim.network.blocked_links())
+            self._ended_at = self._timeline.now()
+            self._blocked_links = self._kernel.sim.network.blocked_links()
 
     def add_unknown_name(self, name: str) -> None:
         """Record that the calling program has looked up a name that no host has."""
@@ -212,7 +229,10 @@ class CallLog:
             self._add_wrong_address(attempt.process, f"connect {attempt.target.name}:{attempt.port}", outcome)
 
     def _add_wrong_address(self, process: Process, call: str, outcome: str) -> None:
-        """A client that retries hides these errors, and the test then only reaches its time limit."""
+        """Record a failure to reach an address, or count its repetition.
+
+        A client that retries hides these errors, and the test then only reaches its time limit.
+        """
         if self.traffic.is_stopped:
             return
         key = (process.host.name, process.name, call, outcome)
@@ -250,51 +270,68 @@ class CallLog:
 
     def file_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
         """Return ``perform()``, and record it if it acts on a file. ``args[0]`` is a path or descriptor."""
-        if name not in _FILE_CALLS or not args or (subject := self._describe_file(args[0])) is None:
+        if name not in _FILE_CALLS or not args:
             return perform()
-        shown = [_describe_value(value) for value in args[1 : _FILE_CALLS[name]]]
-        if len(args) > 1 and type(args[1]) is int:
-            if name == "open":
-                shown[0] = "|".join(_open_flags(args[1])) or "O_RDONLY"
-            elif name in ("flock", "lockf"):
-                shown[0] = "|".join(flag for bit, flag in _LOCK_FLAGS.items() if args[1] & bit)
-            elif name in ("sendfile", "copy_file_range"):
-                shown[0] = self._describe_file(args[1]) or shown[0]
-            elif name == "chmod":
-                shown[0] = oct(args[1])
-            elif name == "fcntl":
-                if args[1] not in _LOCK_COMMANDS or len(args) < 3 or type(args[2]) is not bytes:
-                    return perform()
-                kind = int.from_bytes(args[2][:2], sys.byteorder)
-                shown = [_LOCK_COMMANDS[args[1]], _LOCK_TYPES.get(kind, "?")]
-
-        def describe(result: Any) -> str:
-            if name == "open":
-                return self._describe_descriptor(result) or ""
-            if name in ("flock", "lockf", "fcntl") and (now := self._describe_file(args[0])) != subject:
-                return f"the file is now {now}"  # it was renamed or deleted during the wait
-            if type(result) is os.stat_result:
-                return self._describe_status(result)
-            if name == "readinto" and result is not None:
-                return _describe_value(bytes(memoryview(args[1]).cast("B")[:result]))
-            if name == "write" and type(args[1]) is not str and result == memoryview(args[1]).nbytes:
-                return ""
-            return "" if result is None or name in ("fcntl", "scandir") else _describe_value(result)
+        subject = self._describe_file(args[0])
+        if subject is None:
+            return perform()
+        options = self._describe_options(name, args)
+        if options is None:
+            return perform()
 
         call = "read" if name in ("readall", "readinto") else name
-        text = f"{call}({', '.join([subject, *shown])})"
-        is_about_two = name in ("rename", "replace", "link", "symlink")
-        names = list(filter(None, map(self._name_of, args[: 2 if is_about_two else 1])))
-        topic = _Topic(without_ids(" ".join([call, *names])), names, self._file_lock(name, args[0], shown))
-        if call in _READING_CALLS or (name == "open" and shown in _READING_MODES):
+        text = f"{call}({', '.join([subject, *options])})"
+        describe = partial(self._describe_file_result, name, args, subject)
+        files = args[:2] if name in ("rename", "replace", "link", "symlink") else args[:1]
+        file_names = [file_name for file_name in map(self._name_of, files) if file_name]
+        pattern = without_ids(" ".join([call, *file_names]))
+        topic = _Topic(pattern, file_names, lock=self._file_lock(name, args[0], options))
+        if call in _READING_CALLS or (name == "open" and options in _READING_MODES):
             file_name = self._name_of(args[0])
             topic = topic._replace(is_incidental=call in ("open", "close"))
             is_read = call != "close"  # which releases locks
             return self._record(
                 text, perform, describe, topic, is_minor=True, file_name=file_name, is_read=is_read
             )
-        self._changed_names.update(names)
+        self._changed_names.update(file_names)
         return self._record(text, perform, describe, topic)
+
+    def _describe_options(self, name: str, args: tuple[Any, ...]) -> list[str] | None:
+        """Describe a file call's arguments after the file. Return None for ``fcntl`` without a lock."""
+        options = [_describe_value(value) for value in args[1 : _FILE_CALLS[name]]]
+        if len(args) < 2 or type(args[1]) is not int:
+            return options
+        number = args[1]
+        if name == "open":
+            options[0] = "|".join(_open_flags(number)) or "O_RDONLY"
+        elif name in ("flock", "lockf"):
+            options[0] = "|".join(flag for bit, flag in _LOCK_FLAGS.items() if number & bit)
+        elif name in ("sendfile", "copy_file_range"):
+            options[0] = self._describe_file(number) or options[0]
+        elif name == "chmod":
+            options[0] = oct(number)
+        elif name == "fcntl":
+            if number not in _LOCK_COMMANDS or len(args) < 3 or type(args[2]) is not bytes:
+                return None
+            lock_type = int.from_bytes(args[2][:2], sys.byteorder)  # the first field of ``struct flock``
+            return [_LOCK_COMMANDS[number], _LOCK_TYPES.get(lock_type, "?")]
+        return options
+
+    def _describe_file_result(self, name: str, args: tuple[Any, ...], subject: str, result: Any) -> str:
+        """Return a file call's outcome, or "" if it is obvious. ``subject`` described the file before."""
+        if name == "open":
+            return self._describe_descriptor(result) or ""
+        if name in ("flock", "lockf", "fcntl"):
+            present_subject = self._describe_file(args[0])
+            if present_subject != subject:  # it was renamed or deleted during the wait
+                return f"the file is now {present_subject}"
+        if type(result) is os.stat_result:
+            return self._describe_status(result)
+        if name == "readinto" and result is not None:
+            return _describe_value(bytes(memoryview(args[1]).cast("B")[:result]))
+        if name == "write" and type(args[1]) is not str and result == memoryview(args[1]).nbytes:
+            return ""
+        return "" if result is None or name in ("fcntl", "scandir") else _describe_value(result)
 
     def _file_lock(self, name: str, file: Any, options: list[str]) -> _LockCall | None:
         """Return the lock that a file call uses: that of its inode, or the existence of the file itself."""
@@ -344,7 +381,9 @@ class CallLog:
         return f"<{node.name or '/'} {self._describe_inode(node.number)}{'' if node.links else ', deleted'}>"
 
     def _describe_inode(self, number: int) -> str:
-        return f"#{self._inodes.setdefault(number, len(self._inodes) + 1)}"
+        """Return text such as "#2". Inodes are numbered in the order in which the log first shows them."""
+        short_number = self._inodes.setdefault(number, len(self._inodes) + 1)
+        return f"#{short_number}"
 
     def _describe_status(self, status: os.stat_result) -> str:
         if stat.S_ISDIR(status.st_mode):
@@ -369,33 +408,31 @@ class CallLog:
                 call += f" with {parameters}"
         elif isinstance(subject, _Connection) and _is_in_transaction(subject):
             connection = subject
-            ends_block = name == "__exit__" and len(args) > 1
-            if name == "commit" or (ends_block and args[1] is None):
-                call = "COMMIT"
-            elif name in ("rollback", "close") or ends_block:
-                call = "ROLLBACK"
-            else:
+            call = _end_of_transaction(name, args)
+            if not call:
                 return perform()
         else:
             return perform()
+        is_statement = connection is not subject
         was_in_transaction = _is_in_transaction(connection)
 
         def describe(_: object) -> str:
             parts = []
-            if connection is not subject:
+            if is_statement:
                 rows = _Cursor.rowcount.__get__(subject)
                 if rows >= 0:
-                    parts.append(f"{rows} row{'s' * (rows != 1)} changed")
+                    parts.append("1 row changed" if rows == 1 else f"{rows} rows changed")
                 if not was_in_transaction:
                     parts.append("begins a transaction" if _is_in_transaction(connection) else "autocommit")
             return ", ".join(parts)
 
-        last = self._calls[-1] if self._calls else None
+        previous_entry = self._calls[-1] if self._calls else None
         is_query = name == "execute" and call.upper().startswith("SELECT")
         statement = args[1] if name in _STATEMENTS else call
         topic = _Topic(without_ids(statement[:_SQL_CHARS]), tables=tables_in(call))
         result = self._record(f"SQL {call}", perform, describe, topic, is_read=is_query)
-        if connection is not subject and self._calls and self._calls[-1] is not last:
+        was_recorded = bool(self._calls) and self._calls[-1] is not previous_entry
+        if is_statement and was_recorded:
             self._queries[self._kernel.running_thread] = self._calls[-1].event
         return result
 
@@ -408,7 +445,9 @@ class CallLog:
         try:
             result = perform()
             if result is not None:
-                rows = _describe_value(result) + " ..." * (name == "__next__")
+                rows = _describe_value(result)
+                if name == "__next__":
+                    rows += " ..."
             return result
         finally:
             query.outcome = f"{rows}, {query.outcome}".removesuffix(", ")
@@ -421,14 +460,14 @@ class CallLog:
         user = caller.f_back if is_condition else caller
         locks = current_locks()
         thread = self._kernel.running_thread
-        is_contended = thread is not None and self._kernel.preemptor.has_threads
-        if not is_contended or user is None or ORIGINS[user.f_globals.get("__name__")] != TESTED:
+        may_be_contended = thread is not None and self._kernel.preemptor.has_threads
+        if not may_be_contended or user is None or ORIGINS[user.f_globals.get("__name__")] != TESTED:
             return perform()
         if lock not in self._lock_names:
             assert locks is not None
             lock_name = locks.name_of(lock)
-            self._namesakes[lock_name] += 1
-            number = self._namesakes[lock_name]
+            self._lock_count_by_name[lock_name] += 1
+            number = self._lock_count_by_name[lock_name]
             self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
         call = f"{name} {self._lock_names[lock]}"
         topic = _Topic(call, lock=_LockCall(self._lock_names[lock], is_release=name == "release"))
@@ -455,7 +494,7 @@ class CallLog:
         """Return ``perform()``, and record it. A minor call takes a lock, or reads the file ``file_name``."""
         thread = self._kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
-        if process is None or not process.alive or thread in self._busy or is_importing():
+        if process is None or not process.alive or thread in self._threads_in_call or is_importing():
             return perform()
         if thread is not None and thread.state.is_starting:
             return perform()
@@ -465,7 +504,7 @@ class CallLog:
         start = _Entry(self._moment(), event, is_minor and is_by_library, file_name)
         self._queries.pop(thread, None)
         self._calls.append(start)
-        self._busy.add(thread)
+        self._threads_in_call.add(thread)
         try:
             result = perform()
         except BaseException as error:
@@ -473,12 +512,13 @@ class CallLog:
             self._finish(start, _describe_error(error), has_failed=True, is_refused=True, is_usual=is_usual)
             raise
         finally:
-            self._busy.discard(thread)
+            self._threads_in_call.discard(thread)
         event.is_read = is_read or (is_minor and result is False)  # such a call has not acquired its lock
         self._finish(start, describe(result), has_failed=False, is_refused=result is False)
         return result
 
     def _describe_start(self, process: Process, call: str) -> ProgramCallEvent:
+        """Return the event for the start of a call, with the user's line and the library's line behind it."""
         line = responsible_line(self._kernel)
         caller = source_line(tested_frame(sys._getframe()))
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
@@ -530,6 +570,7 @@ def name_of_caller(kernel: Kernel) -> str:
 
 
 def _add_topic(start: ProgramCallEvent, topic: _Topic) -> None:
+    """Give an event the pattern, the objects and the use of a lock that its topic describes."""
     start.pattern = topic.pattern
     start.is_incidental = topic.is_incidental
     start.objects = (*(ObjectId.file(start.host, name) for name in topic.files), *topic.tables)
@@ -543,6 +584,16 @@ def _is_start_of(start: TimelineEvent, end: ProgramCallEvent) -> bool:
     if not (isinstance(start, RequestEvent) and start.is_start) or end.is_start:
         return False
     return (start.host, start.thread, start.call, start.began) == (end.host, end.thread, end.call, end.began)
+
+
+def _end_of_transaction(name: str, args: tuple[Any, ...]) -> str:
+    """Return "COMMIT" or "ROLLBACK" if a connection's method ends its transaction, and otherwise ""."""
+    if name == "__exit__" and len(args) > 1:
+        error_type = args[1]
+        return "COMMIT" if error_type is None else "ROLLBACK"
+    if name == "commit":
+        return "COMMIT"
+    return "ROLLBACK" if name in ("rollback", "close") else ""
 
 
 def _open_flags(flags: int) -> list[str]:
@@ -579,15 +630,23 @@ def _describe_value(value: Any, depth: int = 0) -> str:
     if isinstance(value, PurePath):
         return repr(str(value))
     if kind in (tuple, list, dict, sqlite3.Row) and depth < 3:
-        if kind is dict:
-            pairs = list(value.items())[:_ITEMS_MAX]
-            items = [": ".join(_describe_value(part, depth + 1) for part in pair) for pair in pairs]
-        else:
-            items = [_describe_value(item, depth + 1) for item in value[:_ITEMS_MAX]]
-        if kind is not list and kind is not dict and len(items) == 1:
-            return f"({items[0]},)"
-        if len(value) > _ITEMS_MAX:
-            items.append("...")
-        opening, closing = _BRACKETS.get(kind, ("(", ")"))
-        return opening + ", ".join(items) + closing
+        return _describe_collection(value, depth)
     return f"<{kind.__name__}>"
+
+
+def _describe_collection(collection: Any, depth: int) -> str:
+    """Return the first items of a tuple, a list, a dict or a row of SQLite, in brackets."""
+    kind = type(collection)
+    if kind is dict:
+        items = [
+            f"{_describe_value(key, depth + 1)}: {_describe_value(value, depth + 1)}"
+            for key, value in list(collection.items())[:_ITEMS_MAX]
+        ]
+    else:
+        items = [_describe_value(item, depth + 1) for item in collection[:_ITEMS_MAX]]
+    if kind in (tuple, sqlite3.Row) and len(items) == 1:
+        return f"({items[0]},)"
+    if len(collection) > _ITEMS_MAX:
+        items.append("...")
+    opening, closing = _BRACKETS.get(kind, ("(", ")"))
+    return opening + ", ".join(items) + closing

@@ -18,15 +18,15 @@ _STACK_FRAMES_MAX: Final = 100
 
 def _callers(limit: int = _CALLERS_MAX) -> list[FrameType]:
     """Return the innermost frames outside the standard library, Trio and Tercet."""
-    found: list[FrameType] = []
+    callers: list[FrameType] = []
     frame: FrameType | None = sys._getframe(2)
-    while frame is not None and len(found) < limit:
+    while frame is not None and len(callers) < limit:
         if not is_library(frame.f_globals.get("__name__")):
-            found.append(frame)
+            callers.append(frame)
         elif frame.f_code.co_name in LAUNCHER_FUNCTIONS:
             break
         frame = frame.f_back
-    return found
+    return callers
 
 
 def call_site() -> int:
@@ -50,8 +50,8 @@ def describe_call_site() -> str:
     """
     frames = _callers()[:2]
     if frames and not is_own(frames[0]):
-        own = own_frame(frames[0])
-        if own is not None:
-            frames = [frames[0], own]
+        users_frame = own_frame(frames[0])
+        if users_frame is not None:
+            frames = [frames[0], users_frame]
     lines = [str(source_line(frame)) for frame in frames]
     return f" in {', called from '.join(lines)}" if lines else ""

@@ -72,7 +72,8 @@ def report_client_calls() -> Iterator[None]:
         if name in _SCOPES or (iscoroutinefunction(method) and not name.startswith("_"))
     }
     for name, method in originals.items():
-        setattr(Client, name, (_wrap_scope if name in _SCOPES else _wrap_request)(method))
+        wrap = _wrap_scope if name in _SCOPES else _wrap_request
+        setattr(Client, name, wrap(method))
     try:
         yield
     finally:
@@ -108,12 +109,13 @@ def report_call(
     """
     name = getattr(function, "__name__", None) or format_value(function)
     with _reported(format_call(name, args, kwargs)) as reported:
-        nested = _IN_CALL.get()
-        _IN_CALL.set(nested or getattr(function, "__module__", None) == Client.__module__)
+        was_in_call = _IN_CALL.get()
+        is_client_method = getattr(function, "__module__", None) == Client.__module__
+        _IN_CALL.set(was_in_call or is_client_method)
         try:
             yield reported
         finally:
-            _IN_CALL.set(nested)
+            _IN_CALL.set(was_in_call)
 
 
 def _wrap_request(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -140,6 +142,8 @@ def _wrap_scope(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _Scope:
+    """Wraps the context manager of a lock or semaphore, and reports its acquisition and release."""
+
     def __init__(self, inner: AbstractAsyncContextManager[Any], text: str, lock: ObjectId) -> None:
         self._inner = inner
         self._text = text

@@ -35,11 +35,13 @@ def merge_cluster_events(log: CallLog, recorded: Sequence[TimelineEvent]) -> lis
     recorded = [event for event in recorded if event.at >= 0]
     requests = [event for event in recorded if isinstance(event, RpcEvent) and not event.is_pushed]
     events = log.merged({request.host for request in requests})
-    own_requests = [item for item in requests if item.is_grpc and item.pattern not in _BACKGROUND_PATTERNS]
+    foreground_requests = [
+        item for item in requests if item.is_grpc and item.pattern not in _BACKGROUND_PATTERNS
+    ]
     duplicates: set[int] = set()
     for position, event in enumerate(events):
         if isinstance(event, CallEvent):
-            parts = _requests_during(event, own_requests)
+            parts = _requests_during(event, foreground_requests)
             events[position] = _with_objects(event, parts)
             # The only request of a call adds nothing to the call's own error.
             duplicates.update(id(part) for part in parts if not part.has_failed or len(parts) == 1)
@@ -64,23 +66,23 @@ def _absorb_calls(events: Sequence[TimelineEvent], recorded: Sequence[TimelineEv
     for event in events:
         if isinstance(event, CallEvent) and event.call in commands:
             equal = commands[event.call]
+            end = inf if event.end is None else event.end
             first = bisect_left(equal, event.at, key=lambda command: command.at)
-            last = bisect_right(
-                equal, inf if event.end is None else event.end, key=lambda command: command.at
-            )
+            last = bisect_right(equal, end, key=lambda command: command.at)
             candidates.append((event, equal[first:last]))
-    callers = Counter(id(command) for _, during in candidates for command in during)
+    caller_counts = Counter(id(command) for _, during in candidates for command in during)
     absorbed = set()
     for call, during in candidates:
         is_prompt = call.end is not None and call.end - call.at < _PROMPT_SECONDS
         is_plain = is_prompt and call.has_returned and not call.is_suspect
-        if is_plain and len(during) == 1 and callers[id(during[0])] == 1:
+        if is_plain and len(during) == 1 and caller_counts[id(during[0])] == 1:
             during[0].client = call.host
             absorbed.add(id(call))
     return absorbed
 
 
 def _requests_during(call: CallEvent, requests: Sequence[RpcEvent]) -> list[RpcEvent]:
+    """Return the requests that a call's host has sent while the call lasted."""
     first = bisect_left(requests, call.at, key=lambda request: request.at)
     # The next call of the same task sends its request at the time when this one ends, or later.
     last = bisect_right(requests, inf if call.end is None else call.end, key=lambda request: request.at)

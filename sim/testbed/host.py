@@ -64,6 +64,7 @@ class Program(Generic[T]):
     """A function that runs on a host, in a process of its own, until it returns or raises."""
 
     def __init__(self, host: SimulatedHost, name: str, function: Function[T], args: tuple[Any, ...]) -> None:
+        """Describe the call ``function(*args)``. The host's service manager starts it later."""
         self.host = host
         self.name = name  # unique on its host, such as "work" or "work#2"
         self.starts = 0  # greater than 1 if it was killed and restarted
@@ -102,7 +103,8 @@ class Program(Generic[T]):
 
     def _hold(self) -> Callable[[], None]:
         """Keep the program from restarting until the returned function is called, or the host restarts."""
-        self._holds.add(hold := object())
+        hold = object()
+        self._holds.add(hold)
 
         def release() -> None:
             self._holds.discard(hold)
@@ -111,17 +113,21 @@ class Program(Generic[T]):
         return release
 
     def _start(self) -> None:
+        """Run the program in a new process."""
         self.starts += 1
         if self.starts > 1:
             self.host.log(f"restarts {self.name}")
-        self._is_stopping = self._has_failed = False
+        self._is_stopping = False
+        self._has_failed = False
         self._restart_ns = _RESTART_NS
         current_kernel().durations.add_process_start(self.host._sim.host(self.host.name))
-        self._process = process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
+        process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
+        self._process = process
         process.name = self.name
         process.on_end[self] = partial(self._on_end, process)
 
     def _on_end(self, process: Process) -> None:
+        """Wake the waiters if the program has finished. If only its process has ended, plan the restart."""
         self._process = None
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
         current_kernel().durations.record_process_end()
@@ -136,13 +142,16 @@ class Program(Generic[T]):
         self.host._changed.set()
 
     async def _run(self, process: Process) -> None:
+        """Run the function as the main task of ``process``, and then end the process."""
         with ExitStack() as stack, suppress(ProcessDied), process.scope:
             stack.callback(process.done.set)
             process.check()
             if iscoroutinefunction(self._call):
                 await self._run_on_trio(process, self._call)
-            elif (awaitable := await _in_main_thread(partial(self._run_in_thread, process))) is not None:
-                await self._run_on_trio(process, lambda: awaitable)
+            else:
+                awaitable = await _in_main_thread(partial(self._run_in_thread, process))
+                if awaitable is not None:
+                    await self._run_on_trio(process, lambda: awaitable)
             self._end(process)
 
     def _end(self, process: Process) -> None:
@@ -164,10 +173,12 @@ class Program(Generic[T]):
         return None
 
     async def _run_on_trio(self, process: Process, function: Callable[[], Any]) -> None:
+        """Run an async function, record how it has ended, and shut the process down."""
         try:
             result: outcome.Outcome[T] = outcome.Value(await signals.run_as_main(function))
         except BaseException as error:  # such as that of ``pytest.fail``, or asyncio's cancellation
-            if BaseExceptionGroup("", [error]).subgroup(trio.Cancelled):
+            contains_cancellation = BaseExceptionGroup("", [error]).subgroup(trio.Cancelled) is not None
+            if contains_cancellation:
                 raise
             result = outcome.Error(error)
         self._record(process, result)
@@ -180,7 +191,8 @@ class Program(Generic[T]):
         if isinstance(result, outcome.Error):
             error = only_leaf(result.error)
             if self._restarts_after(process, error):
-                self._is_stopping = self._has_failed = True
+                self._is_stopping = True
+                self._has_failed = True
                 self.host.on_exit(self.name, error, self._last_error_line())
                 return
             if isinstance(error, KeyboardInterrupt):
@@ -252,12 +264,13 @@ class CommandProgram(Program[str]):
         await super().wait()
         return self.stdout
 
-    def _exit_now(self, status: int) -> None:
+    def _exit_process(self, status: int) -> None:
         self._record(current_process(), outcome.Error(SystemExit(status)))
         self._end(current_process())
 
     def _main(self) -> str:
-        current_kernel().state().exit_now = self._exit_now
+        """Run the command in the calling thread, and return its standard output."""
+        current_kernel().state().exit_process = self._exit_process
         self._newest_error_line = ""
         open_streams = partial(open_standard_streams, self._stdout, self._stderr)
         try:
@@ -302,7 +315,7 @@ class CommandProgram(Program[str]):
         has_succeeded = isinstance(error, SystemExit) and not exit_status(error)
         if self.awaited or has_succeeded or not current_kernel().tolerates_error(process, error):
             return False
-        self._restart_ns = _BACKOFF_NS << self._failures
+        self._restart_ns = _BACKOFF_NS * 2**self._failures
         self._failures += 1
         return True
 
@@ -351,6 +364,7 @@ class SimulatedHost:
         on_output: Callable[[str], None],
         on_exit: Callable[[str, BaseException, str], None],
     ) -> None:
+        """Add the host to ``sim``, and start its service manager. Tests call ``world.host`` instead."""
         self.name = name
         #: The environment variables of the commands that start from now on, besides the default ones.
         self.env: dict[str, str] = {}
@@ -437,14 +451,19 @@ class SimulatedHost:
         if not running:
             return None
         process = running[position % len(running)]
-        holds = [program._hold() for program in self._programs if program._process is process]
+        releases = [program._hold() for program in self._programs if program._process is process]
         signals.send(process, signals.SIGKILL)
-        return holds[0] if holds else lambda: None  # only its parent can replace a child
+        if not releases:  # the process is a child, which only its parent can replace
+            return lambda: None
+        return releases[0]
 
     def _running(self) -> list[Process]:
         """Return the process of each running program, followed by its descendants."""
-        first = [program._process for program in self._programs if program._process is not None]
-        return [member for process in first for member in (process, *family.descendants_of(process))]
+        processes = []
+        for program in self._programs:
+            if program._process is not None:
+                processes += [program._process, *family.descendants_of(program._process)]
+        return processes
 
     def position_of(self, process: Process) -> int | None:
         """Return the argument of ``kill_one`` that selects a process, or None if it is not running here."""
@@ -453,7 +472,7 @@ class SimulatedHost:
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
         """Inject the fault ``terminate``; see ``ServiceManager``."""
-        running = [(one, one._process) for one in self._programs if one._process is not None]
+        running = [(program, program._process) for program in self._programs if program._process is not None]
         releases = [program._hold() for program, _ in running]
         for program, process in running:
             program._is_stopping = True

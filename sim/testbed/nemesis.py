@@ -66,6 +66,7 @@ class TestbedNemesis(SimNemesis):
         timeline: Timeline,
         on_thread_error: Callable[[str, BaseException], None],
     ) -> None:
+        """Also create the kernel, whose file calls can trigger faults."""
         super().__init__(cluster, operator, timeline)
         #: The operating system of the hosts' programs.
         self.kernel = Kernel(self.sim, on_thread_error)
@@ -78,7 +79,7 @@ class TestbedNemesis(SimNemesis):
         self.kernel.on_file_io = self._on_file_io
         self.kernel.fired_faults = self.fired
         self._is_recording = False
-        self._waits = 0  # the calls of ``wait_until_healed``
+        self._wait_count = 0  # the calls of ``wait_until_healed``
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
         self._delayed: Counter[int] = Counter()  # messages, by the number of the fault
 
@@ -88,7 +89,7 @@ class TestbedNemesis(SimNemesis):
         self._is_recording = True
         for fault in schedule:
             if not fault.event:
-                self._extend(fault, now + fault.at * _MS)
+                self._note_end_of(fault, now + fault.at * _MS)
         super().play(schedule)
 
     async def wait_until_healed(self) -> None:
@@ -98,12 +99,12 @@ class TestbedNemesis(SimNemesis):
         """
         if self.waited_at is None:
             self.waited_at = self.timeline.now()
-        self._waits += 1
+        self._wait_count += 1
         self._triggers.clear()
         self._busy_until = max(self._busy_until, self.kernel.preemptor.end_stalls())
         await trio.lowlevel.checkpoint()
-        while (left := self._busy_until - self.sim.engine.now) >= 0:
-            await self.sim.sleep((left + 1) / SECOND)
+        while self.sim.engine.now <= self._busy_until:
+            await self.sim.sleep((self._busy_until - self.sim.engine.now + 1) / SECOND)
         links = self.sim.network.links(self.sim.hosts, self.sim.hosts)
         for link in links:
             link.message_faults.clear()
@@ -112,9 +113,9 @@ class TestbedNemesis(SimNemesis):
         # After a partition of 90 s, a connection stays silent for another 12 s, and can for up to 120 s. A
         # test that waits for a recovery should not have to know that.
         retransmissions = (link.retransmits_until for link in links if not link.dead)
-        left = max(retransmissions, default=0) - self.sim.engine.now
-        if left > 0:
-            await self.sim.sleep(left / SECOND)
+        remaining_ns = max(retransmissions, default=0) - self.sim.engine.now
+        if remaining_ns > 0:
+            await self.sim.sleep(remaining_ns / SECOND)
 
     def stop(self) -> None:
         """End the fault phase with the test. Paused hosts resume, so that their programs can be cancelled."""
@@ -135,7 +136,7 @@ class TestbedNemesis(SimNemesis):
         finally:
             self.kernel.is_injecting_fault = was_injecting
 
-    def _extend(self, fault: Fault, begin: int) -> None:
+    def _note_end_of(self, fault: Fault, begin: int) -> None:
         """Note when a fault ends, and when the last message that it delays is due."""
         delay = fault.amount if has_trait(fault, Trait.ON_SEND) else grace_period(fault)
         self._busy_until = max(self._busy_until, begin + (fault.duration + delay) * _MS)
@@ -157,7 +158,7 @@ class TestbedNemesis(SimNemesis):
         thread = self.kernel.running_thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         # The second program with the same name on a host is called "name#2".
-        program, _, _ = ("" if process is None else process.name).partition("#")
+        program = "" if process is None else process.name.partition("#")[0]
         return Sender(program, call_stack(), describe_call_site())
 
     def _fire_before_send(self, fault: Fault, peer: str) -> None:
@@ -166,9 +167,17 @@ class TestbedNemesis(SimNemesis):
         self.kernel.due_faults.setdefault(fault.host, []).append(lambda: None)
 
     def _on_file_io(self, host: str, event: str, call: str, path: str, faults: tuple[str, ...]) -> None:
+        """Record a program's write or sync, and start the faults that it triggers.
+
+        ``faults`` has the kinds of fault that can fail this call.
+        """
         line = responsible_line(self.kernel)
-        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site()), line, faults))
-        for fault in self._take_due(host, event, ""):
+        site = (call, call_site())
+        now = self.timeline.now()
+        self._record(
+            HostIo(now, host, event, peer="", is_datagram=False, site=site, line=line, faults=faults)
+        )
+        for fault in self._take_due(host, event, peer=""):
             if fault.is_before and fault.kind in CALL_FAULTS and fault.kind not in faults:
                 continue  # it would fail a later call, and the report would name this one
             action = f"{host} calls {call} on {path}{describe_call_site()}"
@@ -186,11 +195,11 @@ class TestbedNemesis(SimNemesis):
         program's last sync, which may make a name durable whose data is not.
         """
         caller = current_process()
-        waits = self._waits
+        wait_count = self._wait_count
 
         def start() -> None:
             # During the sync, another fault may kill the caller, or the test may begin to wait for healing.
-            if caller.alive and self._waits == waits:
+            if caller.alive and self._wait_count == wait_count:
                 self._begin_triggered(fault, f"right after {action}", caller)
 
         self.kernel.due_faults.setdefault(fault.host, []).append(start)
@@ -213,7 +222,7 @@ class TestbedNemesis(SimNemesis):
         return describe_call_site() if event == "send" else ""
 
     def _schedule(self, fault: Fault, when: int, start: Callable[..., bool]) -> None:
-        self._extend(fault, when)
+        self._note_end_of(fault, when)
         super()._schedule(fault, when, start)
         # The event runs only when the program waits. A program that makes two renames in a row does not wait
         # between them, so its next call also starts the fault.
@@ -221,7 +230,8 @@ class TestbedNemesis(SimNemesis):
             self.kernel.due_faults.setdefault(fault.host, []).append(start)
 
     def _begin_triggered(self, fault: Fault, cause: str, caller: Process | None) -> bool:
-        self._extend(fault, self.sim.engine.now)
+        """Also make ``kill-process`` with the amount 0 kill the process that has caused the event."""
+        self._note_end_of(fault, self.sim.engine.now)
         if fault.kind == "kill-process" and not fault.amount and caller is not None:
             manager = caller.host.service_manager
             if manager is not None and fault.targets == (caller.host.name,):

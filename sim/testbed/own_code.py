@@ -41,6 +41,7 @@ def is_own(frame: FrameType) -> bool:
 
 @cache
 def _is_own_module(module: str, file: str | None) -> bool:
+    """Return whether a module of the code under test is the user's, and not an installed package's."""
     if file is None:  # libraries generate code in such namespaces, but users type it into ``__main__``
         return module == "__main__"
     if module == "__main__" and Path(file).parent.name == "bin" and not file.endswith(".py"):

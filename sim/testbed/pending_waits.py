@@ -29,8 +29,7 @@ _CLIENT_TIMEOUTS: Final = {
 def describe_ending(end: RecordedEnd) -> str:
     """Return text such as "web lost power at 1.250" for an end that is closed."""
     assert end.ending is not None
-    _, moment = end.ending
-    return f"{end.ending_text} at {moment.at:.3f}"
+    return f"{end.ending_text} at {end.ending.moment.at:.3f}"
 
 
 def explain_waits(
@@ -66,7 +65,10 @@ def explain_waits(
 
 
 def _explain_open_transaction(transaction: Transaction) -> str:
-    """A worker with ``SKIP LOCKED`` does not wait for such a transaction, but never gets its rows."""
+    """Describe an idle transaction that holds locks.
+
+    A worker with ``SKIP LOCKED`` does not wait for such a transaction, but never gets its rows.
+    """
     connection = transaction.connection
     tables = ", ".join(sorted(transaction.locks))
     text = f"Tx {transaction.number} is still open on {connection.server.host}, and holds locks in {tables}"
@@ -76,10 +78,11 @@ def _explain_open_transaction(transaction: Transaction) -> str:
 
 
 def _explain_dead_connection(connection: RecordedConnection) -> str:
+    """Return advice for a client that waits although the server's end is gone, or ""."""
     assert connection.protocol is not None
     assert connection.server.ending is not None
     # After an orderly close, the client is notified, and has only not looked.
-    if connection.client.ending is not None or connection.server.ending[0] is Ending.CLOSED:
+    if connection.client.ending is not None or connection.server.ending.how is Ending.CLOSED:
         return ""
     return (
         f"The client waits on a dead connection: {describe_ending(connection.server)}, and TCP does not"
@@ -90,6 +93,7 @@ def _explain_dead_connection(connection: RecordedConnection) -> str:
 def _explain_lock_wait(
     request: Request, open_transactions: list[Transaction], is_cut: Callable[[RecordedConnection], bool]
 ) -> str:
+    """Name the transaction for whose lock a PostgreSQL statement probably waits, or return ""."""
     connection = request.connection
     is_executing = request.arrived is not None and request.responded is None
     if connection.protocol is not Protocol.POSTGRESQL or not is_executing:
@@ -101,11 +105,11 @@ def _explain_lock_wait(
         and transaction.connection.server.host == connection.server.host
         and _may_block(transaction, request)
     ]
+    if not holders:
+        return ""
     # A holder that waits itself is a victim too, so the idle ones come first.
     holders.sort(key=lambda transaction: transaction.statements[-1].responded is None)
     abandoned = [holder for holder in holders if holder.connection.client.ending or is_cut(holder.connection)]
-    if not holders:
-        return ""
     holder = (abandoned or holders)[0]
     client = holder.connection.client
     cause = f"It probably waits for a lock of tx {holder.number}, which {client.host} has left open"
@@ -128,6 +132,7 @@ def _may_block(transaction: Transaction, request: Request) -> bool:
 
 
 def _explain_unacked(requests: list[Request], now: float) -> dict[Request, str]:
+    """Return advice for each request that has reserved a Celery message which is stuck in ``unacked``."""
     reserved: dict[bytes, Request] = {}  # by delivery tag
     for request in requests:
         if request.responded is None:
@@ -135,16 +140,18 @@ def _explain_unacked(requests: list[Request], now: float) -> dict[Request, str]:
         for tag in request.exchange.acknowledges:
             reserved.pop(tag, None)
         if request.exchange.reserves is not None:
-            reserved[request.exchange.reserves[0]] = request
+            tag, _task = request.exchange.reserves
+            reserved[tag] = request
     advice = {}
     for request in reserved.values():
         client = request.connection.client
-        has_died = client.ending is not None and client.ending[0] in (Ending.PROCESS_ENDED, Ending.POWER_CUT)
+        has_died = client.ending is not None and client.ending.how in (Ending.PROCESS_ENDED, Ending.POWER_CUT)
         if has_died or now - request.sent.at >= _UNACKED_SECONDS:
             assert request.exchange.reserves is not None
+            _tag, task = request.exchange.reserves
             reason = describe_ending(client) if has_died else "the worker has not acknowledged it"
             advice[request] = (
-                f"Celery's message {request.exchange.reserves[1]} is still in `unacked`: {reason}. Another"
+                f"Celery's message {task} is still in `unacked`: {reason}. Another"
                 " worker gets it only after `visibility_timeout` in `broker_transport_options`, which is 1"
                 " hour by default. Lower that setting, or let the test wait longer."
             )

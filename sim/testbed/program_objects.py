@@ -33,7 +33,9 @@ _SCRIPT: Final = re.compile(r"^EVALSHA \w+")
 _SQL_PREPARATION: Final = re.compile(r"(CREATE|ALTER|DROP|COMMENT|LISTEN|SET)\b", re.IGNORECASE)
 _REDIS_PREPARATION: Final = re.compile(r"(UN)?WATCH|[PS]?(UN)?SUBSCRIBE|XGROUP")
 _NOTIFICATION: Final = re.compile(r"NOTIFY |SELECT pg_notify\(|PUBLISH$", re.IGNORECASE)
-_ADVISORY_LOCK: Final = re.compile(r"\bpg_(try_)?advisory_(?:xact_)?(un)?lock\w*\((.*?)\)", re.IGNORECASE)
+_ADVISORY_LOCK: Final = re.compile(
+    r"\bpg_(?P<try>try_)?advisory_(?:xact_)?(?P<unlock>un)?lock\w*\((?P<key>.*?)\)", re.IGNORECASE
+)
 _SET_IF_ABSENT: Final = re.compile(r"SETNX (\S+)|SET (\S+) .* NX\b", re.IGNORECASE)
 
 
@@ -96,10 +98,10 @@ def lock_use_of(request: Request) -> LockUse | None:
         match = _ADVISORY_LOCK.search(exchange.call)
         if match is None:
             return None
-        lock = ObjectId.lock(f"{match[3]} (advisory)", server)
-        if match[2]:
+        lock = ObjectId.lock(f"{match['key']} (advisory)", server)
+        if match["unlock"]:
             return None if request.responded is None else LockUse(lock, LockState.RELEASED)
-        is_refused |= bool(match[1]) and exchange.is_negative
+        is_refused |= bool(match["try"]) and exchange.is_negative
     elif request.connection.protocol is Protocol.REDIS:
         match = _SET_IF_ABSENT.match(exchange.call)
         if match is None or request.responded is None:

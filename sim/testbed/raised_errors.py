@@ -53,6 +53,7 @@ def raised_error(error: BaseException) -> RaisedError:
 
 
 def _message_of(error: BaseException) -> str:
+    """Return the text of an exception, without calling a ``__str__`` that is written in Python."""
     plain = [value for value in error.args if type(value) in _PLAIN_TYPES]
     if isinstance(type(error).__str__, WrapperDescriptorType) and len(plain) == len(error.args):
         return str(error)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
@@ -46,7 +46,9 @@ def request_events(
     """
     requests, transactions = trace_requests(traffic)
     advice = explain_waits(requests, transactions, now, is_cut)
-    hit = {request for fault in faults for request in _note_hit_requests(fault, requests)}
+    hit: set[Request] = set()
+    for fault in faults:
+        hit.update(_note_hit_requests(fault, requests))
     notable = {*advice, *hit}
     shown = [request for request in requests if request in notable or _is_worth_showing(request)]
     repetitions = _fold_polling(shown, notable)
@@ -77,16 +79,17 @@ def _note_hit_requests(fault: FaultEvent, requests: list[Request]) -> list[Reque
             (connection.client, request.exchange.request, "at"),
             (connection.server, request.exchange.response, "at the response to"),
         ]
-        for end, span, words in sides:
+        for end, span, preposition in sides:
             if span is None or (fault.is_directed and fault.targets[0] != end.host):
                 continue
-            times = (end.sent_at(span[0] + 1).at, end.sent_at(span[1]).at)
+            start_offset, end_offset = span
+            times = (end.sent_at(start_offset + 1).at, end.sent_at(end_offset).at)
             if any(0 <= fault.at - time <= _SAME_TIME_SECONDS for time in times):
                 # One message can hold several requests, as a BEGIN with its first statement.
                 if connection not in hits or not _changes_state(hits[connection][0]):
-                    hits[connection] = (request, words)
-    for request, words in hits.values():
-        fault.details += (f"{words} {abbreviate(_call_of(request), _HIT_CHARS)}",)
+                    hits[connection] = (request, preposition)
+    for request, preposition in hits.values():
+        fault.details += (f"{preposition} {abbreviate(_call_of(request), _HIT_CHARS)}",)
     return [request for request, _ in hits.values()]
 
 
@@ -135,13 +138,7 @@ def _fold_polling(requests: list[Request], notable: set[Request]) -> dict[Reques
     units: dict[object, list[Request]] = {}
     for request in requests:
         units.setdefault(request.transaction or request, []).append(request)
-    precedes_change: set[Request] = set()  # the first requests of such units
-    previous_by_thread: dict[tuple[str, str], Request] = {}
-    for unit in units.values():
-        thread = (unit[0].connection.client.host, unit[0].author.thread)
-        if thread in previous_by_thread and any(map(_may_change_state, unit)):
-            precedes_change.add(previous_by_thread[thread])
-        previous_by_thread[thread] = unit[0]
+    precedes_change = _units_before_changes(units.values())
 
     remaining: dict[Request, list[Request]] = {}
     originals_by_process: dict[object, dict[object, list[Request]]] = {}
@@ -165,6 +162,18 @@ def _fold_polling(requests: list[Request], notable: set[Request]) -> dict[Reques
     return remaining
 
 
+def _units_before_changes(units: Iterable[list[Request]]) -> set[Request]:
+    """Return the first request of each unit whose thread may change something with its next unit."""
+    first_requests: set[Request] = set()
+    previous_by_thread: dict[tuple[str, str], Request] = {}
+    for unit in units:
+        thread = (unit[0].connection.client.host, unit[0].author.thread)
+        if thread in previous_by_thread and any(map(_may_change_state, unit)):
+            first_requests.add(previous_by_thread[thread])
+        previous_by_thread[thread] = unit[0]
+    return first_requests
+
+
 def _changes_by_server(requests: list[Request]) -> dict[str, list[Moment]]:
     """Return the moments at which the state of each server may have changed, in order."""
     changes: dict[str, list[Moment]] = {}
@@ -185,7 +194,8 @@ def _repeats(original: list[Request], unit: list[Request], changes: dict[str, li
         return True
     moments = changes.get(unit[0].connection.server.host, [])
     end = unit[-1].responded or unit[-1].sent
-    return bisect_left(moments, original[0].sent) == bisect_left(moments, end)
+    changes_between = bisect_left(moments, end) - bisect_left(moments, original[0].sent)
+    return changes_between == 0
 
 
 def _pattern(request: Request) -> object:
@@ -260,11 +270,9 @@ def _place(request: Request, event: RequestEvent, ended: list[Transaction]) -> I
     elif _has_waited(request) and event.count == 1:
         moment = request.responded
         if request.connection.protocol is Protocol.POSTGRESQL:
-            use = event.lock_use and event.lock_use._replace(state=LockState.AWAITED)
-            yield (
-                request.arrived,
-                replace(event, at=request.arrived.at, is_start=True, advice="", lock_use=use),
-            )
+            use = None if event.lock_use is None else event.lock_use._replace(state=LockState.AWAITED)
+            start = replace(event, at=request.arrived.at, is_start=True, advice="", lock_use=use)
+            yield request.arrived, start
         blocker = _blocker(request, ended)
         cause = "" if blocker is None else f" for tx {blocker.number}"
         remarks.append(f"waited{cause} since {request.arrived.at:.3f}")
@@ -301,7 +309,7 @@ def _note_missing_response(request: Request, event: RequestEvent) -> None:
     connection = request.connection
     server = connection.server.host
     ends = [end for end in (connection.client, connection.server) if end.ending is not None]
-    ends.sort(key=lambda end: end.ending[1] if end.ending else ())
+    ends.sort(key=lambda end: end.ending.moment if end.ending else ())
     if request.arrived is None:
         event.outcome += f", {server} never read it" if ends else f", {server} has not read it yet"
     elif not ends:
@@ -319,9 +327,9 @@ def _note_lost_response(request: Request, event: RequestEvent) -> None:
     if request.exchange.request is None or (client.ending is None and not event.advice):
         event.outcome += " (not received)"
         return
-    if request.is_partly_received and client.ending is not None and client.ending[0] is Ending.CLOSED:
+    if request.is_partly_received and client.ending is not None and client.ending.how is Ending.CLOSED:
         assert request.responded is not None
-        if client.ending[1].at - request.responded.at < _LATE_SECONDS:  # it wanted only the status
+        if client.ending.moment.at - request.responded.at < _LATE_SECONDS:  # it wanted only the status
             return
     reason = describe_ending(request.connection.server if client.ending is None else client)
     if _takes_effect(request):
@@ -348,7 +356,7 @@ def _rollback(transaction: Transaction) -> _Placed:
     assert transaction.ended is not None
     connection = transaction.connection
     ending = connection.client.ending
-    is_by_client = ending is not None and ending[1] < transaction.ended
+    is_by_client = ending is not None and ending.moment < transaction.ended
     reason = describe_ending(connection.client) if is_by_client else "its session has ended"
     event = RequestEvent(
         at=transaction.ended.at,
@@ -362,4 +370,5 @@ def _rollback(transaction: Transaction) -> _Placed:
         ends_transaction=True,
         objects=(ObjectId.transaction(transaction.number),),
     )
-    return transaction.ended._replace(order=transaction.ended.order + 0.5), event
+    just_after_end = transaction.ended._replace(order=transaction.ended.order + 0.5)
+    return just_after_end, event

@@ -27,8 +27,8 @@ class Transaction:
     @property
     def locks(self) -> frozenset[str]:
         """The tables in which its completed statements have taken locks."""
-        done = (request.exchange for request in self.statements if request.responded is not None)
-        return frozenset().union(*(exchange.locks for exchange in done))
+        completed = (request.exchange for request in self.statements if request.responded is not None)
+        return frozenset().union(*(exchange.locks for exchange in completed))
 
 
 @dataclass(eq=False)
@@ -54,9 +54,9 @@ def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
     requests: list[Request] = []
     transactions: list[Transaction] = []
     for connection in traffic.connections:
-        own = list(_requests_of(connection))
-        requests += own
-        transactions += _transactions_of(connection, own)
+        its_requests = list(_requests_of(connection))
+        requests += its_requests
+        transactions += _transactions_of(connection, its_requests)
     requests.sort(key=lambda request: request.sent)
     transactions.sort(key=lambda transaction: transaction.statements[0].sent)
     number = 0
@@ -71,6 +71,7 @@ def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
 
 
 def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
+    """Decode a connection, and yield its requests in order. It has none if its protocol is unknown."""
     if connection.protocol is None:
         return
     client = connection.client
@@ -81,22 +82,33 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
         received = None
         is_partly_received = False
         if exchange.response is not None:
-            responded = server.sent_at(exchange.response[1])
-            received = client.read_at(exchange.response[1])
-            is_partly_received = client.read_at(exchange.response[0] + 1) is not None
-        if exchange.request is None:
+            response_start, response_end = exchange.response
+            responded = server.sent_at(response_end)
+            received = client.read_at(response_end)
+            is_partly_received = client.read_at(response_start + 1) is not None
+        if exchange.request is None:  # the server has sent this message by itself
             assert responded is not None
             author = Author(client.process.name)
-            yield Request(connection, exchange, author, responded, responded, responded, received, False)
+            yield Request(
+                connection,
+                exchange,
+                author,
+                sent=responded,
+                arrived=responded,
+                responded=responded,
+                received=received,
+                is_partly_received=False,
+            )
             continue
-        sent = client.sent_at(exchange.request[0] + 1)
-        arrived = server.read_at(exchange.request[1])
+        request_start, request_end = exchange.request
+        sent = client.sent_at(request_start + 1)
+        arrived = server.read_at(request_end)
         if responded is not None and (arrived is None or arrived > responded):  # it ignored the body
-            arrived = server.read_at(exchange.request[0] + 1) or sent
+            arrived = server.read_at(request_start + 1) or sent
         is_ordered = connection.protocol is not Protocol.GRPC  # whose calls do not wait for each other
         if arrived is not None and is_ordered and previous is not None and previous.responded is not None:
             arrived = max(arrived, previous.responded)  # in a pipeline
-        author = client.author_of(exchange.request[0])
+        author = client.author_of(request_start)
         previous = Request(
             connection, exchange, author, sent, arrived, responded, received, is_partly_received
         )
@@ -104,6 +116,7 @@ def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
 
 
 def _transactions_of(connection: RecordedConnection, requests: list[Request]) -> list[Transaction]:
+    """Group a connection's requests into transactions, and set the ``transaction`` of each."""
     by_number: dict[int, Transaction] = {}
     for request in requests:
         if request.exchange.transaction:
@@ -119,7 +132,7 @@ def _transactions_of(connection: RecordedConnection, requests: list[Request]) ->
             transaction.ended = statements[-1].responded
             transaction.is_abandoned = True
         elif connection.server.ending is not None:
-            transaction.ended = connection.server.ending[1]
+            transaction.ended = connection.server.ending.moment
             transaction.is_abandoned = True
     return list(by_number.values())
 

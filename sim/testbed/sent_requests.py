@@ -100,6 +100,7 @@ class _Lister:
     """Assigns each send of a run to a request, or to a response."""
 
     def __init__(self, activity: Sequence[HostIo]) -> None:
+        """Start without requests. A send is identified by its index in ``activity``."""
         self._activity = activity
         self._by_last_send: dict[int, SentRequest] = {}
         #: The sends that are no requests of their own: responses, and the earlier parts of a request.
@@ -116,11 +117,13 @@ class _Lister:
         exchange = request.exchange
         connection = request.connection
         assert exchange.request is not None
-        last_send = connection.client.sent_at(exchange.request[1]).position
+        _, request_end = exchange.request
+        last_send = connection.client.sent_at(request_end).position
         self._decoded_until[connection] = max(last_send, self._decoded_until.get(connection, 0))
         reply = None
         if exchange.response is not None:
-            reply = connection.server.sent_at(exchange.response[0] + 1).position
+            response_start, _ = exchange.response
+            reply = connection.server.sent_at(response_start + 1).position
         if not exchange.is_routine:
             self._used_connections.add(connection)
         is_set_up = connection not in self._used_connections and not exchange.subject
@@ -230,6 +233,7 @@ def _merged(earlier: SentRequest, later: SentRequest) -> SentRequest:
 
 
 def _effect_of(request: Request) -> Effect:
+    """Classify a request by its outcome. In a transaction, only the COMMIT counts as the change."""
     exchange = request.exchange
     if exchange.is_routine:
         return Effect.ROUTINE

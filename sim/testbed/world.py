@@ -135,6 +135,7 @@ class SimulatedWorld:
         file_system: Model = "posix",
         shared_packages: Sequence[str] = (),
     ) -> None:
+        """Build the simulation. No host or member starts before ``run``."""
         if file_system not in MODELS:
             raise ValueError(unknown_name_message("file system", file_system, MODELS))
         require_valid_servers(servers or {})
@@ -302,16 +303,15 @@ class SimulatedWorld:
         definitions = tuple(map(definition_of, machines))
         for name in cluster.names:
             cluster.reconfigure(name, machines=definitions)
+        class_names = ", ".join(machine.__name__ for machine in machines) or "no class"
         for name in cluster.names:
-            self._log_event(
-                name, f"is restarted with {', '.join(one.__name__ for one in machines) or 'no class'}"
-            )
-            before = cluster.nodes.get(name)
+            self._log_event(name, f"is restarted with {class_names}")
+            old_node = cluster.nodes.get(name)
             if self._sim.running(name):  # otherwise it starts when its fault ends
                 self._sim.kill(name)
                 cluster.start_one(name)
             while name in cluster.names and (
-                cluster.nodes.get(name) is before or not cluster.parts[name].gate.is_open
+                cluster.nodes.get(name) is old_node or not cluster.parts[name].gate.is_open
             ):
                 await self._sim.sleep(_POLL_SECONDS)
 
@@ -321,7 +321,10 @@ class SimulatedWorld:
         """Cut the links in both directions between a host and ``others`` (default: all other hosts)."""
         if not others:
             return self.inflict("isolate", one)
-        return self._handle([n for other in others for n in self._begin("cut-link", (one, other), 0)])
+        numbers = []
+        for other in others:
+            numbers += self._begin("cut-link", (one, other), amount=0)
+        return self._handle(numbers)
 
     def pause(self, host: str | SimulatedHost) -> FaultHandle:
         """Pause all programs of a host, like SIGSTOP. Healing resumes them."""
@@ -363,9 +366,16 @@ class SimulatedWorld:
         await self._nemesis.wait_until_healed()
 
     def _handle(self, numbers: list[int]) -> FaultHandle:
-        return FaultHandle(lambda: [self._nemesis.end(number) for number in numbers])
+        """Return one handle for the faults with these numbers of the nemesis."""
+
+        def heal() -> None:
+            for number in numbers:
+                self._nemesis.end(number)
+
+        return FaultHandle(heal)
 
     def _begin(self, kind: str, targets: tuple[str | SimulatedHost, ...], amount: int) -> list[int]:
+        """Inject a fault of the test. Return a list of its number, which is empty if it does not apply."""
         names = tuple(str(target) for target in targets)
         known = dict.fromkeys((*self._nemesis.nodes, *self.hosts))  # ``nodes`` lacks the exempt hosts
         unknown = [name for name in names if name not in known]
@@ -478,6 +488,7 @@ class SimulatedWorld:
         raise PropertyViolation(violations[0].property, "\n".join(lines)) from test_error
 
     async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]], relays: Mapping[str, Relay]) -> T:
+        """Start the hosts and the members, and run the test under the schedule and the time limit."""
         self._sim.on_failure = self._on_member_failure
         if self._cluster.names:
             self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
@@ -491,7 +502,7 @@ class SimulatedWorld:
         self._has_started = True
         self._nemesis.play(self._schedule)
         self._sim.engine.after(seconds_to_ns(self._limit + self._fault_seconds()), self._time_out)
-        result: list[T] = []
+        result: list[T] = []  # stays empty if a failure cancels the test
         try:
             with (
                 self._scope,
@@ -565,6 +576,7 @@ class SimulatedWorld:
             self._scope.cancel()
 
     def _on_preempt(self, fault: Preemption, thread: str, location: str) -> None:
+        """Add a preemption of ``thread`` at ``location`` to the timeline."""
         event = PreemptionEvent(
             at=self.now,
             end=self.now + (fault.amount / 1e6 if fault.is_stall else 0),
@@ -596,9 +608,12 @@ class SimulatedWorld:
         self._log_event(host.name, f"is paused in {task_location(task) or task.name}")
 
     def _on_log(self, host: str, record: logging.LogRecord) -> None:
+        """Add each line of a program's log record to the timeline. The first one carries its exception."""
         with suppress(Exception):  # a handler reports arguments that do not fit the message
             error = logged_error(record)
-            lines = ADDRESS.sub("", record.getMessage()).splitlines() or ([""] if error else [])
+            lines = ADDRESS.sub("", record.getMessage()).splitlines()
+            if error and not lines:
+                lines = [""]
             for number, line in enumerate(lines):
                 self._timeline.note(
                     host,
@@ -683,15 +698,16 @@ class WorldControl:
     def save(self) -> SavedWorld:
         """Return the hosts' files and the time, after ``run``."""
         world = self._world
-        machines = world._sim.hosts
+        hosts = world._sim.hosts
         files = {
-            name: machine.disk.mounted.save()
-            for name, machine in machines.items()
-            if isinstance(machine.disk.mounted, FileSystem)
+            name: host.disk.mounted.save()
+            for name, host in hosts.items()
+            if isinstance(host.disk.mounted, FileSystem)
         }
-        latest = max(machine.clock.wall_ns() for machine in machines.values())
-        latest += world._kernel.durations.elapsed_ns
-        return SavedWorld(files, (latest // SECOND + 1) * SECOND)
+        latest_ns = max(host.clock.wall_ns() for host in hosts.values())
+        latest_ns += world._kernel.durations.elapsed_ns
+        next_second = latest_ns // SECOND + 1
+        return SavedWorld(files, wall_ns=next_second * SECOND)
 
     def continue_from(self, saved: SavedWorld) -> None:
         """Start with the files and the time of an earlier run. Call this before ``run``."""
@@ -821,22 +837,23 @@ def _asyncio_error(error: BaseException) -> BaseException | None:
 
 def task_location(task: trio.lowlevel.Task) -> str | None:
     """Return a task's innermost non-library location, e.g. ``work at jobs.py:31``, or None."""
-    found = None
+    location = None
     for frame, line in task.iter_await_frames():
         code = frame.f_code
         if is_user_code(frame.f_globals.get("__name__"), code.co_filename):
-            found = f"{code.co_name} at {PurePath(code.co_filename).name}:{line}"
-    return found
+            location = f"{code.co_name} at {PurePath(code.co_filename).name}:{line}"
+    return location
 
 
 def blocked_tasks() -> list[str]:
     """Return one line per task and thread of the hosts' programs with its location, during a run."""
     root = trio.lowlevel.current_root_task()
     tasks = () if root is None else _walk_tasks(root)
-    return [line for task in tasks if (line := _line(task))] + blocked_threads()
+    lines = [_describe_wait(task) for task in tasks]
+    return [line for line in lines if line] + blocked_threads()
 
 
-def _line(task: trio.lowlevel.Task) -> str | None:
+def _describe_wait(task: trio.lowlevel.Task) -> str | None:
     process = task.context.get(CURRENT_PROCESS)
     location = task_location(task)
     return None if process is None or location is None else f"{process.host.name} waits in {location}"

@@ -22,14 +22,15 @@ def explain_refusal(attempt: ConnectionAttempt) -> str | None:
         return None
     target = attempt.target.name
     listeners = attempt.network.listeners()
-    on_port = [listener for listener in listeners if listener.key[1] == attempt.port]
+    on_port = [listener for listener in listeners if listener.port == attempt.port]
     for listener in on_port:
-        if listener.key[0] == target:
+        if listener.process.host.name == target:
             return f"refused ({target} listens only on {listener.ip}, not on {ANY})"
     if on_port and attempt.ip.startswith("127."):
-        return f"refused (localhost is {target} itself; {on_port[0].key[0]} listens on this port)"
-    ports = sorted({listener.key[1] for listener in listeners if listener.key[0] == target})
+        return f"refused (localhost is {target} itself; {on_port[0].process.host.name} listens on this port)"
+    ports = sorted({listener.port for listener in listeners if listener.process.host.name == target})
     if ports:
         numbers = join_some([str(port) for port in ports])
-        return f"refused ({target} listens on port{'s' * (len(ports) > 1)} {numbers})"
+        noun = "port" if len(ports) == 1 else "ports"
+        return f"refused ({target} listens on {noun} {numbers})"
     return None

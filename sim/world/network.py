@@ -130,7 +130,7 @@ class SimNetwork:
     def listeners(self) -> list[SimListener]:
         """Return the listening TCP sockets of all hosts."""
         sockets = (listener for listeners in self._listeners.values() for listener in listeners)
-        return [listener for listener in sockets if listener.backlog and listener.key[1] <= PORT_MAX]
+        return [listener for listener in sockets if listener.backlog and listener.port <= PORT_MAX]
 
     def bound(self, host: Host, address: str, port: int) -> SimListener | None:
         """Return a socket of ``host`` on ``port`` whose address overlaps with ``address``, or None."""
@@ -178,6 +178,7 @@ class SimListener:
         """Register the socket with ``process``. Connections reach it only after ``SimNetwork.bind``."""
         self.process = process
         self.ip = ip
+        self.port = port
         self.key = (process.host.name, port)
         self.backlog = backlog
         self.is_opaque = False  # the digest leaves out the bytes of its connections
@@ -193,7 +194,7 @@ class SimListener:
 
     @property
     def address(self) -> str:
-        return f"{self.ip}:{self.key[1]}"
+        return f"{self.ip}:{self.port}"
 
     @property
     def readable(self) -> bool:

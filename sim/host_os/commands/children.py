@@ -27,7 +27,7 @@ from .output import Output, open_standard_streams
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["INHERITED", "exit_now", "log_event", "reporting_errors", "start_child"]
+__all__ = ["INHERITED", "log_event", "os_exit", "reporting_errors", "start_child"]
 
 #: Instead of a descriptor: the child gets the parent's standard stream.
 INHERITED: Final = -1
@@ -127,6 +127,7 @@ class _Child:
         manager: ServiceManager,
         is_stderr_redirected: bool,
     ) -> None:
+        """Store what the child's ``command`` needs. Nothing runs yet."""
         self._command = command
         self._target = target
         #: The child's descriptors for standard input, output and error. An entry is ``INHERITED`` if the
@@ -181,8 +182,7 @@ class _Child:
 
     def _main(self) -> int:
         """Run the command and Python's shutdown, and return the exit status."""
-        # The stand-in for ``os._exit`` calls this.
-        current_kernel().state().exit_now = self._exit
+        current_kernel().state().exit_process = self._exit
         status = self._run_command()  # None after an unhandled ``KeyboardInterrupt``
         # Join the threads, and run the exit handlers. A thread that is still running needs no extra action.
         shutdown.shut_down(on_lingering=lambda: None)
@@ -275,11 +275,10 @@ def log_event(text: str) -> None:
         manager.log(text)
 
 
-def exit_now(status: int) -> NoReturn:
+def os_exit(status: int) -> NoReturn:
     """Stand in for ``os._exit``."""
     process = system_call()
-    # The function that ends the process. It is None unless the process runs a command.
-    exit_process = current_kernel().state().exit_now
+    exit_process = current_kernel().state().exit_process
     if exit_process is None:
         refuse("os._exit", "only a command can call it; use sys.exit")
     exit_process(status)

@@ -111,6 +111,7 @@ def make_independent(file: BinaryIO, new_names: Mapping[str, str]) -> None:
 
 
 def _read_sections(file: BinaryIO) -> list[_Section]:
+    """Return the section headers of an ELF file, or none if it has another format or lacks the table."""
     file.seek(0)
     header = file.read(_FILE_HEADER.size)
     if not header.startswith(_MAGIC) or len(header) < _FILE_HEADER.size:

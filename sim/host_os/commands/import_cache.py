@@ -76,6 +76,7 @@ class ImportCache:
     """The cache of one run, or of all runs that are forked from one interpreter."""
 
     def __init__(self) -> None:
+        """Start empty. Imports and ``preload`` fill the cache."""
         #: For each module name and search path, where the module was found. None: it does not exist.
         self._locations: dict[_ModuleQuery, _Location | None] = {}
         #: The compiled code of each source file, by its path.

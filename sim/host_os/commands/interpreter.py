@@ -84,6 +84,7 @@ class Interpreter:
     """The state of one command, or that of the test. Its fields are outdated while it is the active one."""
 
     def __init__(self, modules: dict[str, Any], attribute_values: list[Any], zone: str | None) -> None:
+        """Start with these globals, no patches of the standard library, and no import in progress."""
         #: The contents of ``sys.modules``.
         self.modules = modules
         #: The value of each attribute in ``_PER_PROCESS_ATTRIBUTES``.
@@ -120,6 +121,7 @@ class Switcher(trio.abc.Instrument):
     """Activates the interpreter of the running process. Create it while the test's is active."""
 
     def __init__(self, shared: SharedNames) -> None:
+        """Treat the present globals as those of the test."""
         #: The names of the modules that all commands share with the test.
         self.shared = shared
         #: The state of the test, of the functions that it runs on hosts, and of the cluster's members. It

@@ -134,6 +134,7 @@ class ProcessLibraries:
     """
 
     def __init__(self, loader: LibraryLoader, shared_packages: Container[str]) -> None:
+        """Start without copies, and with an empty ``python_path``."""
         self._loader = loader
         self._shared_packages = shared_packages
         #: The directories of the process's ``sys.path``, as absolute paths.

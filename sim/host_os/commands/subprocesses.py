@@ -21,7 +21,7 @@ from ...engine.escape_guard import is_importing, refuse
 from ...world.host import Process
 from ..io import descriptors
 from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
-from .children import INHERITED, exit_now, log_event, start_child
+from .children import INHERITED, log_event, os_exit, start_child
 from .command_line import Command, NotPython, Target, find_target, is_executable, parse_command
 from .fork_hints import HINTS
 
@@ -231,7 +231,7 @@ def _wait_and_exit_like(child: Process) -> NoReturn:
     if code < 0:  # a signal has killed the child
         current_kernel().sim.end_process(current_process(), child.fatal_signal)
     # If the caller has just been killed, this only raises ``ProcessDied``, which unwinds its thread.
-    exit_now(code)
+    os_exit(code)
 
 
 def _inheritable_descriptors() -> list[int]:

@@ -152,6 +152,7 @@ class _Session:
     """
 
     def __init__(self, connection: Any, process: Process, mutex: _Mutex, checks_thread: bool) -> None:
+        """Register the connection with ``process``, so that it is closed when the process ends."""
         self.process = process  # the process that has opened the connection
         self.mutex = mutex  # held during each call of SQLite
         #: The connection's cursors, by their ``id``.
@@ -331,6 +332,7 @@ def _as_system_call(real_method: Any, *, checks_caller: bool = True) -> Any:
 
     @wraps(real_method)
     def method(self: Any, /, *args: Any, **options: Any) -> Any:
+        """Call ``real_method`` through the connection's session, or directly if it has none."""
         session = _session_of(self)
         if session is None:
             return real_method(self, *args, **options)

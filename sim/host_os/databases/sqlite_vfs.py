@@ -417,6 +417,7 @@ class _Vfs:
     current: _Vfs | None = None
 
     def __init__(self, kernel: Kernel, library: ctypes.CDLL) -> None:
+        """Start without open files. ``library`` is the SQLite library that will call this VFS."""
         self.kernel = kernel
         self._library = library
         self.entropy = stream(kernel.sim.seed, "sqlite")  # seeds SQLite's random generator
@@ -596,6 +597,7 @@ def _c_callback(
     result_of_failure = _IOERR if always_runs else error_code
 
     def call(address: int, *args: Any) -> Any:
+        """Call ``method`` on the file or VFS at ``address``, and convert an exception to a result code."""
         if is_finalizing():  # the interpreter is closing a leftover connection, and must do no I/O
             return result_at_exit
         try:

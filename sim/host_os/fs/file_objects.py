@@ -111,6 +111,7 @@ def _only_if_simulated(method: Any) -> Any:
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
+        """Call ``method`` for a simulated file, and ``real_method`` for a real one."""
         state = self._simulated
         if state is None:  # the file is real
             return real_method(self, *args, **options)

@@ -87,6 +87,7 @@ class FileSystem:
     def __init__(
         self, machine: SimMachine, durations: Durations, open_nodes: Callable[[], Iterable[Node]]
     ) -> None:
+        """Create the root and the special directories, and mount the file system on the host's disk."""
         self.machine = machine
         self.disk = machine.disk
         #: The changes of names and attributes that are not durable yet. Each is a function, which the journal

@@ -493,6 +493,7 @@ def _wrap_accessor(name: str) -> Any:
     is_store = name in _STORING_ACCESSORS
 
     def method(self: MemoryMap, *args: Any) -> Any:
+        """Call the inherited method, and copy what it stores in a shared map to the simulated file."""
         mirror = None
         if is_store and self._is_shared:
             mirror = self._begin_call()

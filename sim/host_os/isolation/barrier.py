@@ -317,6 +317,7 @@ class _Connection:
     """
 
     def __init__(self, architecture: _Architecture) -> None:
+        """Start the supervisor, and compile the filter that each run will install."""
         self._architecture = architecture
         #: For ``prctl`` and ``syscall``, which Python lacks.
         self._libc = ctypes.CDLL(None)

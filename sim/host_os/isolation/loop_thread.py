@@ -89,6 +89,7 @@ class LoopThread:
     """The thread of one run's Trio loop."""
 
     def __init__(self, kernel: Kernel) -> None:
+        """Create the run's barrier. The thread does not start yet."""
         self._kernel = kernel
         #: Confines the thread, and those that it starts.
         self.barrier = Barrier(kernel)

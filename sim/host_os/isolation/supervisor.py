@@ -222,6 +222,7 @@ class _Supervisor:
     """
 
     def __init__(self, channel: int, process: int, memory: int, shared: int, exemption: int) -> None:
+        """Take over the socket ``channel``, and map the memory that is shared with the test's process."""
         self._channel = socket.socket(fileno=channel)
         self._proc_directory = process  # a descriptor of /proc/PID of the test's process
         self._memory = memory  # a descriptor of that process's memory

@@ -146,6 +146,7 @@ class _Watchdog:
     """Detects that a run hangs, and interrupts it. Its methods run in the thread that waits for the run."""
 
     def __init__(self, kernel: Kernel, loop: LoopThread) -> None:
+        """Prepare to watch the run whose Trio loop is in the thread ``loop``."""
         self._kernel = kernel
         self._loop = loop
         #: The real seconds between two checks.

@@ -119,6 +119,7 @@ class TcpTransport(Transport):
     """A TCP socket in any state: new, bound, listening, connecting or connected."""
 
     def __init__(self) -> None:
+        """Create a socket that is neither bound nor connected."""
         super().__init__()
         self._listener: SimListener | None = None  # from ``bind``; listens once it has a backlog
         self._attempt: ConnectionAttempt | None = None  # exists while the socket is connecting

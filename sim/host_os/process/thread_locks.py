@@ -147,6 +147,7 @@ class LockTable:
     """Tracks the holders and the waiters of all locks and ``SimpleQueue`` objects in one run."""
 
     def __init__(self, kernel: Kernel) -> None:
+        """Register with the kernel, so that the locks of a killed process are released."""
         self.kernel = kernel
         #: The holder of each lock that was acquired in the simulation, by lock.
         self.held: dict[Any, _Hold] = {}
@@ -801,6 +802,7 @@ def _acquire_method(cls: type) -> Callable[..., Any]:
     real_acquire = _REAL_METHODS[cls]["acquire"]
 
     def acquire(self: Any, blocking: bool = True, timeout: float = _NO_TIMEOUT) -> Any:
+        """Acquire the lock, with the arguments and the result of ``threading.Lock.acquire``."""
         caller: Any = sys._getframe().f_back
         call_kind = _classify_call(caller)
         if call_kind is _UNSIMULATED_CALL:
@@ -845,6 +847,7 @@ def _release_method(cls: type) -> Callable[..., None]:
     real_release = _REAL_METHODS[cls]["release"]
 
     def release(self: Any, *_: object) -> None:
+        """Release the lock. In a simulated call, also wake its waiters and allow a preemption."""
         try:
             caller: Any = sys._getframe(1)  # faster than ``f_back``
         except ValueError:  # no Python code has called it
@@ -928,6 +931,7 @@ def _put_method(cls: Any) -> Callable[..., None]:
     real_put = cls.put
 
     def put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Add an item, as ``SimpleQueue.put`` does, and wake one simulated thread that waits for it."""
         # The queue has no size limit, so ``block`` and ``timeout`` have no effect, as in the real method.
         caller: Any = sys._getframe().f_back
         table = _table
@@ -950,6 +954,7 @@ def _get_method(cls: Any) -> Callable[..., Any]:
     real_get = cls.get
 
     def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
+        """Remove and return an item, as ``SimpleQueue.get`` does. Raise ``Empty`` after the timeout."""
         caller: Any = sys._getframe().f_back
         table = _table
         if _classify_call(caller) is _UNSIMULATED_CALL or table is None:

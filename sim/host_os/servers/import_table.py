@@ -98,6 +98,7 @@ class _DynamicSection:
     """The part of a loaded library that locates its tables for the linker: an array of (tag, value) pairs."""
 
     def __init__(self, library: Library) -> None:
+        """Read the pairs from the memory of the loaded library."""
         self._base = library.base
         #: The value of each tag, which is mostly the address or the size of a table.
         self._values: dict[int, int] = {}

@@ -157,6 +157,7 @@ class RealServer:
     """
 
     def __init__(self, name: str, kind: ServerKind, data: DataDirectory) -> None:
+        """Describe the server of the host ``name``. No process exists before ``start``."""
         self.name = name  # of its host
         self.kind = kind
         self._data = data

@@ -49,6 +49,7 @@ class _Connection:
     """
 
     def __init__(self, endpoint: Endpoint, server: RealServer) -> None:
+        """Open the real connection to ``server`` for the client of ``endpoint``."""
         self._endpoint = endpoint
         self._server = server
         address, _, _ = endpoint.address.rpartition(":")

@@ -168,6 +168,7 @@ def _admission(log: DecisionLog, quota: Quota, cost: int, on_rejected: object) -
 
 @_SNAPSHOTS.describes(_Transfer, "attempt")
 def _sending(log: DecisionLog, transfer: _Transfer) -> Description:
+    """Describe the start and the outcome of one attempt to send a snapshot."""
     meta = transfer.offer.request.meta
     receiver = log.member(transfer._to)
     log.add("begins to send the snapshot at index {} (term {}) to {}", meta.index, meta.term, receiver)
