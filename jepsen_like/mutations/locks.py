@@ -63,9 +63,9 @@ async def _exit_without_clock_check(self: KeepAlive, *error: Any) -> bool:
     return await _keep_alive_exit(self, *error)
 
 
-async def _revoke_unchecked(*arguments: Any) -> bool:
+async def _revoke_unchecked(*arguments: Any) -> lease._Revocation:
     await _revoke(*arguments)
-    return True
+    return lease._Revocation.ENDED
 
 
 async def _skip_confirmation(*_: object) -> None:

@@ -90,7 +90,7 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
 
 
 async def _send_without_session(
-    self: CommandSender, command: tuple[str, str], arguments: str, number: int, sequence: int,
+    self: CommandSender, command: tuple[str, str], arguments: str, session_id: int, sequence: int,
     deadline: float, unknown_outcome: TercetError | None, options: Any,
 ) -> Any:  # fmt: skip
     """Send the retry of a command with an unknown outcome without its session."""
@@ -98,7 +98,7 @@ async def _send_without_session(
         self,
         command,
         arguments,
-        0 if unknown_outcome else number,
+        0 if unknown_outcome else session_id,
         sequence,
         deadline,
         unknown_outcome,

@@ -71,6 +71,7 @@ class Client:
 
     @property
     def _client(self) -> RpcClient:
+        """The low-level client. Raises if this one is closed, or belongs to another process or loop."""
         if self._entered is None:
             # A signal handler can also close a synchronous client after the bridge has checked it.
             raise ClientClosed("the client is closed: use it inside `async with tercet.connect(...) as db:`")
@@ -79,6 +80,10 @@ class Client:
         return self._rpc
 
     async def __aenter__(self) -> Client:
+        """Open the client, and log in if it has credentials.
+
+        On asyncio, this starts a Trio thread, calls this method again on it, and returns a proxy.
+        """
         if not trio.lowlevel.in_trio_run():
             from .bridges.asyncio_bridge import AsyncioScope  # imported lazily: Trio programs never need it
 
@@ -157,20 +162,21 @@ class Client:
             return await self._put(Put(put.key, put.value, lease_id), if_revision, held, idempotent)
 
     async def _put(self, put: Put, if_revision: int | None, held: LockHandle | None, idempotent: bool) -> int:
+        """Write a key, in a transaction if the write has a condition. Return the revision; see ``put``."""
         if if_revision is None and held is None:
-            done = await self._client.put(put.key, put.value, lease=put.lease, idempotent=idempotent)
-            return done.header.revision
+            result = await self._client.put(put.key, put.value, lease=put.lease, idempotent=idempotent)
+            return result.header.revision
         conditions = [] if if_revision is None else [Compare.mod_revision(put.key, "=", if_revision)]
-        retry = idempotent and not conditions
-        revision = await write_if(self._client, conditions, [put], held, idempotent=retry)
+        may_retry = idempotent and not conditions
+        revision = await write_if(self._client, conditions, [put], held, idempotent=may_retry)
         if not revision:
             raise Conflict(f"{decode(put.key)!r} is not at revision {if_revision}; read it again and retry")
         return revision
 
     async def get(self, key: AnyStr, *, serializable: bool = False) -> AnyStr | None:
         """Return the value of a key, or None if the key does not exist."""
-        found = await self.entry(key, serializable=serializable)
-        return None if found is None else found.value
+        entry = await self.entry(key, serializable=serializable)
+        return None if entry is None else entry.value
 
     async def entry(self, key: AnyStr, *, serializable: bool = False) -> KeyValue[AnyStr] | None:
         """Return a key's value with its revisions, version and lease, or None if the key does not exist."""
@@ -283,8 +289,8 @@ class Client:
         span, _ = span_of(None, prefix)
 
         async def load() -> tuple[dict[AnyStr, AnyStr], int]:
-            found = await self.range(prefix=prefix)
-            return found.as_dict(), found.revision
+            listing = await self.range(prefix=prefix)
+            return listing.as_dict(), listing.revision
 
         return Observer(self._client, span, load)
 

@@ -43,25 +43,27 @@ async def write_if(
         Rejected: The conditions or operations exceed ``--max-txn-ops``.
     """
     if held is None:
-        done = await client.txn(conditions, operations, idempotent=idempotent)
-        return done.header.revision if done.succeeded else 0
+        result = await client.txn(conditions, operations, idempotent=idempotent)
+        return result.header.revision if result.succeeded else 0
     write = partial(client.txn, [*conditions, *held.conditions()], operations, [Get(held.key)])
     deadline = client.world.clock.monotonic() + client.request_timeout
     try:
-        done = await write()
+        result = await write()
     except OutcomeUnknown:
-        left = deadline - client.world.clock.monotonic()
-        if not idempotent or left <= 0:
+        seconds_left = deadline - client.world.clock.monotonic()
+        if not idempotent or seconds_left <= 0:
             raise
         # The first attempt may have been applied before the lock was lost, so only a success is definite.
         with suppress(Rejected):
-            if (done := await write(timeout=left, idempotent=True)).succeeded:
-                return done.header.revision
+            result = await write(timeout=seconds_left, idempotent=True)
+            if result.succeeded:
+                return result.header.revision
         raise
-    if done.succeeded:
-        return done.header.revision
-    [found] = done.responses
-    assert isinstance(found, GetResult)
-    if not any(map(owned_key(held).matches, found.kvs)):
+    if result.succeeded:
+        return result.header.revision
+    # The failure branch has read the lock's key, which shows whether it was the lock's condition that failed.
+    [lock_key_read] = result.responses
+    assert isinstance(lock_key_read, GetResult)
+    if not any(map(owned_key(held).matches, lock_key_read.kvs)):
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     return 0

@@ -111,22 +111,23 @@ def _endpoint_urls(
 
 
 def _tls(
-    environment: Mapping[str, str], cacert: str, cert: str, key: str, skip: bool | None
+    environment: Mapping[str, str], cacert: str, cert: str, key: str, skip_verify: bool | None
 ) -> ClientTls | None:
     """Return the TLS settings from the arguments and ``etcdctl``'s variables, or None if there are none."""
-    if skip is None:
-        skip = _switch(environment, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", default=False)
+    if skip_verify is None:
+        skip_verify = _boolean_variable(environment, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", default=False)
     tls = ClientTls(
         ca_file=cacert or environment.get("ETCDCTL_CACERT", ""),
         cert_file=cert or environment.get("ETCDCTL_CERT", ""),
         key_file=key or environment.get("ETCDCTL_KEY", ""),
-        insecure_skip_verify=skip,
+        insecure_skip_verify=skip_verify,
     )
-    plaintext = _switch(environment, "ETCDCTL_INSECURE_TRANSPORT", default=True)
+    plaintext = _boolean_variable(environment, "ETCDCTL_INSECURE_TRANSPORT", default=True)
     return None if plaintext and tls == ClientTls() else tls
 
 
-def _switch(environment: Mapping[str, str], name: str, *, default: bool) -> bool:
+def _boolean_variable(environment: Mapping[str, str], name: str, *, default: bool) -> bool:
+    """Return a Boolean environment variable; ``default`` if it is empty. Raises ``ValueError``."""
     text = environment.get(name) or str(default)
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):
         raise ValueError(f"{name} must be true or false, got {text!r}")

@@ -40,13 +40,15 @@ def reader_of(sample: AnyStr) -> Reader[AnyStr]:
 
 def span_of(key: AnyStr | None, prefix: AnyStr | None) -> tuple[Span, Reader[AnyStr]]:
     """Return the range for one key or for a prefix, and the decoder for its results."""
-    given = key if prefix is None else prefix
-    if given is None or (key is not None and prefix is not None):
+    key_or_prefix = key if prefix is None else prefix
+    if key_or_prefix is None or (key is not None and prefix is not None):
         raise TypeError(f"pass either a key or prefix=..., got key={key!r} and prefix={prefix!r}")
-    return (encode(given), b"") if prefix is None else prefix_span(given), reader_of(given)
+    span = (encode(key_or_prefix), b"") if prefix is None else prefix_span(key_or_prefix)
+    return span, reader_of(key_or_prefix)
 
 
 def prefix_span(prefix: str | bytes) -> Span:
     """Return the range of all keys that start with ``prefix``."""
     data = encode(prefix)
-    return data or b"\0", prefix_end(data)
+    start = data or b"\0"  # a key cannot be empty, so this is the lowest one
+    return start, prefix_end(data)

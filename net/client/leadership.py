@@ -54,9 +54,11 @@ class LeadershipSource:
     def current(self) -> Leadership:
         """Return the current view."""
         node = self._node
-        member = node.machine.members.get(node.leader_id)
-        name = (member and member.name) or f"{node.leader_id:x}"
-        return Leadership(node.is_leader, name if node.leader_id else None, node.term)
+        if not node.leader_id:
+            return Leadership(node.is_leader, None, node.term)
+        leader = node.machine.members.get(node.leader_id)
+        name = leader.name if leader and leader.name else f"{node.leader_id:x}"
+        return Leadership(node.is_leader, name, node.term)
 
 
 class LeadershipChanges:

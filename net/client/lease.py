@@ -1,11 +1,10 @@
-"""Scoped leases: the body runs only while the lease is alive, and the lease is revoked when the body
-exits.
-"""
+"""Scoped leases: the body runs only while the lease is alive, and its exit revokes the lease."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from enum import Enum, auto
 from math import inf
 from typing import TypeVar
 
@@ -30,6 +29,14 @@ Resource = TypeVar("Resource")
 #: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
 #: Fixed: it bounds the delay of a cancellation. A second attempt has the client's timeout.
 REVOKE_SECONDS = 1.0
+
+
+class _Revocation(Enum):
+    """The result of an attempt to revoke a lease."""
+
+    ENDED = auto()  # it succeeded, or failed in a way that says nothing about the lease
+    NOT_FOUND = auto()  # the lease had expired or been revoked before
+    TIMED_OUT = auto()  # there was no response within ``REVOKE_SECONDS``
 
 
 class LeaseLost(OutcomeUnknown):
@@ -98,16 +105,19 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     await client.wait_for_application()
     requested_at = clock.monotonic()
     granted = await _grant(client, ttl)
-    until = trusted_until(requested_at, granted.ttl)
-    if until <= clock.monotonic():  # the grant may have waited for a slow lookup before it was even sent
+    alive_until = trusted_until(requested_at, granted.ttl)
+    if (
+        alive_until <= clock.monotonic()
+    ):  # the grant may have waited for a slow lookup before it was even sent
         with suppress(TercetError), clock.timeout(granted.ttl):
             requested_at = clock.monotonic()
-            until = trusted_until(requested_at, await client.lease_keep_alive_once(granted.id))
+            renewed_ttl = await client.lease_keep_alive_once(granted.id)
+            alive_until = trusted_until(requested_at, renewed_ttl)
     body = trio.CancelScope()
     latency = clock.monotonic() - requested_at
-    alive = KeepAlive(client, granted.id, alive_until=until, latency=latency, on_lost=body.cancel)
+    alive = KeepAlive(client, granted.id, alive_until=alive_until, latency=latency, on_lost=body.cancel)
     lease = Lease(granted.id, granted.ttl, clock, alive)
-    existed: bool | None = True
+    revocation: _Revocation | None = None  # a lost lease is not revoked
     with body:
         try:
             async with alive:
@@ -115,10 +125,10 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
         finally:
             lease._ended = True
             if not alive.lost.is_set():
-                existed = await _revoke(client, granted.id)
-        if existed is None and client.request_timeout > REVOKE_SECONDS:
+                revocation = await _revoke(client, granted.id)
+        if revocation is _Revocation.TIMED_OUT and client.request_timeout > REVOKE_SECONDS:
             await _revoke_again(client, granted.id, alive.alive_until)
-    if alive.lost.is_set() or existed is False:
+    if alive.lost.is_set() or revocation is _Revocation.NOT_FOUND:
         raise LeaseLost(
             f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
         )
@@ -140,21 +150,21 @@ async def hold_by_lease(
     """
     clock = client.world.clock
     lease: Lease | None = None
-    acquired = False
+    was_acquired = False
     while True:
         try:
             async with open_lease(client, ttl) as lease:
-                found = await acquire(lease)
-                acquired = True
-                yield found
+                resource = await acquire(lease)
+                was_acquired = True
+                yield resource
             return
         except ClusterMismatch:
             raise
         except (OutcomeUnknown, Unreachable, RpcRejected) as error:
-            rejected = (
-                isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND
-            )  # not found: it was revoked
-            if rejected or acquired or lease is None or clock.monotonic() >= until:
+            # "Not found" means that the lease was revoked, so a new lease may succeed.
+            is_final = isinstance(error, RpcRejected) and error != LEASE_NOT_FOUND
+            was_never_granted = lease is None
+            if is_final or was_acquired or was_never_granted or clock.monotonic() >= until:
                 raise
             await clock.sleep(RETRY_SECONDS)
 
@@ -205,18 +215,16 @@ async def _grant(client: RpcClient, ttl: int) -> LeaseGrant:
             raise
 
 
-async def _revoke(client: RpcClient, lease_id: int) -> bool | None:
-    """Revoke the lease, so that waiters need not wait for it to expire.
-
-    Return False if it was gone, and None if ``REVOKE_SECONDS`` have passed.
-    """
+async def _revoke(client: RpcClient, lease_id: int) -> _Revocation:
+    """Revoke the lease, even if the caller is cancelled, so that waiters need not wait for it to expire."""
     with trio.CancelScope(shield=True), client.world.clock.timeout(REVOKE_SECONDS):
         try:
             await client.lease_revoke(lease_id)
         except TercetError as error:
-            return error != LEASE_NOT_FOUND
-        return True
-    return None
+            if error == LEASE_NOT_FOUND:
+                return _Revocation.NOT_FOUND
+        return _Revocation.ENDED
+    return _Revocation.TIMED_OUT
 
 
 async def _revoke_again(client: RpcClient, lease_id: int, alive_until: float) -> None:

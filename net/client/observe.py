@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from typing import Generic, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError
@@ -51,7 +50,7 @@ class Observer(Generic[View]):
         *,
         wait: bool = False,
     ) -> None:
-        self._wait = wait
+        self._waits_for_first_state = wait
         self._client = client
         self._span = span
         self._load = load
@@ -64,10 +63,13 @@ class Observer(Generic[View]):
 
     async def __anext__(self) -> View:
         """Return the state once it differs from the last one returned. A cancelled call loses nothing."""
-        with nullcontext() if self._last or self._wait else self._client.opening("a watch"):
-            return await self._next()
+        if self._last or self._waits_for_first_state:
+            return await self._next_state()
+        with self._client.opening("a watch"):
+            return await self._next_state()
 
-    async def _next(self) -> View:
+    async def _next_state(self) -> View:
+        """Wait for a change and load the state, until that is a new one. Retry transient errors."""
         while True:
             try:
                 if self._read_at is not None:

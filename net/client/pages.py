@@ -27,10 +27,10 @@ async def read_range(
     if after is not None:
         if prefix is None:
             raise TypeError("after=... continues a listing: pass prefix=... instead of a key")
-        start = max(start, encode(after) + b"\0")
-    found = await client.get(start, range_end=end, limit=limit, revision=revision, serializable=serializable)
-    rows = tuple(key_value_of(row, read) for row in found.kvs)
-    return Listing(rows, revision or found.header.revision, found.more)
+        start = max(start, encode(after) + b"\0")  # the lowest key above ``after``
+    result = await client.get(start, range_end=end, limit=limit, revision=revision, serializable=serializable)
+    rows = tuple(key_value_of(row, read) for row in result.kvs)
+    return Listing(rows, revision or result.header.revision, result.more)
 
 
 class Pages(Generic[AnyStr]):

@@ -112,6 +112,7 @@ async def call_machine(
 
 
 def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetError:
+    """Return the error for a result of another type: definite for a query, but not for a command."""
     name = f"{method.machine}.{method.name}"
     cause = f"does not have the type that this program declares: {problem}. It comes from another release"
     if method.is_query:
@@ -120,6 +121,7 @@ def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetEr
 
 
 def _options(held: LockHandle | None, idempotency_key: str | None, serializable: bool) -> rpc.CallRequest:
+    """Validate the options of a call, and return them as fields to merge into its request."""
     if idempotency_key is not None and not isinstance(idempotency_key, str):
         raise TypeError(f"idempotency_key must be a str, got {idempotency_key!r}")
     if idempotency_key == "":
@@ -198,11 +200,11 @@ class Subscription(Generic[E]):
         types: Sequence[type[E]],
         since: int | None,
     ) -> None:
-        if not all(isinstance(one, type) for one in types):
+        """Validate the arguments of ``Client.subscribe``. Raises ``TypeError`` or ``ValueError``."""
+        if not all(isinstance(kind, type) for kind in types):
             raise TypeError(f"expected event classes, as in db.subscribe(Shop, Sold, since=0), got {types!r}")
-        if not isinstance(machine, str) and not (
-            isinstance(machine, type) and issubclass(machine, StateMachine)
-        ):
+        is_machine_class = isinstance(machine, type) and issubclass(machine, StateMachine)
+        if not isinstance(machine, str) and not is_machine_class:
             raise TypeError(f"expected a subclass of tercet.StateMachine or its name, got {machine!r}")
         if since is not None and not 0 <= since < 1 << 64:
             raise ValueError(f"since must be the number of an event, or 0 for all events, got {since}")
@@ -218,7 +220,10 @@ class Subscription(Generic[E]):
 
         Unlike the last delivered number, it advances over the events of other classes.
         """
-        return self._fetched[0][0] - 1 if self._fetched else self._after
+        if not self._fetched:
+            return self._after
+        next_number, _event = self._fetched[0]
+        return next_number - 1
 
     async def __aenter__(self) -> Self:
         """Fix the starting point. Raises ``TercetError`` if there is no response within the timeout."""
@@ -264,6 +269,11 @@ class Subscription(Generic[E]):
         return number, decoded
 
     async def _fetch(self) -> None:
+        """Long-poll for the events after ``_after``, and queue those of the subscribed classes.
+
+        If the start is not fixed yet, fix it at the newest event. Raise ``EventsLost`` if there would be a
+        gap.
+        """
         after = self._after
         # Half of the timeout. Fixed: the server's limit of a long poll, which the caller repeats.
         wait_ms = min(int(self._client.request_timeout * 500), 10_000)
@@ -275,9 +285,9 @@ class Subscription(Generic[E]):
             after = response.last
         if not response.first - 1 <= after <= response.last:
             raise EventsLost(self._machine, after, response.first, response.last)
-        self._fetched += (
-            one for one in enumerate(response.events, after + 1) if one[1].type in self._decoders
-        )
+        for number, event in enumerate(response.events, after + 1):
+            if event.type in self._decoders:
+                self._fetched.append((number, event))
         self._after = after + len(response.events)
 
 
@@ -310,9 +320,15 @@ class NamedSubscription(Subscription[E]):
     """
 
     def __init__(
-        self, client: RpcClient, machine: type[StateMachine] | str, types: Sequence[type[E]],
-        since: int | None, name: str, ttl: int,
-    ) -> None:  # fmt: skip
+        self,
+        client: RpcClient,
+        machine: type[StateMachine] | str,
+        types: Sequence[type[E]],
+        since: int | None,
+        name: str,
+        ttl: int,
+    ) -> None:
+        """Validate the arguments. The position stays unknown until this consumer has its turn."""
         super().__init__(client, machine, types, since)
         check_name(name)
         check_ttl(ttl)
@@ -353,6 +369,7 @@ class NamedSubscription(Subscription[E]):
 
     @asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
+        """Hold the subscription's lock during the body, and start at the position that the cluster stores."""
         lock = WaitQueue(self._client, f"machine/{self._machine}/{pseudo_method_name(self._name)}")
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held
@@ -405,6 +422,7 @@ class NamedSubscription(Subscription[E]):
         await super()._fetch()
 
     def _require_turn(self) -> LockHandle:
+        """Return the subscription's lock. Raise ``LeaseLost`` or ``RuntimeError`` outside a turn."""
         if self._was_cancelled:  # with a bridge, the body can make a call before it learns of the loss
             raise LeaseLost(f"this consumer of {self._name!r} has lost its turn")
         if self._held is None:
@@ -416,9 +434,13 @@ class NamedSubscription(Subscription[E]):
         held = self._require_turn()
         read = rpc.SubscriptionResponse.FromString
         request = rpc.SubscriptionRequest(
-            machine=self._machine, name=self._name, action=action, held=_held(held), position=position or 0,
+            machine=self._machine,
+            name=self._name,
+            action=action,
+            held=_held(held),
+            position=position or 0,
             from_oldest=position is None,
-        )  # fmt: skip
+        )
         while True:
             try:
                 return (await self._client.call(SUBSCRIPTION, request, read, idempotent=True)).position

@@ -253,6 +253,8 @@ if TYPE_CHECKING:
 
 
 def _with_arguments_of(create: Callable[P, Client]) -> Callable[P, SyncClient]:
+    """Define ``connect_sync`` so that type checkers give it the parameters of ``create``."""
+
     def connect_sync(*args: P.args, **kwargs: P.kwargs) -> SyncClient:
         """Create a ``SyncClient``, for scripts and threaded servers. The arguments are those of ``connect``.
 

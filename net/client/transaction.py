@@ -52,18 +52,18 @@ class Transaction:
         self._revision = 0  # the snapshot revision; 0 before the first read
         self._reads: dict[tuple[bytes, bytes], GetResult] = {}
         self._writes: dict[bytes, Put | Delete] = {}
-        self._cleared: set[bytes] = set()  # deleted prefixes, none inside another; ``_writes`` are newer
+        self._deleted_prefixes: set[bytes] = set()  # none inside another; ``_writes`` are newer
 
     async def get(self, key: AnyStr) -> AnyStr | None:
         """Return the value of a key, or None if it does not exist. Buffered writes are visible."""
-        data = encode(key)
-        written = self._writes.get(data)
+        stored_key = encode(key)
+        written = self._writes.get(stored_key)
         if isinstance(written, Put):
             return reader_of(key)(written.value)
-        if written is not None or self._is_cleared(data):
+        if written is not None or self._has_deleted_prefix(stored_key):
             return None
-        found = await self._read(data, b"")
-        return reader_of(key)(found.kvs[0].value) if found.kvs else None
+        result = await self._read(stored_key, b"")
+        return reader_of(key)(result.kvs[0].value) if result.kvs else None
 
     async def range(self, *, prefix: AnyStr) -> Listing[AnyStr]:
         """Return all keys with ``prefix``, sorted by key. Buffered writes are visible.
@@ -72,17 +72,22 @@ class Transaction:
         attempt is retried if another client creates, modifies or deletes any key with the prefix.
         """
         (start, end), read = span_of(None, prefix)
-        data = encode(prefix)
-        stored = () if self._is_cleared(data) else (await self._read(start, end)).kvs
-        rows = [row for row in stored if row.key not in self._writes and not self._is_cleared(row.key)]
-        rows += [KeyValue(put.key, put.value, 0, 0, 0, put.lease) for put in self._puts(data)]
+        stored_prefix = encode(prefix)
+        stored = () if self._has_deleted_prefix(stored_prefix) else (await self._read(start, end)).kvs
+        rows = [
+            row for row in stored if row.key not in self._writes and not self._has_deleted_prefix(row.key)
+        ]
+        for put in self._puts(stored_prefix):
+            rows.append(
+                KeyValue(put.key, put.value, create_revision=0, mod_revision=0, version=0, lease=put.lease)
+            )
         rows.sort(key=lambda row: row.key)
-        return Listing(tuple(key_value_of(row, read) for row in rows), self._revision, False)
+        return Listing(tuple(key_value_of(row, read) for row in rows), self._revision, more=False)
 
     def put(self, key: str | bytes, value: str | bytes, *, lease: Lease | None = None) -> None:
         """Set a key when the transaction commits, optionally attached to ``lease``."""
-        data = encode(key)
-        self._writes[data] = Put(data, encode(value), lease.id if lease is not None else 0)
+        stored_key = encode(key)
+        self._writes[stored_key] = Put(stored_key, encode(value), lease.id if lease is not None else 0)
 
     def delete(self, key: AnyStr | None = None, *, prefix: AnyStr | None = None) -> None:
         """Delete one key, or all keys with a prefix, when the transaction commits.
@@ -93,13 +98,16 @@ class Transaction:
         if prefix is None:
             self._writes[start] = Delete(start)
             return
-        data: bytes = encode(prefix)
-        self._writes = {name: write for name, write in self._writes.items() if not name.startswith(data)}
-        if not self._is_cleared(data):
-            self._cleared = {data, *(other for other in self._cleared if not other.startswith(data))}
+        stored_prefix: bytes = encode(prefix)
+        self._writes = {
+            name: write for name, write in self._writes.items() if not name.startswith(stored_prefix)
+        }
+        if not self._has_deleted_prefix(stored_prefix):
+            outside = {other for other in self._deleted_prefixes if not other.startswith(stored_prefix)}
+            self._deleted_prefixes = outside | {stored_prefix}
 
-    def _is_cleared(self, key: bytes) -> bool:
-        return key.startswith(tuple(self._cleared))
+    def _has_deleted_prefix(self, key: bytes) -> bool:
+        return key.startswith(tuple(self._deleted_prefixes))
 
     def _puts(self, prefix: bytes) -> list[Put]:
         """Return the buffered puts below a prefix, sorted by key."""
@@ -108,7 +116,7 @@ class Transaction:
 
     def _operations(self) -> Iterator[Operation]:
         """Yield disjoint writes. etcd rejects a put inside a deleted range, so ranges are split at puts."""
-        for prefix in sorted(self._cleared):
+        for prefix in sorted(self._deleted_prefixes):
             start, end = prefix_span(prefix)
             for put in self._puts(prefix):
                 if start < put.key:
@@ -116,16 +124,17 @@ class Transaction:
                 start = put.key + b"\0"
             yield Delete(start, end)
         for key, write in self._writes.items():
-            if isinstance(write, Put) or not self._is_cleared(key):
+            if isinstance(write, Put) or not self._has_deleted_prefix(key):
                 yield write
 
     async def _read(self, start: bytes, end: bytes) -> GetResult:
+        """Read a range at the snapshot revision, which the first read sets. Record it for the commit."""
         while (start, end) not in self._reads:
             revision = self._revision
-            found = await self._client.get(start, range_end=end, revision=revision)
-            self._revision = self._revision or found.header.revision
-            if revision or found.header.revision == self._revision:  # else a concurrent first read won
-                self._reads[start, end] = found
+            result = await self._client.get(start, range_end=end, revision=revision)
+            self._revision = self._revision or result.header.revision
+            if revision or result.header.revision == self._revision:  # else a concurrent first read won
+                self._reads[start, end] = result
         return self._reads[start, end]
 
     async def commit(self) -> bool:
@@ -139,20 +148,21 @@ class Transaction:
         Raises:
             Conflict: The transaction's ``held`` was lost. Nothing was written.
         """
-        if not self._writes and not self._cleared:
+        if not self._writes and not self._deleted_prefixes:
             return True  # read-only: all reads used one revision
-        compares = [
-            compare for span, found in self._reads.items() for compare in self._unchanged(span, found)
-        ]
-        return await write_if(self._client, compares, list(self._operations()), self._held) > 0
+        compares: list[Compare] = []
+        for span, read in self._reads.items():
+            compares += self._unchanged(span, read)
+        revision = await write_if(self._client, compares, list(self._operations()), self._held)
+        return revision > 0
 
-    def _unchanged(self, span: tuple[bytes, bytes], found: GetResult) -> list[Compare]:
+    def _unchanged(self, span: tuple[bytes, bytes], read: GetResult) -> list[Compare]:
         """Return the conditions that no key in the range was created, modified or deleted since the read."""
         start, end = span
-        same = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in found.kvs]
+        per_key = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in read.kvs]
         if not end:
-            return same or [Compare.mod_revision(start, "=", 0)]
-        return [*same, Compare.mod_revision(start, "<", self._revision + 1, end)]
+            return per_key or [Compare.mod_revision(start, "=", 0)]
+        return [*per_key, Compare.mod_revision(start, "<", self._revision + 1, end)]
 
 
 async def run_transaction(

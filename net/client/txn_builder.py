@@ -8,7 +8,7 @@ from typing import Any, AnyStr, Generic, NamedTuple
 from .encoding import Reader, encode, prefix_span, reader_of
 from .lease import Lease
 from .rpc.client import RpcClient
-from .rpc.values import Compare, Delete, Get, GetResult, Operation, Put, Result
+from .rpc.values import Compare, Delete, DeleteResult, Get, GetResult, Operation, Put, Result
 from .values import Listing, key_value_of
 
 __all__ = ["Key", "Prefix", "TxnOp", "TxnResult", "run_txn"]
@@ -187,19 +187,20 @@ async def run_txn(
     if when and not then and not otherwise:
         # A member evaluates a txn without operations on its own state, which may be stale. One linearizable
         # read makes it wait for a read index, and this one needs no further permission.
-        done = await client.txn(when, [Get(when[0].key, count_only=True)])
-        return TxnResult(done.succeeded, done.header.revision, ())
-    done = await client.txn(when, [op.operation for op in then], [op.operation for op in otherwise])
-    ops = then if done.succeeded else otherwise
-    revision = done.header.revision
-    results = tuple(_result(result, op, revision) for result, op in zip(done.responses, ops, strict=True))
-    return TxnResult(done.succeeded, revision, results)
+        response = await client.txn(when, [Get(when[0].key, count_only=True)])
+        return TxnResult(response.succeeded, response.header.revision, ())
+    response = await client.txn(when, [op.operation for op in then], [op.operation for op in otherwise])
+    ops = then if response.succeeded else otherwise
+    revision = response.header.revision
+    results = tuple(_result(result, op, revision) for result, op in zip(response.responses, ops, strict=True))
+    return TxnResult(response.succeeded, revision, results)
 
 
 def _result(result: Result, op: TxnOp, revision: int) -> object:
+    """Convert the result of one operation to the type that ``Key`` and ``Prefix`` document."""
     if not isinstance(result, GetResult):
-        return getattr(result, "deleted", None)
+        return result.deleted if isinstance(result, DeleteResult) else None
     rows = tuple(key_value_of(row, op.read) for row in result.kvs)
     if isinstance(op.operation, Get) and op.operation.range_end:
-        return Listing(rows, revision, False)
+        return Listing(rows, revision, more=False)
     return rows[0] if rows else None

@@ -97,4 +97,4 @@ def event_of(stored: values.Event, read: Reader[AnyStr]) -> Event[AnyStr]:
     """Convert a watch event to the caller's string type."""
     kv = stored.kv
     value = None if stored.kind == "delete" else read(kv.value)
-    return Event(read(kv.key), value, kv.mod_revision, kv.version == 1)
+    return Event(read(kv.key), value, kv.mod_revision, created=kv.version == 1)

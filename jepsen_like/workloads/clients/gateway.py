@@ -48,7 +48,7 @@ class GatewayClient(RpcClient):
 
     def __init__(self, like: RpcClient, login: tuple[str, str] | None = None) -> None:
         super().__init__(like.world, like.endpoints, request_timeout=like.request_timeout, login=login)
-        self._range_streams = False  # not supported by the gateway
+        self._has_range_stream = False  # not supported by the gateway
         self.commands.batches = False
 
     def _open_channel(self, connection: Connection, authority: str) -> GrpcConnection:

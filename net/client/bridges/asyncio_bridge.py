@@ -55,6 +55,7 @@ _CALLER_LOOP: ContextVar[asyncio.AbstractEventLoop] = ContextVar("caller_loop")
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:
+    """Return the asyncio loop of this thread. Raise ``CannotWait`` if there is none."""
     loop = asyncio._get_running_loop()
     if loop is None:
         raise CannotWait(
@@ -103,7 +104,7 @@ class _Slots:
         slot = self._loop.create_future() if is_cancellable else UncancellableFuture(loop=self._loop)
         now = self._loop.time()
         self._expiries[slot] = now + seconds
-        if not now < self._timer_at <= now + seconds:
+        if not now < self._timer_at <= now + seconds:  # no pending timer fires early enough
             self._set_timer(now + seconds)
         return slot
 
@@ -119,6 +120,7 @@ class _Slots:
             _on_asyncio(self._loop, self._deliver)
 
     def _deliver(self) -> None:
+        """On asyncio: resolve the slots that Trio has woken."""
         self._is_delivery_due = False
         while self._woken:
             _resolve(self._woken.popleft(), True)
@@ -128,6 +130,7 @@ class _Slots:
         self._timer_at = time
 
     def _expire(self, time: float) -> None:
+        """Handle the timer that was set for ``time``: resolve the expired slots, and set the next timer."""
         self._deliver()  # a KeyboardInterrupt may have ended the last delivery
         if time != self._timer_at:  # another timer has replaced this one
             return
@@ -173,7 +176,7 @@ class _BridgeThread(TrioThread):
         if slots is None:
             slots = self._slots[id(loop)] = _Slots(loop)
         while True:
-            slot = slots.open(deadline.interval, deferred is None)
+            slot = slots.open(deadline.interval, is_cancellable=deferred is None)
             wake = partial(slots.wake, slot)
             try:
                 source.waiters[wake] = None
@@ -290,16 +293,17 @@ class AsyncioProxy:
         return repr(self._target)
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._target, name)
-        if not callable(found):
-            return to_asyncio(self._thread, found)
+        """Return an attribute of the target. An async method runs on Trio, a plain one in this thread."""
+        attribute = getattr(self._target, name)
+        if not callable(attribute):
+            return to_asyncio(self._thread, attribute)
 
         def call(*arguments: Any, **options: Any) -> Any:
             if not are_plain(arguments, options):
                 arguments = tuple(map(self._to_trio, arguments))
                 options = {key: self._to_trio(value) for key, value in options.items()}
-            bound = partial(found, *arguments, **options)
-            if is_async_method(found):
+            bound = partial(attribute, *arguments, **options)
+            if is_async_method(attribute):
                 return self._await(bound)
             return to_asyncio(self._thread, bound())
 
@@ -331,6 +335,7 @@ class AsyncioProxy:
         return self
 
     async def __anext__(self) -> Any:
+        """Return the target's next item. If the call is cancelled, the next call gets that item."""
         fill = partial(self._buffer.fill, self._target, partial(to_asyncio, self._thread))
         while True:
             await self._thread.run(fill)
@@ -362,6 +367,7 @@ class _Scope(HeldScope):
     thread: _BridgeThread
 
     def __init__(self, thread: _BridgeThread, target: Any) -> None:
+        """Bind the scope to the current asyncio task, which is cancelled if the scope is lost."""
         super().__init__(thread, target)
         self._loop = _running_loop()
         owner = asyncio.current_task()
@@ -406,6 +412,7 @@ class _Scope(HeldScope):
             del self.thread.bodies[self._owner]
 
     def result(self) -> Any:
+        """Like ``Operation.result``, but raise ``ClientClosed`` if closing the client ended the scope."""
         if self._is_closed_by_client:
             raise ClientClosed
         return super().result()
@@ -426,6 +433,7 @@ class _Scope(HeldScope):
         await self._released.wait()
 
     async def _hold(self, target: Any) -> None:
+        """On Trio: hold the scope, and list it in ``thread.scopes`` so that a closing client can end it."""
         if not self.thread.accepts_scopes:
             raise ClientClosed
         _CALLER_LOOP.set(self._loop)
@@ -488,6 +496,7 @@ class AsyncioScope:
         self._scope: _Scope
 
     async def __aenter__(self) -> Any:
+        """Start the Trio thread, enter the target on it, and return a proxy. An error ends the thread."""
         thread = self.thread
         try:
             thread.start()
@@ -502,6 +511,7 @@ class AsyncioScope:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Exit the target, and end the Trio thread."""
         if self.thread.guard.forked:
             return  # the parent process closes the scope
         # A task that closes the client is past every body, even one in an abandoned async generator.
@@ -528,6 +538,7 @@ class AsyncioScope:
                     await self._close_inner_scopes()
 
     async def _close_inner_scopes(self) -> None:
+        """On Trio: end all other scopes, and wait up to ``CLOSE_SCOPES_SECONDS`` for their release."""
         self.thread.accepts_scopes = False
         inner_scopes = [scope for scope in self.thread.scopes if scope is not self._scope]
         for scope in inner_scopes:

@@ -41,6 +41,7 @@ class RepeatedCancellation:
     """
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
+        """Record the task's present AnyIO scopes and cancellation requests, which belong to other code."""
         self.has_cancelled = False
         self._task = task
         self._outer_scopes = _anyio_scopes(task)
@@ -100,6 +101,7 @@ class RepeatedCancellation:
         return False
 
     def _begin_burst(self) -> None:
+        """Cancel the task at its next suspensions, cancel its children, and schedule the next burst."""
         if self._task.done():
             return
         self._timer = self._task.get_loop().call_later(PAUSE_SECONDS, self._after_pause)
@@ -119,9 +121,9 @@ class RepeatedCancellation:
         A task passes a cancellation on to them only once it has left its shield. Until then, the children of
         a body that waits in ``anyio.to_thread.run_sync`` would keep working without the lock.
         """
-        own_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
+        inner_scopes = {scope for scope in _anyio_scopes(self._task) if scope not in self._outer_scopes}
         others = asyncio.all_tasks(self._task.get_loop()) - {self._task}
-        return _by_name([other for other in others if not own_scopes.isdisjoint(_anyio_scopes(other))])
+        return _by_name([other for other in others if not inner_scopes.isdisjoint(_anyio_scopes(other))])
 
     def _for_child(self, child: asyncio.Task[Any]) -> RepeatedCancellation:
         """Return a cancellation that also respects the AnyIO shields that ``child`` has entered already."""
@@ -130,11 +132,13 @@ class RepeatedCancellation:
         return cancellation
 
     def _after_pause(self) -> None:
+        """Begin the next burst, even if the task has not run since its last cancellation."""
         if self._watched is not None and self._watched.remove_done_callback(self._after_step):
             self._is_step_awaited = False
         self._begin_burst()
 
     def _cancel_and_await_step(self) -> None:
+        """Cancel the task unless it is shielded, and call ``_after_step`` once the task has run again."""
         if not self.is_shielded():
             self._left_in_burst -= 1
             self._cancel()
@@ -149,11 +153,13 @@ class RepeatedCancellation:
             self._watched.add_done_callback(self._after_step)
 
     def _after_step(self, _: object = None) -> None:
+        """Continue the burst after the task has run and suspended again."""
         self._is_step_awaited = False
         if self._left_in_burst > 0 and not self._is_stopped and not self._task.done():
             self._cancel_and_await_step()
 
     def _cancel(self) -> None:
+        """Cancel the task once. Only the first cancellation stays in its count of requests."""
         task = self._task
         if getattr(task, "_must_cancel", False):
             return  # a second request would replace the message by which AnyIO recognizes its own

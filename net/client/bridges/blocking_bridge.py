@@ -47,6 +47,7 @@ __all__ = ["BlockingProxy", "Connector", "blocking_method"]
 
 
 def _reject_event_loop() -> None:
+    """Raise ``CannotWait`` if blocking this thread would stall an event loop."""
     if trio.lowlevel.in_trio_run() or _in_asyncio_service():
         raise CannotWait(
             "the synchronous client would block this thread's event loop: use `async with tercet.connect(...)"
@@ -65,14 +66,15 @@ def _in_asyncio_service() -> bool:
 @cache
 def _async_callbacks(function: Callable[..., Any]) -> set[int | str]:
     """Return the names and positions of a method's parameters that are annotated with an ``Awaitable``."""
-    aliases = inspect.unwrap(function).__globals__
-    found: set[int | str] = set()
-    for position, parameter in enumerate(inspect.signature(function).parameters.values(), -1):  # self is -1
-        if any(
-            "Awaitable" in str(aliases.get(word)) for word in re.findall(r"\w+", str(parameter.annotation))
-        ):
-            found |= {position, parameter.name}
-    return found
+    module_globals = inspect.unwrap(function).__globals__
+    parameters = inspect.signature(function).parameters.values()
+    callbacks: set[int | str] = set()
+    for position, parameter in enumerate(parameters, start=-1):  # self is -1
+        # The annotation is a string. Its names are looked up to see through aliases such as ``Check``.
+        names = re.findall(r"\w+", str(parameter.annotation))
+        if any("Awaitable" in str(module_globals.get(name)) for name in names):
+            callbacks |= {position, parameter.name}
+    return callbacks
 
 
 class _ThreadState(threading.local):
@@ -111,21 +113,26 @@ class _Session(TrioThread):
         self.check_may_block()
         scopes = self.local.scopes[:]
 
-        def raise_if_lost() -> bool:
+        def raise_if_lost() -> None:
             for scope in scopes:
                 if scope.lost and scope.in_body:
                     BlockingWait(self).until(scope.is_done, scope)
-                    scope.result()
+                    scope.result()  # raises the error that ended the scope
+
+        def ready_unless_lost() -> bool:
+            if ready():
+                return True
+            raise_if_lost()
             return False
 
         raise_if_lost()
-        condition = (lambda: ready() or raise_if_lost()) if scopes else ready
-        (wait or BlockingWait(self)).run(operation, operation.start, condition, *scopes)
+        wait = wait or BlockingWait(self)
+        wait.run(operation, operation.start, ready_unless_lost if scopes else ready, *scopes)
 
     async def call_back(self, wait: BlockingWait, function: Callable[[], Any]) -> Any:
         """On Trio: run a function in the thread that waits. A cancellation abandons the function."""
         ended = trio.Event()
-        pending = [function]
+        pending = [function]  # emptied by a cancellation, so that the function does not start afterward
         results = list[outcome.Outcome[Any]]()
 
         def run() -> None:
@@ -156,7 +163,7 @@ class Connector(Unpicklable):
         self._closed = False
         #: By process ID. A child keeps its parent's session, because finalizers could write to its sockets.
         self._sessions: dict[int, _Session] = {}
-        weakref.finalize(self, _stop_own, self._sessions, _Session.request_stop).atexit = False
+        weakref.finalize(self, _stop_local_session, self._sessions, _Session.request_stop).atexit = False
 
     def session(self) -> _Session:
         """Return the running session. If it fails to start, raise the error; the next call starts another."""
@@ -181,10 +188,11 @@ class Connector(Unpicklable):
 
     def stop(self) -> None:
         """End this process's session and wait for its thread."""
-        _stop_own(self._sessions, _Session.stop)
+        _stop_local_session(self._sessions, _Session.stop)
 
 
-def _stop_own(sessions: dict[int, _Session], stop: Callable[[_Session], None]) -> None:
+def _stop_local_session(sessions: dict[int, _Session], stop: Callable[[_Session], None]) -> None:
+    """Call ``stop`` with the session of the current process, if it has one."""
     if (session := sessions.get(os.getpid())) is not None:
         stop(session)
 
@@ -197,7 +205,7 @@ class _Scope(HeldScope):
         self.session = session
         self.owner = threading.get_ident()
         self.in_body = False
-        self._lists: list[list[_Scope]] = []
+        self._lists: list[list[_Scope]] = []  # the open scopes of its proxy and of its thread
         #: Calls ``release`` when the ``with`` statement ends; see ``_Exit``.
         self.statement_end: weakref.ref[Any] | None = None
 
@@ -207,8 +215,8 @@ class _Scope(HeldScope):
         if self.is_done():
             self.result()
         self._lists = [scopes, self.session.local.scopes]
-        for one in self._lists:
-            one.append(self)
+        for open_scopes in self._lists:
+            open_scopes.append(self)
         self.in_body = True
 
     def leave(self, error: BaseException | None) -> None:
@@ -223,7 +231,8 @@ class _Scope(HeldScope):
             if error is None:
                 raise
             return
-        with suppress(*(() if error is None else (ClientClosed, Stalled))):
+        ignored = () if error is None else (ClientClosed, Stalled)  # they must not replace the body's error
+        with suppress(*ignored):
             BlockingWait(self.session).run(self, lambda: None, self.is_done)
         self.statement_end = None
         if error is None:
@@ -235,10 +244,11 @@ class _Scope(HeldScope):
         self.cancel()
 
     def _unlist(self) -> None:
+        """Record that the body has ended. An interrupt may have left the scope in only one of its lists."""
         self.in_body = False
-        for one in self._lists:
+        for open_scopes in self._lists:
             with suppress(ValueError):
-                one.remove(self)
+                open_scopes.remove(self)
 
 
 class _Statement:
@@ -290,6 +300,7 @@ class BlockingProxy:
         self._statements: dict[int, _Statement] = {}  # about to call ``__enter__``, by thread
 
     def _target(self, session: _Session) -> Any:
+        """Return the object that this proxy stands for in ``session``, and build it on first use."""
         if session not in self._targets:
             self._targets.setdefault(session, self._build(session))
         return self._targets[session]
@@ -316,12 +327,17 @@ class BlockingProxy:
         if name.startswith("_"):
             raise AttributeError(name)
         session = self._connector.session()
-        found = getattr(self._target(session), name)
-        if inspect.isroutine(found):
+        attribute = getattr(self._target(session), name)
+        if inspect.isroutine(attribute):
             return partial(self._call, name)
-        return self._wrap(session, found)
+        return self._wrap(session, attribute)
 
     def _call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
+        """Call the target's method ``name``, and return its result or a proxy for it.
+
+        An async method runs on Trio while this thread waits. A plain method runs in this thread, and its
+        proxy repeats the call for each new session and each ``with`` statement.
+        """
         session = self._connector.session()
         method = getattr(self._target(session), name)
         if is_async_method(method):
@@ -352,8 +368,8 @@ class BlockingProxy:
                 return self._to_async(session, wait, value)
             return value._target(session) if isinstance(value, BlockingProxy) else value
 
-        given = {key: convert(key, value) for key, value in options.items()}
-        return partial(method, *starmap(convert, enumerate(arguments)), **given)
+        converted_options = {key: convert(key, value) for key, value in options.items()}
+        return partial(method, *starmap(convert, enumerate(arguments)), **converted_options)
 
     def _to_async(self, session: _Session, wait: BlockingWait | None, value: Callable[..., Any]) -> Any:
         """Make a callback async. It runs in the thread of ``wait``; None: in a worker thread."""
@@ -369,6 +385,7 @@ class BlockingProxy:
         return function
 
     def __enter__(self) -> Any:
+        """Build the target anew and enter it on Trio. Return its value, or a proxy for that."""
         statement = self._statements.pop(threading.get_ident(), None)
         session = self._connector.session()
         target = self._build(session)
@@ -391,13 +408,16 @@ class BlockingProxy:
     def _exit(
         self, kind: object, error: BaseException | None, trace: object, statement: _Statement | None = None
     ) -> None:
+        """Leave the scope of ``statement``; without one, the newest scope, preferably of this thread."""
         scope = None if statement is None else statement.scope
         if scope is None:  # an explicit call, possibly from another thread
             thread = threading.get_ident()
             scopes = self._scopes[:]
             self._statements.pop(thread, None)
-            own = [one for one in scopes if one.owner == thread and not one.session.guard.forked]
-            scope = (own or scopes)[-1]
+            of_this_thread = [
+                entered for entered in scopes if entered.owner == thread and not entered.session.guard.forked
+            ]
+            scope = (of_this_thread or scopes)[-1]
         scope.leave(error)
 
     async def __aenter__(self) -> None:
@@ -445,6 +465,7 @@ class _BlockingIterator(BlockingProxy):
             raise StopIteration if isinstance(error, StopAsyncIteration) else error
 
     async def _fill(self, session: _Session, target: Any, timeout: float) -> None:
+        """On Trio: buffer the next outcome, or raise ``TimeoutError`` after ``timeout`` seconds."""
         with trio.move_on_after(timeout):
             return await self._buffer.fill(target, partial(self._wrap, session))
         raise TimeoutError(f"no item arrived within {timeout} s")

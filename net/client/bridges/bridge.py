@@ -37,9 +37,12 @@ def is_client_error(error: BaseException | None) -> bool:
     """Return whether ``error`` is a client error, or a group that contains only client errors."""
     if isinstance(error, BodyFailed):
         error = error.__cause__
-    return isinstance(error, TercetError) or (
-        isinstance(error, ExceptionGroup) and error.split(TercetError)[1] is None
-    )
+    if isinstance(error, TercetError):
+        return True
+    if not isinstance(error, ExceptionGroup):
+        return False
+    _, other_errors = error.split(TercetError)
+    return other_errors is None
 
 
 @cache
@@ -77,7 +80,8 @@ class HeldScope(Operation):
     def __init__(self, thread: TrioThread, target: Any) -> None:
         super().__init__(thread, partial(self._hold, target))
         self.value: Any = None
-        self.entered = self.lost = False
+        self.entered = False
+        self.lost = False
         self._body_ended = trio.Event()
         self._body_error: BaseException | None = None
 
@@ -91,6 +95,7 @@ class HeldScope(Operation):
         self.thread.on_trio(self._body_ended.set)
 
     async def _hold(self, target: Any) -> None:
+        """On Trio: stay inside ``target`` until ``request_exit`` or a loss. Notify on entry and on a loss."""
         async with target as self.value:
             self.entered = True
             self.notify()

@@ -142,6 +142,7 @@ class TrioThread(Notifier, Unpicklable):
     """
 
     def __init__(self, timeout: float = inf, scope: AbstractAsyncContextManager[Any] | None = None) -> None:
+        """Prepare the state. The thread and its sockets are created only after ``start``."""
         super().__init__()
         self.timeout = timeout
         self.guard = ForkGuard()
@@ -226,6 +227,7 @@ class TrioThread(Notifier, Unpicklable):
             raise
 
     def _wait_for_exit(self) -> None:
+        """Wait for the end of the loop and of its thread, unless the caller cannot or the loop stalls."""
         with suppress(CannotWait, Stalled):
             self.check_alive()
             BlockingWait(self).until(lambda: self.ended, self)
@@ -272,6 +274,7 @@ class TrioThread(Notifier, Unpicklable):
         return result
 
     def _launch(self) -> None:
+        """Start the loop's thread, unless another call or ``request_stop`` came first."""
         if self._launched.acquire(blocking=False):
             try:
                 self._thread = threading.Thread(target=self._run, name="tercet", daemon=True)
@@ -280,6 +283,7 @@ class TrioThread(Notifier, Unpicklable):
                 self._end(_not_started(error))
 
     def _run(self) -> None:
+        """In the loop's thread: run Trio, and record a failure for the waiters."""
         try:
             self._sockets = _WakeupSockets()
             trio.run(self._main, self._sockets.reader)
@@ -291,6 +295,7 @@ class TrioThread(Notifier, Unpicklable):
             self._sockets = None
 
     async def _main(self, wakeups: socket.socket) -> None:
+        """Enter the scope and run operations until a stop. An error before ``ready`` goes to the waiters."""
         try:
             async with in_background(partial(self._serve_jobs, wakeups)):
                 with self._cancel_scope:
@@ -303,6 +308,7 @@ class TrioThread(Notifier, Unpicklable):
         self._end(None)
 
     async def _accept_operations(self) -> None:
+        """Announce that the loop is ready, and keep the nursery open until it is cancelled."""
         # From now on a stop cancels only the operations, because their cleanup needs the scope.
         self._cancel_scope = self._nursery.cancel_scope
         if not self.stopping:
@@ -314,6 +320,7 @@ class TrioThread(Notifier, Unpicklable):
                 self.stopping = True
 
     async def _serve_jobs(self, wakeups: socket.socket) -> None:
+        """Run the functions of ``on_trio``. Those that arrive meanwhile wait for the next wake-up."""
         while True:
             self.responses += 1
             for _ in range(len(self._jobs)):
@@ -363,7 +370,7 @@ class Operation(Notifier):
         """Queue the function. Raise ``CannotWait`` if the loop cannot run it."""
         self.thread.check_alive()
         self.thread.on_trio(self._spawn)
-        if self.thread.stopping and self.cancel():
+        if self.thread.stopping and self.cancel():  # the loop may never get to the job
             raise self.thread.closed_error()
 
     def is_done(self) -> bool:
@@ -387,15 +394,20 @@ class Operation(Notifier):
 
     def abandon(self, stalled: Stalled) -> Exception:
         """Cancel the function after a wait has given up. Return the error for the caller."""
-        return Unreachable(f"{stalled}; the request was not sent") if self.cancel() else stalled
+        was_withdrawn = self.cancel()
+        if was_withdrawn:
+            return Unreachable(f"{stalled}; the request was not sent")
+        return stalled
 
     def _spawn(self) -> None:
+        """On Trio: start the function's task, unless a caller has withdrawn it or the loop is stopping."""
         if self._claim.acquire(blocking=False) and not self.thread.spawn(self._run):
             self._error = self.thread.closed_error()
             self._done = True
             self.notify()
 
     async def _run(self) -> None:
+        """On Trio: run the function, store its value or error, and wake the waiters."""
         try:
             with self._cancel_scope:
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -477,7 +489,7 @@ class BlockingWait:
         operation: Operation,
         begin: Callable[[], object],
         condition: Callable[[], bool],
-        *more: Notifier,
+        *other_sources: Notifier,
     ) -> None:
         """Call ``begin``, and block until ``condition`` is true.
 
@@ -486,7 +498,7 @@ class BlockingWait:
         """
         try:
             begin()
-            self.until(condition, operation, *more)
+            self.until(condition, operation, *other_sources)
         except Stalled as stalled:
             raise operation.abandon(stalled) from None
         except BaseException:

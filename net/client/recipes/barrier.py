@@ -43,6 +43,8 @@ async def open_barrier(client: RpcClient, name: str | bytes, parties: int, ttl: 
 
 
 class _Barrier:
+    """The keys of the parties. A key with version 1 is waiting; a rewritten one belongs to a round."""
+
     def __init__(self, client: RpcClient, prefix: bytes, parties: int) -> None:
         self._client = client
         self._parties = parties
@@ -51,11 +53,11 @@ class _Barrier:
     async def begin(self, key: bytes) -> int:
         """Wait until ``key`` is part of a round, and return the round's revision."""
         async for rows in Observer(self._client, self._span, self._load_parties, wait=True):
-            mine = next((row for row in rows if row.key == key), None)
-            if mine is None:
+            own_row = next((row for row in rows if row.key == key), None)
+            if own_row is None:
                 break
-            if mine.version > 1:
-                return mine.mod_revision
+            if own_row.version > 1:
+                return own_row.mod_revision
             waiting = [row for row in rows if row.version == 1]
             if len(waiting) >= self._parties:
                 await self._start_round(waiting[: self._parties])
@@ -68,12 +70,13 @@ class _Barrier:
                 return
 
     async def _load_parties(self) -> tuple[tuple[KeyValue[bytes], ...], int]:
-        start, leave = self._span
-        found = await self._client.get(start, range_end=leave, sort_order="ascend", sort_target="create")
-        return tuple(row for row in found.kvs if is_contender(start, row)), found.header.revision
+        """Return the keys of all parties in the order of their arrival, and the revision of the read."""
+        start, end = self._span
+        result = await self._client.get(start, range_end=end, sort_order="ascend", sort_target="create")
+        return tuple(row for row in result.kvs if is_contender(start, row)), result.header.revision
 
     async def _start_round(self, parties: Sequence[KeyValue[bytes]]) -> None:
         """Start a round with ``parties``, unless one of them has left or joined another round."""
         compares = [Compare.mod_revision(row.key, "=", row.mod_revision) for row in parties]
-        marks = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]
-        await self._client.txn(compares, marks, idempotent=True)
+        rewrites = [Put(row.key, ignore_value=True, ignore_lease=True) for row in parties]
+        await self._client.txn(compares, rewrites, idempotent=True)

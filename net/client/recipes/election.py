@@ -37,7 +37,8 @@ class LeaderHandle(LockHandle):
             Conflict: This client is no longer the leader. The value was not written.
         """
         put = Put(self.key, encode(value), self.lease.id)
-        if not (await self._client.txn(self.conditions(), [put], idempotent=True)).succeeded:
+        result = await self._client.txn(self.conditions(), [put], idempotent=True)
+        if not result.succeeded:
             raise Conflict(f"{decode(self.key)!r} is no longer the leader")
 
 
@@ -86,7 +87,8 @@ class Election(Generic[AnyStr]):
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        return (await self._load_leader(serializable))[0]
+        leader, _revision = await self._load_leader(serializable)
+        return leader
 
     def leaders(self) -> Observer[KeyValue[AnyStr] | None]:
         """Return an async iterator over the current leader and every later one.
@@ -96,9 +98,11 @@ class Election(Generic[AnyStr]):
         return Observer(self._client, prefix_span(self._queue.prefix), self._load_leader)
 
     async def _load_leader(self, serializable: bool = False) -> tuple[KeyValue[AnyStr] | None, int]:
+        """Return the oldest contender, or None if there is none, and the revision of the read."""
         start, end = prefix_span(self._queue.prefix)
-        found = await self._client.get(
+        result = await self._client.get(
             start, range_end=end, sort_order="ascend", sort_target="create", serializable=serializable
         )
-        first = next((row for row in found.kvs if is_contender(start, row)), None)
-        return None if first is None else key_value_of(first, self._read), found.header.revision
+        oldest = next((row for row in result.kvs if is_contender(start, row)), None)
+        leader = None if oldest is None else key_value_of(oldest, self._read)
+        return leader, result.header.revision

@@ -93,6 +93,7 @@ class HealthMonitor:
         rise: int,
         fall: int,
     ) -> None:
+        """Validate the settings and build the check, whose first run is due immediately."""
         if not (interval > 0 and timeout > 0):
             raise ValueError(
                 f"the check's interval and timeout must be > 0 seconds, got {interval} and {timeout}"
@@ -115,10 +116,10 @@ class HealthMonitor:
         """Return after ``rise`` consecutive successes. Report each new reason for a failure."""
         successes = 0
         while successes < self._rise:
-            before = self._problem
+            previous_problem = self._problem
             await self._run_check()
             successes = 0 if self._problem else successes + 1
-            if self._problem not in ("", before):
+            if self._problem not in ("", previous_problem):
                 report(f"waiting for the check to pass: {self._problem}")
 
     async def wait_unhealthy(self) -> str:
@@ -130,23 +131,32 @@ class HealthMonitor:
         return self._problem
 
     async def _run_check(self) -> None:
+        """Wait until the check is due, and run it. Set ``_problem`` to one line, or to "" if it passed."""
         await self._clock.sleep(max(0.0, self._due - self._clock.monotonic()))
         self._due = self._clock.monotonic() + self._interval
         self._problem = f"no result within {self._timeout:g} s"
         self._output.clear()
         with self._clock.timeout(self._timeout):
             try:
-                self._problem = "the check returned False" if await self._check() is False else ""
+                result = await self._check()
+                self._problem = "the check returned False" if result is False else ""
             except Exception as error:
                 self._problem = _describe(error)
         if self._problem and self._output.strip():
             self._problem += f": {self._output.decode(errors='replace')}"
-        self._problem = " ".join("".join(one if one.isprintable() else " " for one in self._problem).split())
+        self._problem = _printable_line(self._problem)
 
     def _add_output(self, data: bytes) -> None:
+        """Record output of the check. Keep only ``OUTPUT_BYTES`` from its start and from its end."""
         self._output += data
         if len(self._output) > 2 * OUTPUT_BYTES:
             self._output[OUTPUT_BYTES:-OUTPUT_BYTES] = b" ... "
+
+
+def _printable_line(text: str) -> str:
+    """Replace each run of whitespace and control characters with one space, and strip the ends."""
+    printable = "".join(character if character.isprintable() else " " for character in text)
+    return " ".join(printable.split())
 
 
 def _describe(error: Exception) -> str:
@@ -168,8 +178,10 @@ def _build_check(world: World, check: HealthCheck, on_output: Callable[[bytes], 
 
         return exec_check(check.target.partition(":")[2], on_output)
     url = urlsplit(check.target)
-    known = scheme in ("http", "https", "grpc", "grpcs", "tcp")
-    if not (known and url.hostname and _port(url) and url.netloc.isascii() and " " not in url.netloc):
+    is_known_scheme = scheme in ("http", "https", "grpc", "grpcs", "tcp")
+    if not (
+        is_known_scheme and url.hostname and _port(url) and url.netloc.isascii() and " " not in url.netloc
+    ):
         raise ValueError(
             "a check must be http[s]://HOST[:PORT]/PATH, grpc[s]://HOST:PORT[/SERVICE], tcp://HOST:PORT or "
             f"exec:COMMAND, got {check.target!r}"
@@ -215,11 +227,13 @@ def _origin(url: SplitResult) -> str:
 
 
 async def _check_tcp(world: World, origin: str) -> None:
+    """Connect and disconnect. Raise ``OSError`` if the service does not accept the connection."""
     address = read_url(origin)
     (await world.net.connect(address.host, address.port)).close()
 
 
 async def _check_grpc(world: World, dialer: Dialer, url: SplitResult, headers: Mapping[str, str]) -> None:
+    """Call gRPC's standard health service. Raise ``OSError`` unless it reports SERVING."""
     from tercet.core.wire.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
     request = HealthCheckRequest(service=unquote(url.path.removeprefix("/"))).SerializeToString()
@@ -241,16 +255,21 @@ class _HttpCheck:
     """A GET request that follows redirects. Only the status decides, however long the body takes."""
 
     def __init__(
-        self, world: World, url: SplitResult, headers: Mapping[str, str], tls: ClientTls,
+        self,
+        world: World,
+        url: SplitResult,
+        headers: Mapping[str, str],
+        tls: ClientTls,
         on_output: Callable[[bytes], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
+        """Prepare two dialers, so that only the checked host gets the client certificate and TLS options."""
         self._clock = world.clock
         self._url = url
         self._headers = headers
         self._on_output = on_output
         self._dialer = Dialer(world, tls)
         self._foreign_dialer = Dialer(world, ClientTls(ca_file=tls.ca_file))
-        self._names = {
+        self._service_names = {
             url.hostname,
             tls.server_name.lower(),
             urlsplit(f"//{headers.get('host', '')}").hostname,
@@ -272,24 +291,30 @@ class _HttpCheck:
         raise OSError(f"more than {REDIRECTS_MAX} redirects")
 
     def _follow(self, url: SplitResult, location: str) -> SplitResult:
-        found = urlsplit(urljoin(url.geturl(), location))
-        if found.scheme not in _DEFAULT_PORTS or not found.hostname:
+        """Return the URL to request after ``url`` has redirected to ``location``. Raises ``OSError``."""
+        destination = urlsplit(urljoin(url.geturl(), location))
+        if destination.scheme not in _DEFAULT_PORTS or not destination.hostname:
             raise OSError(f"cannot follow the redirect to {location[:100]!r}")
-        if found.hostname == self._url.hostname or found.hostname not in self._names:
-            return found
+        if destination.hostname == self._url.hostname or destination.hostname not in self._service_names:
+            return destination
         # The service uses its public name, which would lead to a load balancer instead of this instance.
-        own = self._url
-        port = _port(own) if found.scheme == own.scheme and not found.port else _port(found)
-        return found._replace(netloc=read_url(_origin(own))._replace(port=port or 0).authority)
+        instance = self._url
+        keeps_port = destination.scheme == instance.scheme and not destination.port
+        port = _port(instance) if keeps_port else _port(destination)
+        address = read_url(_origin(instance))._replace(port=port or 0)
+        return destination._replace(netloc=address.authority)
 
     async def _get(self, url: SplitResult) -> str:
         """Send one request. Return the location of a redirect, or "" after a 2xx status."""
-        own = url.hostname == self._url.hostname
+        is_checked_host = url.hostname == self._url.hostname
         headers = {"host": url.netloc.rpartition("@")[2], "user-agent": _USER_AGENT, "accept": "*/*"}
-        headers |= {"connection": "close", **(self._headers if own else {})}
+        headers["connection"] = "close"
+        if is_checked_host:
+            headers.update(self._headers)
         target = quote(f"{url.path or '/'}?{url.query}".removesuffix("?"), safe="%/?:@!$&'()*+,;=[]")
         fields = [(name.title(), value) for name, value in headers.items()]
-        with closing(await (self._dialer if own else self._foreign_dialer).dial(_origin(url))) as connection:
+        dialer = self._dialer if is_checked_host else self._foreign_dialer
+        with closing(await dialer.dial(_origin(url))) as connection:
             exchange = HttpExchange(connection, "GET", target, fields, head_bytes_max=HEAD_BYTES_MAX)
             await exchange.send()
             try:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from tercet.core.errors import OutcomeUnknown, Rejected
 
@@ -109,7 +109,8 @@ def owned_key(held: LockHandle) -> OwnedKey:
 
 def contender_key(prefix: bytes, lease_id: int) -> bytes:
     """Return the key that etcd's recipes use for the contender with this lease."""
-    return prefix + b"%x" % (lease_id & (1 << 64) - 1)
+    unsigned_id = lease_id % 2**64
+    return prefix + b"%x" % unsigned_id
 
 
 def recipe_label(recipe: Literal["semaphore", "barrier"], size: int) -> bytes:
@@ -131,15 +132,22 @@ async def enqueue_contender(client: RpcClient, prefix: bytes, lease: Lease, valu
     The transaction is idempotent: a retry finds the key that the first attempt created.
     """
     key = contender_key(prefix, lease.id)
-    done = await client.txn(
+    result = await client.txn(
         [Compare.create_revision(key, "=", 0)], [Put(key, value, lease.id)], [Get(key)], idempotent=True
     )
-    revision = done.header.revision
-    if not done.succeeded:
-        [found] = done.responses
-        assert isinstance(found, GetResult)
-        revision = found.kvs[0].create_revision
+    revision = result.header.revision
+    if not result.succeeded:
+        [existing] = result.responses
+        assert isinstance(existing, GetResult)
+        revision = existing.kvs[0].create_revision
     return LockHandle(key, revision, lease)
+
+
+class _Predecessor(NamedTuple):
+    """The contender directly ahead of a waiter."""
+
+    key: bytes
+    read_revision: int  # at which it was still in the queue
 
 
 class WaitQueue:
@@ -166,8 +174,8 @@ class WaitQueue:
 
         async def acquire(lease: Lease) -> LockHandle:
             held = await enqueue_contender(self._client, self.prefix, lease, value)
-            left = None if wait is None else max(0.0, until - clock.monotonic())
-            if not await self._wait(held, left):
+            seconds_left = None if wait is None else max(0.0, until - clock.monotonic())
+            if not await self._wait(held, seconds_left):
                 raise NotAcquired(f"{decode(self.prefix[:-1])!r} is held by another client")
             return held
 
@@ -190,38 +198,46 @@ class WaitQueue:
         """Wait until ``held`` has acquired. Transient errors are retried while the lease is alive."""
         while True:
             try:
-                before = await self._predecessor(held)
-                if before is None:
+                predecessor = await self._predecessor(held)
+                if predecessor is None:
                     return
                 with self._client.world.clock.timeout(RECHECK_SECONDS):
-                    await self._wait_for_release(*before)
+                    await self._wait_for_release(predecessor)
             except (ClusterMismatch, LeaseLost):
                 raise
             except (Compacted, OutcomeUnknown, Unreachable):
                 await self._client.world.clock.sleep(RETRY_SECONDS)
 
-    async def _wait_for_release(self, last: bytes, revision: int) -> None:
-        """Wait until a contender that was queued at ``revision`` may have left.
+    async def _wait_for_release(self, predecessor: _Predecessor) -> None:
+        """Wait until a contender may have left since ``predecessor`` was read.
 
-        A lock's waiter watches only its predecessor ``last``; a semaphore's waiter watches all contenders.
+        A lock's waiter watches only its predecessor; a semaphore's waiter watches all contenders.
         """
-        key, end = (last, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
-        async with self._client.watch(key, range_end=end, start_revision=revision + 1) as watch:
+        key, end = (predecessor.key, b"") if self._size == 1 else (self.prefix, prefix_end(self.prefix))
+        start_revision = predecessor.read_revision + 1
+        async with self._client.watch(key, range_end=end, start_revision=start_revision) as watch:
             async for batch in watch:
-                if any(one.kind == "delete" or not is_contender(self.prefix, one.kv) for one in batch.events):
-                    return
+                for event in batch.events:
+                    # A key that is overwritten without its lease leaves the queue too.
+                    if event.kind == "delete" or not is_contender(self.prefix, event.kv):
+                        return
 
-    async def _predecessor(self, held: LockHandle) -> tuple[bytes, int] | None:
-        """Return the predecessor's key and the revision of the read, or None if ``held`` has acquired."""
-        others, revision = await self._older_keys(held, self._size)
+    async def _predecessor(self, held: LockHandle) -> _Predecessor | None:
+        """Return the contender ahead of ``held``, or None if ``held`` has acquired. Raises ``LeaseLost``."""
+        others, revision = await self._older_keys(held, limit=self._size)
         contenders = [row for row in others if is_contender(self.prefix, row)]
         if len(contenders) < len(others):  # unrelated keys share the prefix: read without a limit
-            others, revision = await self._older_keys(held, 0)
+            others, revision = await self._older_keys(held, limit=0)
             contenders = [row for row in others if is_contender(self.prefix, row)]
-        return (contenders[0].key, revision) if len(contenders) >= self._size else None
+        if len(contenders) < self._size:
+            return None
+        return _Predecessor(contenders[0].key, revision)
 
     async def _older_keys(self, held: LockHandle, limit: int) -> tuple[tuple[KeyValue[bytes], ...], int]:
-        """Return the keys created before ``held``, newest first, and the revision of the read."""
+        """Return up to ``limit`` keys created before ``held``, newest first, and the revision of the read.
+
+        A ``limit`` of 0 means no limit. Raise ``LeaseLost`` if the key of ``held`` is gone.
+        """
         older = Get(
             self.prefix,
             prefix_end(self.prefix),
@@ -230,8 +246,8 @@ class WaitQueue:
             sort_target="create",
             max_create_revision=held.revision - 1,
         )
-        seen = await self._client.txn((), [Get(held.key), older], idempotent=True)
-        own, others = (found for found in seen.responses if isinstance(found, GetResult))
-        if not any(map(owned_key(held).matches, own.kvs)):
+        result = await self._client.txn((), [Get(held.key), older], idempotent=True)
+        own_key, others = (response for response in result.responses if isinstance(response, GetResult))
+        if not any(map(owned_key(held).matches, own_key.kvs)):
             raise owned_key(held).lost()
-        return others.kvs, seen.header.revision
+        return others.kvs, result.header.revision

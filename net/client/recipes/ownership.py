@@ -64,10 +64,10 @@ async def confirm_key(client: RpcClient, owned: OwnedKey) -> None:
         LeaseLost: The key was lost, or the read did not succeed within the client's request timeout.
     """
     try:
-        found = await client.get(owned.key)
+        result = await client.get(owned.key)
     except TercetError as error:
         raise LeaseLost(f"could not confirm that {decode(owned.key)!r} is still held: {error}") from error
-    if not any(map(owned.matches, found.kvs)):
+    if not any(map(owned.matches, result.kvs)):
         raise owned.lost()
 
 
@@ -96,10 +96,10 @@ async def watch_while(
             except TercetError:
                 await clock.sleep(_RETRY_SECONDS)
         with suppress(TercetError):
-            found = await client.get(key, timeout=interval)
-            if not any(map(valid, found.kvs)):
+            result = await client.get(key, timeout=interval)
+            if not any(map(valid, result.kvs)):
                 return
-            revision = found.header.revision
+            revision = result.header.revision
 
 
 async def _raise_on_loss(client: RpcClient, owned: OwnedKey) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import AnyStr, Generic
+from typing import AnyStr, Generic, NamedTuple
 
 from ..encoding import Reader, encode, prefix_span, reader_of
 from ..lease import Lease, hold_by_lease
@@ -40,6 +40,14 @@ class Job(LockHandle, Generic[AnyStr]):
         self.value: AnyStr = value
 
 
+class _Backlog(NamedTuple):
+    """The state of a queue that a waiting worker observes."""
+
+    first_unclaimed: bytes | None  # the number of a job; None: there is none
+    #: It makes every change of the queue a new state, so that the worker tries the same job again.
+    revision: int
+
+
 class Queue(Generic[AnyStr]):
     """A FIFO job queue, returned by ``Client.queue``.
 
@@ -68,6 +76,7 @@ class Queue(Generic[AnyStr]):
         Raises:
             OutcomeUnknown: The job may or may not have been added.
         """
+        # This write only allocates a revision, which becomes the job's number.
         ticket = await self._client.txn((), [Put(self._name)], idempotent=True)
         await self._client.put(self._jobs + b"%016x" % ticket.header.revision, encode(value))
 
@@ -77,9 +86,8 @@ class Queue(Generic[AnyStr]):
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
         start, end = prefix_span(self._jobs)
-        return (
-            await self._client.get(start, range_end=end, count_only=True, serializable=serializable)
-        ).count
+        result = await self._client.get(start, range_end=end, count_only=True, serializable=serializable)
+        return result.count
 
     @asynccontextmanager
     async def take(self, *, ttl: int = 5) -> AsyncIterator[Job[AnyStr]]:
@@ -99,26 +107,30 @@ class Queue(Generic[AnyStr]):
         async with hold_by_lease(self._client, ttl, self._claim) as job:
             async with guard_key(self._client, owned_key(job)):
                 yield job
-            key = self._jobs + job.key[len(self._claims) :]
-            done = await self._client.txn(
-                job.conditions(), [Delete(key), Delete(job.key)], [Get(key, count_only=True)], idempotent=True
+            job_key = self._jobs + job.key[len(self._claims) :]
+            result = await self._client.txn(
+                job.conditions(),
+                [Delete(job_key), Delete(job.key)],
+                [Get(job_key, count_only=True)],
+                idempotent=True,
             )
             # A retry of a successful attempt also fails the comparison, but then the job is gone.
-            if any(isinstance(found, GetResult) and found.count for found in done.responses):
+            if any(isinstance(response, GetResult) and response.count for response in result.responses):
                 raise owned_key(job).lost()
 
     async def _claim(self, lease: Lease) -> Job[AnyStr]:
         """Wait for an unclaimed job and claim it. Retry if another worker claims it first."""
         span = prefix_span(self._name + b"/")
-        async for number, _ in Observer(self._client, span, self._first_unclaimed, wait=True):
-            if number is not None and (job := await self._try_claim(number, lease)) is not None:
+        async for backlog in Observer(self._client, span, self._load_backlog, wait=True):
+            if backlog.first_unclaimed is None:
+                continue
+            job = await self._try_claim(backlog.first_unclaimed, lease)
+            if job is not None:
                 return job
         raise AssertionError("an Observer never stops iterating")
 
-    async def _first_unclaimed(self) -> tuple[tuple[bytes | None, int], int]:
-        """Return the first unclaimed job, or None. The state includes the revision, so any change wakes the
-        observer.
-        """
+    async def _load_backlog(self) -> tuple[_Backlog, int]:
+        """Find the oldest job without a leased claim. Also return the revision of the first read."""
         start, end = prefix_span(self._claims)
         claims = await self._client.get(start, range_end=end)  # etcd 3.7 omits leases with ``keys_only``
         taken = {row.key[len(self._claims) :] for row in claims.kvs if row.lease}
@@ -126,20 +138,23 @@ class Queue(Generic[AnyStr]):
         jobs = await self._client.get(start, range_end=end, keys_only=True, limit=len(taken) + 1)
         numbers = (row.key[len(self._jobs) :] for row in jobs.kvs)
         revision = claims.header.revision
-        return (next((number for number in numbers if number not in taken), None), revision), revision
+        first_unclaimed = next((number for number in numbers if number not in taken), None)
+        return _Backlog(first_unclaimed, revision), revision
 
     async def _try_claim(self, number: bytes, lease: Lease) -> Job[AnyStr] | None:
         """Claim a job. Return None if it is done or has a claim; a claim without a lease is deleted."""
-        job = self._jobs + number
-        claim = self._claims + number
-        free = [Compare.create_revision(job, ">", 0), Compare.create_revision(claim, "=", 0)]
-        reads: list[Operation] = [Get(job), Get(claim)]
-        done = await self._client.txn(free, [Put(claim, b"", lease.id), *reads], reads, idempotent=True)
-        jobs, claims = (response for response in done.responses if isinstance(response, GetResult))
+        job_key = self._jobs + number
+        claim_key = self._claims + number
+        is_unclaimed = [Compare.create_revision(job_key, ">", 0), Compare.create_revision(claim_key, "=", 0)]
+        reads: list[Operation] = [Get(job_key), Get(claim_key)]
+        result = await self._client.txn(
+            is_unclaimed, [Put(claim_key, b"", lease.id), *reads], reads, idempotent=True
+        )
+        jobs, claims = (response for response in result.responses if isinstance(response, GetResult))
         if claims.kvs and not claims.kvs[0].lease:  # it was overwritten, and would never expire
-            unchanged = Compare.mod_revision(claim, "=", claims.kvs[0].mod_revision)
-            await self._client.txn([unchanged], [Delete(claim)], idempotent=True)
+            unchanged = Compare.mod_revision(claim_key, "=", claims.kvs[0].mod_revision)
+            await self._client.txn([unchanged], [Delete(claim_key)], idempotent=True)
         if not claims.kvs or claims.kvs[0].lease != lease.id:
             return None
-        held = LockHandle(claim, claims.kvs[0].create_revision, lease)
+        held = LockHandle(claim_key, claims.kvs[0].create_revision, lease)
         return Job(held, self._read(jobs.kvs[0].value))

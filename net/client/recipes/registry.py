@@ -108,18 +108,20 @@ class Registry(Generic[AnyStr]):
 
         With ``serializable``, the connected member responds without a quorum, and may be stale.
         """
-        return (await self._load_instances(serializable))[0]
+        instances, _revision = await self._load_instances(serializable)
+        return instances
 
     def changes(self) -> Observer[dict[AnyStr, AnyStr]]:
         """Return an async iterator that yields ``instances()`` now and after every change."""
         return Observer(self._client, prefix_span(self._prefix), self._load_instances)
 
     async def _load_instances(self, serializable: bool = False) -> tuple[dict[AnyStr, AnyStr], int]:
+        """Return the value of each instance by its name, and the revision of the read."""
         start, end = prefix_span(self._prefix)
-        found = await self._client.get(start, range_end=end, serializable=serializable)
-        cut = len(self._prefix)
-        rows = {self._read(row.key[cut:]): self._read(row.value) for row in found.kvs}
-        return rows, found.header.revision
+        result = await self._client.get(start, range_end=end, serializable=serializable)
+        prefix_length = len(self._prefix)
+        instances = {self._read(row.key[prefix_length:]): self._read(row.value) for row in result.kvs}
+        return instances, result.header.revision
 
 
 class Registration:
@@ -147,7 +149,8 @@ class Registration:
     async def hold(self) -> AsyncIterator[None]:
         """Maintain the entry during the body. At the exit, try once to remove it."""
         monitor = self._monitor
-        async with in_background(partial(self._follow_health, monitor) if monitor else self._keep_registered):
+        maintain = partial(self._follow_health, monitor) if monitor else self._keep_registered
+        async with in_background(maintain):
             if monitor is None:
                 await self._written.wait()
             yield
@@ -178,10 +181,12 @@ class Registration:
         return True
 
     async def _follow_health(self, monitor: HealthMonitor) -> None:
+        """Keep the entry registered while the check passes, until cancelled."""
         while True:
             await monitor.wait_healthy(self._report)
             async with in_background(self._keep_registered):  # its cancellation revokes the lease
-                self._report(f"deregistering: {await monitor.wait_unhealthy()}")
+                problem = await monitor.wait_unhealthy()
+                self._report(f"deregistering: {problem}")
 
     async def _keep_registered(self) -> None:
         """Write the entry, and write it again whenever it disappears, until cancelled."""
@@ -192,14 +197,16 @@ class Registration:
                 async with open_lease(client, self._ttl) as lease:
                     self._lease = lease
                     with first_write(lease):
-                        done = await client.txn((), [Put(self._key, self._value, lease.id)], idempotent=True)
+                        result = await client.txn(
+                            (), [Put(self._key, self._value, lease.id)], idempotent=True
+                        )
                     self._written.set()
                     reported = None
                     self._report("registered")
-                    await watch_while(client, self._key, done.header.revision, lease.ttl)
+                    await watch_while(client, self._key, result.header.revision, lease.ttl)
             except TercetError as error:  # once registered, retry even after a rejection such as a full quota
-                retry = self._monitor is not None and is_transient(error)
-                if not (retry or self._written.is_set()):
+                may_retry = self._monitor is not None and is_transient(error)
+                if not (may_retry or self._written.is_set()):
                     raise
                 # A restored cluster starts during an outage, and its error needs action.
                 is_replaced = isinstance(error, ClusterMismatch) and not isinstance(reported, ClusterMismatch)
@@ -220,4 +227,6 @@ def instance_value(weight: int, tags: Sequence[str]) -> str:
     check_weight(weight)
     if isinstance(tags, str) or not all(isinstance(tag, str) and tag for tag in tags):
         raise ValueError(f"tags must be a list of non-empty strings, got {tags!r}")
-    return json.dumps({"weight": weight, "tags": list(tags)}) if tags or weight != 1 else ""
+    if not tags and weight == 1:
+        return ""
+    return json.dumps({"weight": weight, "tags": list(tags)})

@@ -102,5 +102,7 @@ _MODULES = {name: module for module, names in _EXPORTS.items() for name in names
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = globals()[name] = getattr(import_module(f".{_MODULES.get(name, 'values')}", __name__), name)
-    return found
+    module = import_module(f".{_MODULES.get(name, 'values')}", __name__)
+    value = getattr(module, name)
+    globals()[name] = value  # later lookups do not get here
+    return value

@@ -75,35 +75,39 @@ class ClientSession:
     def __init__(self) -> None:
         self.id = 0  # of the open session; 0: none
         self.pending: dict[int, None] = {}  # the commands in flight, in ascending order
-        self._last = 0
+        self._last_sequence = 0
 
     def begin(self) -> int:
         """Return the sequence number of a new command. The caller removes it from ``pending`` at its end."""
-        self._last = sequence = self._last + 1
-        self.pending[sequence] = None
-        return sequence
+        self._last_sequence += 1
+        self.pending[self._last_sequence] = None
+        return self._last_sequence
 
-    def identify(self, message: rpc.Session, number: int, sequences: list[int]) -> None:
-        """Identify pending commands of the session ``number`` in ``message``. Do nothing if it is 0."""
-        if number:
-            message.id, message.first_pending = number, next(iter(self.pending))
+    def identify(self, message: rpc.Session, session_id: int, sequences: list[int]) -> None:
+        """Identify pending commands of a session in ``message``. Do nothing if ``session_id`` is 0."""
+        if session_id:
+            message.id = session_id
+            message.first_pending = next(iter(self.pending))
             message.sequences[:] = sequences
 
 
 class _Batch:
     """The calls of one request. They are concurrent, so they may be reordered to group them by command."""
 
-    def __init__(self, deadline: float, session: ClientSession, number: int) -> None:
+    def __init__(self, deadline: float, session: ClientSession, session_id: int) -> None:
+        """Create an empty batch, whose first caller enforces ``deadline``."""
         self._session = session
-        self.number = number  # the ID of the session that all calls use; 0: none
+        self.session_id = session_id  # of all calls; 0: none
         #: The arguments of each call, by (machine, method) and then by slot, which is its sequence number.
         self.calls: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
-        self.slots = self.size = self.result_bytes = 0
+        self.call_count = 0  # including the calls that were cancelled
+        self.size = 0  # of the arguments and the expected results, in bytes
+        self.result_bytes = 0  # per call, in the response
         self.deadline = deadline  # the deadline of all calls, in monotonic seconds
         self.metadata: Metadata = ()
         #: Woken when the batch ends, or when the caller that enforces its deadline leaves.
         self.callers = WaitList()
-        self.is_timed = True
+        self.is_first_caller_waiting = True  # so the other callers need no timers
         self.has_ended = False
         self.error: TercetError | None = None
         self.results: dict[int, str | rpc.CallFailure] = {}  # by slot
@@ -111,7 +115,7 @@ class _Batch:
 
     def join(self, command: tuple[str, str], slot: int, arguments: str, metadata: Metadata) -> None:
         """Add a call."""
-        self.slots += 1
+        self.call_count += 1
         self.calls[command][slot] = arguments
         self.size += len(arguments)
         self.metadata = metadata  # all calls belong to one user, and the last token is the newest
@@ -127,23 +131,27 @@ class _Batch:
 
     def send(self, connection: _Connection) -> None:
         """Send the request, unless all its calls were cancelled."""
-        slots = [list(arguments) for arguments in self.calls.values()]
+        slots = [list(arguments_by_slot) for arguments_by_slot in self.calls.values()]  # per command
         if not slots:
             self.end(None)
             return
         message: rpc.CallRequest | rpc.CallManyRequest
-        if len(slots) == len(slots[0]) == 1:
-            (((machine, method), one),) = self.calls.items()
-            path, message = CALL, rpc.CallRequest(
-                machine=machine, method=method, arguments=one[slots[0][0]], inline_failure=True
-            )  # fmt: skip
-            self._session.identify(message.session, self.number, slots[0])
+        if len(slots) == len(slots[0]) == 1:  # a single call
+            [(machine, method)] = self.calls
+            [arguments] = self.calls[machine, method].values()
+            path = CALL
+            message = rpc.CallRequest(
+                machine=machine, method=method, arguments=arguments, inline_failure=True
+            )
+            self._session.identify(message.session, self.session_id, slots[0])
         else:
             path = CALL_MANY
             message = rpc.CallManyRequest()
-            for ((machine, method), several), sequences in zip(self.calls.items(), slots, strict=True):
-                group = message.calls.add(machine=machine, method=method, arguments=list(several.values()))
-                self._session.identify(group.session, self.number, sequences)
+            for (machine, method), arguments_by_slot in self.calls.items():
+                group = message.calls.add(
+                    machine=machine, method=method, arguments=list(arguments_by_slot.values())
+                )
+                self._session.identify(group.session, self.session_id, list(arguments_by_slot))
         try:
             self._request = request = connection.start(path, self.metadata)
         except TercetError as error:
@@ -162,8 +170,10 @@ class _Batch:
                 (message,) = request.messages
                 self.result_bytes = len(message) // count
                 if count == 1:
-                    one = rpc.CallResponse.FromString(message)
-                    self.results[slots[0][0]] = one.failure if one.HasField("failure") else one.result
+                    response = rpc.CallResponse.FromString(message)
+                    self.results[slots[0][0]] = (
+                        response.failure if response.HasField("failure") else response.result
+                    )
                 else:
                     self._read(rpc.CallManyResponse.FromString(message), slots)
             except (DecodeError, ValueError, IndexError):
@@ -171,6 +181,7 @@ class _Batch:
         self.end(error)
 
     def _read(self, response: rpc.CallManyResponse, slots: list[list[int]]) -> None:
+        """Store each call's result or failure. ``slots`` has one list for each group of the request."""
         for group_results, group_slots in zip(response.groups[:], slots, strict=True):
             self.results.update(zip(group_slots, group_results.results[:], strict=True))
             for failure in group_results.failures[:]:
@@ -198,7 +209,7 @@ class _Batch:
     def share_deadline(self) -> None:
         """Make every remaining caller enforce the deadline, because the first caller has left."""
         if not self.has_ended:
-            self.is_timed = False
+            self.is_first_caller_waiting = False
             self.callers.wake()
 
 
@@ -209,7 +220,7 @@ class CallBatcher:
         self._connection = connection
         self._clock = clock
         self._pending: _Batch | None = None
-        self._last: _Batch | None = None  # the most recently sent batch
+        self._last_sent: _Batch | None = None
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
 
     async def call(
@@ -244,7 +255,7 @@ class CallBatcher:
         """
         if len(arguments) > BYTES_MAX:
             return None
-        if self._pending is not None and self._pending.number != session_id:
+        if self._pending is not None and self._pending.session_id != session_id:
             self._send(self._pending)  # all calls of a batch must belong to one session
         batch = self._pending
         is_first = batch is None
@@ -260,10 +271,10 @@ class CallBatcher:
                 self._send(batch)
                 await batch.wait(self._clock)
             else:
-                if batch.slots == BATCH_CALLS_MAX or batch.size > BYTES_MAX:
+                if batch.call_count == BATCH_CALLS_MAX or batch.size > BYTES_MAX:
                     self._send(batch)  # it is full
                 # While the first caller enforces the deadline, this one needs no timer of its own.
-                if batch.is_timed and not batch.has_ended:
+                if batch.is_first_caller_waiting and not batch.has_ended:
                     await batch.callers.sleep()
                     if not batch.has_ended:  # the first caller was cancelled
                         await batch.wait(self._clock)
@@ -286,13 +297,13 @@ class CallBatcher:
         """Raise the error of a whole batch, unless another call in the batch may have caused it."""
         if not isinstance(error, RpcError):
             raise type(error)(*error.args)  # each caller gets its own exception object
-        if batch.slots == 1 or error.code not in _PER_CALL_CODES:
+        if batch.call_count == 1 or error.code not in _PER_CALL_CODES:
             raise rpc_error(error.code, error.message)
 
     async def _wait_for_others(self) -> None:
         """Wait for the previous request, so that concurrent calls can join the batch."""
-        last = self._last
-        if last is None or (last.has_ended and last.slots == 1):
+        last = self._last_sent
+        if last is None or (last.has_ended and last.call_count == 1):
             return  # there are no concurrent callers
         if not last.has_ended:
             with self._clock.timeout(WAIT_SECONDS):
@@ -300,7 +311,8 @@ class CallBatcher:
         await trio.lowlevel.checkpoint()  # let the callers of the previous batch call again
 
     def _send(self, batch: _Batch) -> None:
+        """Send ``batch``, unless another of its callers has sent it already."""
         if batch is self._pending:
             self._pending = None
-            self._last = batch
+            self._last_sent = batch
             batch.send(self._connection)

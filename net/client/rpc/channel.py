@@ -12,6 +12,7 @@ from typing import Final, Self
 import trio
 
 from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import Status
 from tercet.net.world import Clock
 
 from .batcher import CallBatcher
@@ -32,13 +33,14 @@ class Call(Reply):
         "stream_id",
     )  # fmt: skip
 
-    def __init__(self, calls: GrpcChannel, stream_id: int) -> None:
+    def __init__(self, channel: GrpcChannel, stream_id: int) -> None:
+        """Create the state of a new stream. Only ``GrpcChannel.start`` opens one."""
         super().__init__()
-        self._channel = calls
+        self._channel = channel
         self._wake: trio.Event | None = None
         self._drained: trio.Event | None = None
         self.stream_id = stream_id
-        self.outgoing: deque[tuple[bytes, bool]] = deque()  # data blocked by flow control
+        self.outgoing: deque[tuple[bytes, bool]] = deque()  # (data, ends the stream), blocked by flow control
         self.ended = False
         self.error: TercetError | None = None
         self.on_end: Callable[[], None] | None = None  # called once, when the call ends
@@ -95,6 +97,7 @@ class Call(Reply):
             self._wake.set()
 
     def finish(self, error: TercetError | None) -> None:
+        """End the call with ``error``, or None for a success, and wake its tasks. A second end is ignored."""
         if not self.ended:
             self.ended = True
             self.error = error
@@ -203,7 +206,7 @@ class GrpcChannel(ABC):
                 await trio.lowlevel.checkpoint()
             response = await call.receive()
             if response is None or await call.receive() is not None:
-                raise rpc_error(13, "a unary call must return exactly one message")
+                raise rpc_error(Status.INTERNAL, "a unary call must return exactly one message")
             return response
         except trio.Cancelled:
             late = _LATE_RESPONSE.get()
@@ -222,9 +225,7 @@ class GrpcChannel(ABC):
         metadata: tuple[tuple[str, str], ...] = (),
         is_retryable: bool = False,
     ) -> bytes:
-        """Make a server-streaming call and concatenate its messages, which protobuf parses as one merged
-        message.
-        """
+        """Make a server-streaming call. Concatenate its messages, which protobuf parses as a single one."""
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
         if is_retryable:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 import trio
 from trio.lowlevel import current_trio_token
@@ -78,6 +78,20 @@ class _Message(Protocol):
     def SerializeToString(self) -> bytes: ...
 
 
+class _Endpoint(NamedTuple):
+    """A client URL, and the ``:authority`` of the requests that go to it."""
+
+    url: str
+    authority: str
+
+
+class _DialKey(NamedTuple):
+    """Identifies an attempt to connect. At most two run for one URL."""
+
+    url: str
+    is_second: bool  # an older attempt on that URL was still running
+
+
 def open_client(
     world: World,
     endpoints: Sequence[str],
@@ -126,13 +140,14 @@ class RpcClient(LeaseCalls):
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
         identity: ClusterIdentity | None = None,
     ) -> None:
+        """See ``open_client`` for the arguments. The first call opens the first connection."""
         if not endpoints or request_timeout < 0:
             raise ValueError(
                 f"expected at least one endpoint and a timeout >= 0, got {endpoints!r} and {request_timeout}"
             )
         self.world = world
         self.request_timeout = request_timeout
-        self._endpoints = [(url, read_url(url).authority) for url in endpoints]
+        self._endpoints = [_Endpoint(url, read_url(url).authority) for url in endpoints]
         self._configured_endpoints = tuple(endpoints)
         self._follows_members = False  # ``follow_members`` was called
         self._dialer = Dialer(world, tls, protocols=("h2",))
@@ -146,23 +161,23 @@ class RpcClient(LeaseCalls):
         #: Called with the dial errors when every endpoint has failed, once per outage.
         self.on_unreachable: Callable[[str], object] = lambda causes: None
         self._outage_reported = False
-        self._next = 0
+        #: Grows as the client moves on: ``divmod`` by the number of endpoints gives the lap and the endpoint.
+        self._rotation = 0
         self._dial_errors: dict[str, OSError] = {}  # by URL, since the last successful dial
-        self._range_streams = True  # False once a member reports that it lacks RangeStream
+        self._has_range_stream = True  # False once a member reports that it lacks RangeStream
         self._current: GrpcChannel | None = None
         self._connecting = trio.Lock()
-        # The attempts to connect, by URL and by whether an older attempt on that URL was still running.
-        self._dials: dict[tuple[str, bool], trio.CancelScope] = {}
+        self._dials: dict[_DialKey, trio.CancelScope] = {}
         self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
-        self._nurseries: AbstractAsyncContextManager[trio.Nursery]
+        self._nursery_manager: AbstractAsyncContextManager[trio.Nursery]
         #: The dials and connections. They outlast a cancellation of the body, whose cleanup revokes leases.
         self._tasks: ShieldedTasks | None = None
         self._loop: trio.lowlevel.TrioToken | None = None
 
     async def __aenter__(self) -> RpcClient:
         self._loop = current_trio_token()
-        self._nurseries = trio.open_nursery()
-        self._tasks = ShieldedTasks(await self._nurseries.__aenter__())
+        self._nursery_manager = trio.open_nursery()
+        self._tasks = ShieldedTasks(await self._nursery_manager.__aenter__())
         return self
 
     async def __aexit__(
@@ -171,7 +186,7 @@ class RpcClient(LeaseCalls):
         assert self._tasks is not None
         self._tasks.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
-        await self._nurseries.__aexit__(None, None, None)
+        await self._nursery_manager.__aexit__(None, None, None)
         return False
 
     def check_loop(self) -> None:
@@ -188,7 +203,7 @@ class RpcClient(LeaseCalls):
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The client URLs that the client dials, in order. Only ``follow_members`` changes them."""
-        return tuple(url for url, _ in self._endpoints)
+        return tuple(endpoint.url for endpoint in self._endpoints)
 
     # Key-value.
 
@@ -230,7 +245,7 @@ class RpcClient(LeaseCalls):
         request = Get(
             key, range_end, serializable, revision, limit, keys_only, count_only, sort_order, sort_target
         ).request()
-        if self._range_streams and may_be_long(request):
+        if self._has_range_stream and may_be_long(request):
             read = rpc.RangeStreamResponse.FromString
             try:
                 streamed = await self.call(RANGE_STREAM, request, read, timeout, idempotent=True)
@@ -238,7 +253,7 @@ class RpcClient(LeaseCalls):
             except RpcError as error:
                 if error.code != Code.UNIMPLEMENTED:
                     raise
-            self._range_streams = False
+            self._has_range_stream = False
         response = await self.call(
             "/etcdserverpb.KV/Range", request, rpc.RangeResponse.FromString, timeout, idempotent=True
         )
@@ -392,6 +407,7 @@ class RpcClient(LeaseCalls):
         self._tasks.start_soon(self._poll_members, interval)
 
     async def _poll_members(self, interval: float) -> None:
+        """Update the endpoints every ``interval`` seconds. After a failure, add the configured ones again."""
         while True:
             try:
                 self._use_endpoints_of(await self.members(linearizable=True))
@@ -416,22 +432,22 @@ class RpcClient(LeaseCalls):
         if not urls:
             return
         if self.current_connection is not None:  # it may be the only address that this host can reach
-            urls.append(self.endpoints[self._next % len(self._endpoints)])
+            urls.append(self.endpoints[self._rotation % len(self._endpoints)])
         self._set_endpoints(urls)
 
     def _set_endpoints(self, urls: Sequence[str]) -> None:
         """Replace the endpoints, without duplicates. The rotation continues at the same address."""
-        by_address: dict[Address, tuple[str, str]] = {}
+        by_address: dict[Address, _Endpoint] = {}
         for url in urls:
-            by_address.setdefault(_address_of(url), (url, read_url(url).authority))
+            by_address.setdefault(_address_of(url), _Endpoint(url, read_url(url).authority))
         endpoints = list(by_address.values())
         if endpoints == self._endpoints:
             return
-        lap, index = divmod(self._next, len(self._endpoints))
+        lap, index = divmod(self._rotation, len(self._endpoints))
         current = _address_of(self.endpoints[index])
-        self._next = lap * len(endpoints)
+        self._rotation = lap * len(endpoints)
         if current in by_address:
-            self._next += list(by_address).index(current)
+            self._rotation += list(by_address).index(current)
         self._endpoints = endpoints
         self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints)
 
@@ -445,7 +461,8 @@ class RpcClient(LeaseCalls):
         """
         if self._login is None:
             return
-        request = rpc.AuthenticateRequest(name=self._login[0], password=self._login[1])
+        name, password = self._login
+        request = rpc.AuthenticateRequest(name=name, password=password)
         response = await self.call(
             AUTHENTICATE, request, rpc.AuthenticateResponse.FromString, idempotent=True
         )
@@ -549,6 +566,7 @@ class RpcClient(LeaseCalls):
         return error
 
     def _describe_endpoints(self) -> str:
+        """Return the URLs for an error message, each with its last dial error."""
         failed = self._dial_errors
         return ", ".join(f"{url} ({failed[url]})" if url in failed else url for url in self.endpoints)
 
@@ -561,7 +579,7 @@ class RpcClient(LeaseCalls):
             invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
             return await invoke(retry.path, retry.message, metadata, retry.idempotent)
         except (RpcError, NotProcessed, OutcomeUnknown) as error:
-            decision = retry.decide(error, bool(metadata), self._login is not None)
+            decision = retry.decide(error, has_token=bool(metadata), has_login=self.has_login)
             if decision.switch_endpoint:
                 self.rotate_from(connection)
             if decision.give_up:
@@ -610,15 +628,15 @@ class RpcClient(LeaseCalls):
     async def _dial_next(self) -> None:
         """Start an attempt on the next endpoint, and wait until it is time for another one."""
         assert self._tasks is not None, "the client must be entered first"
-        previous = self._current
-        position = self._next
-        self._next += 1  # if the caller times out here, the next call starts elsewhere
+        previous_connection = self._current
+        position = self._rotation
+        self._rotation += 1  # if the caller times out here, the next call starts elsewhere
         lap, index = divmod(position, len(self._endpoints))
         url, authority = self._endpoints[index]
         self._dial_errors.setdefault(url, TimeoutError("no response"))
         ended = self._dial_ended = trio.Event()
         # The first attempt may be waiting for a host that is gone, so a second one runs next to it.
-        key = url, (url, False) in self._dials
+        key = _DialKey(url, is_second=_DialKey(url, is_second=False) in self._dials)
         if key in self._dials:
             self._dials[key].cancel()
         scope = self._dials[key] = trio.CancelScope()
@@ -627,7 +645,7 @@ class RpcClient(LeaseCalls):
             await ended.wait()
         if self.current_connection is not None:
             return
-        if self._current is not previous:  # the endpoint has closed the new connection at once
+        if self._current is not previous_connection:  # the endpoint has closed the new connection at once
             self.rotate()
         if not self._outage_reported and self._dial_errors.keys() >= set(self.endpoints):
             self._outage_reported = True
@@ -636,15 +654,15 @@ class RpcClient(LeaseCalls):
 
     async def _run_dial(
         self,
-        key: tuple[str, bool],
+        key: _DialKey,
         scope: trio.CancelScope,
         authority: str,
         lap: int,
         position: int,
         ended: trio.Event,
     ) -> None:
-        """Make one attempt of ``_dials``. ``position`` is the value of ``_next`` that selected it."""
-        url, _ = key
+        """Make one attempt of ``_dials``. ``position`` is the value of ``_rotation`` that selected it."""
+        url = key.url
         try:
             with scope, self.world.clock.timeout(max(DIAL_SECONDS_MAX, self.request_timeout)):
                 channel = await self._dial(url, authority, lap)
@@ -661,6 +679,7 @@ class RpcClient(LeaseCalls):
             ended.set()
 
     def _record_dial_error(self, url: str, error: OSError) -> None:
+        """Remember why ``url`` failed, and log when it first turns out to belong to another cluster."""
         # ``on_unreachable`` has usually reported the outage before the restored cluster starts.
         if isinstance(error, OtherCluster) and not isinstance(self._dial_errors.get(url), OtherCluster):
             self.world.probe.log("warn", "skipping an endpoint of another cluster", url=url, error=str(error))
@@ -670,9 +689,9 @@ class RpcClient(LeaseCalls):
         """Make a new connection the current one, and cancel the other attempts."""
         urls = self.endpoints
         if urls[position % len(urls)] == url:
-            self._next = position
+            self._rotation = position
         elif url in urls:  # the endpoints have changed during the attempt
-            self._next = urls.index(url)
+            self._rotation = urls.index(url)
         self._current = channel
         self._dial_errors.clear()
         self._outage_reported = False
@@ -746,7 +765,7 @@ class RpcClient(LeaseCalls):
         """Like ``rotate``, but only if ``connection`` is still the current one."""
         if connection is self._current:
             self._current = None
-            self._next += 1
+            self._rotation += 1
             connection.retire()
 
 

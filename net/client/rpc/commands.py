@@ -65,9 +65,9 @@ class CommandSender:
         self.batches = True  # False for a transport without ``CallMany``
         self._client = client
         self._session = ClientSession()
-        self._opening = trio.Lock()
-        self._suspects: set[tuple[str, str]] = set()  # methods whose last call got no response
-        self._queries = 0  # how many this client has started
+        self._opening_session = trio.Lock()
+        self._unanswered_methods: set[tuple[str, str]] = set()  # whose last call got no response
+        self._query_count = 0  # how many this client has started
 
     async def query(
         self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None = None
@@ -79,31 +79,41 @@ class CommandSender:
         """
         client = self._client
         deadline = client.world.clock.monotonic() + client.request_timeout
-        self._queries += 1
-        sequence = self._queries
+        self._query_count += 1
+        sequence = self._query_count
         try:
             return await self._attempt(method, arguments, options, sequence=sequence)
         except TercetError as error:
-            left = deadline - client.world.clock.monotonic()
-            if left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
+            seconds_left = deadline - client.world.clock.monotonic()
+            if seconds_left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
                 raise
         return await self._attempt(
-            method, arguments, options, sequence=sequence, timeout=left, idempotent=True
+            method, arguments, options, sequence=sequence, timeout=seconds_left, idempotent=True
         )
 
     async def _attempt(
-        self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None, number: int = 0,
-        sequence: int = 0, timeout: float | None = None, idempotent: bool = False,
-    ) -> str | rpc.CallFailure:  # fmt: skip
-        """Send one call, in the session ``number`` unless that is 0."""
+        self,
+        method: tuple[str, str],
+        arguments: str,
+        options: rpc.CallRequest | None,
+        session_id: int = 0,
+        sequence: int = 0,
+        timeout: float | None = None,
+        idempotent: bool = False,
+    ) -> str | rpc.CallFailure:
+        """Send one call, in a session unless ``session_id`` is 0. Return its JSON result or its failure."""
+        machine_name, method_name = method
         request = rpc.CallRequest(
-            machine=method[0], method=method[1], arguments=arguments, inline_failure=True,
-            is_retry=idempotent or method in self._suspects,
-        )  # fmt: skip
+            machine=machine_name,
+            method=method_name,
+            arguments=arguments,
+            inline_failure=True,
+            is_retry=idempotent or method in self._unanswered_methods,
+        )
         if options is not None:
             request.MergeFrom(options)
-        if number:
-            self._session.identify(request.session, number, [sequence])
+        if session_id:
+            self._session.identify(request.session, session_id, [sequence])
         elif request.is_retry:  # the leader must not mistake it for an earlier query with equal arguments
             request.session.sequences.append(sequence)
         try:
@@ -111,10 +121,10 @@ class CommandSender:
                 CALL, request, rpc.CallResponse.FromString, timeout, idempotent=idempotent
             )
         except OutcomeUnknown:
-            self._suspects.add(method)
+            self._unanswered_methods.add(method)
             raise
         if response.failure.cause != rpc.CallFailure.UNEXPECTED:
-            self._suspects.discard(method)
+            self._unanswered_methods.discard(method)
         return response.failure if response.HasField("failure") else response.result
 
     async def call(
@@ -156,7 +166,12 @@ class CommandSender:
                 unknown_outcome: TercetError | None = None  # the error of an attempt that may have applied
                 # First try a batch, unless the last call of this method got no response.
                 connection = client.current_connection
-                if may_batch and self.batches and connection is not None and command not in self._suspects:
+                if (
+                    may_batch
+                    and self.batches
+                    and connection is not None
+                    and command not in self._unanswered_methods
+                ):
                     # Only a session makes a retry safe, so only then is time reserved for one.
                     timeout = seconds_left * ATTEMPT_SHARE if session_id else seconds_left
                     had_token = bool(client.metadata)
@@ -195,10 +210,16 @@ class CommandSender:
             self._client.rotate_from(connection)
         return decision.give_up
 
-    def _is_final(self, failure: rpc.CallFailure, number: int, unknown_outcome: TercetError | None) -> bool:
-        """Return whether a failure is the command's outcome; if not, it can be sent in a new session."""
+    def _is_final(
+        self, failure: rpc.CallFailure, session_id: int, unknown_outcome: TercetError | None
+    ) -> bool:
+        """Return whether a failure is the command's outcome; if not, it can be sent in a new session.
+
+        Forget an expired session. Raise ``SessionExpired`` if an earlier attempt may have been applied and
+        its outcome is no longer stored.
+        """
         if failure.cause == rpc.CallFailure.SESSION_EXPIRED:
-            if self._session.id == number:
+            if self._session.id == session_id:
                 self._session.id = 0
             if unknown_outcome is None:
                 return False
@@ -210,47 +231,56 @@ class CommandSender:
         ) from unknown_outcome
 
     async def _send(
-        self, command: tuple[str, str], arguments: str, number: int, sequence: int, deadline: float,
-        unknown_outcome: TercetError | None, options: rpc.CallRequest | None,
-    ) -> tuple[str | rpc.CallFailure, TercetError | None]:  # fmt: skip
-        """Send a call individually until it has an outcome.
+        self,
+        command: tuple[str, str],
+        arguments: str,
+        session_id: int,
+        sequence: int,
+        deadline: float,
+        unknown_outcome: TercetError | None,
+        options: rpc.CallRequest | None,
+    ) -> tuple[str | rpc.CallFailure, TercetError | None]:
+        """Send a call individually until it has an outcome. Return that, and the latest ``unknown_outcome``.
 
         Args:
-            number: The session's ID; 0: none, so that an unknown outcome is final.
-            unknown_outcome: The error of an earlier attempt that may have applied. The latest is returned.
+            session_id: 0: the call has no session, so that an unknown outcome is final.
+            unknown_outcome: The error of an earlier attempt that may have applied; None: there was none.
         """
         clock = self._client.world.clock
-        share = ATTEMPT_SHARE if number and unknown_outcome is None else 1.0
+        reserves_retry = session_id != 0 and unknown_outcome is None
         while True:
-            left = deadline - clock.monotonic()
-            if unknown_outcome is not None and left <= 0:
-                raise unknown_outcome
+            seconds_left = deadline - clock.monotonic()
             if unknown_outcome is not None:
-                self._suspects.add(command)
+                if seconds_left <= 0:
+                    raise unknown_outcome
+                self._unanswered_methods.add(command)
+            timeout = seconds_left * ATTEMPT_SHARE if reserves_retry else seconds_left
             try:
-                return await self._attempt(
-                    command, arguments, options, number, sequence, left * share
-                ), unknown_outcome
+                outcome = await self._attempt(command, arguments, options, session_id, sequence, timeout)
+                return outcome, unknown_outcome
             except OutcomeUnknown as error:
-                if not number:
+                if not session_id:
                     raise
                 unknown_outcome = error
             except Rejected as error:
-                if unknown_outcome is None and not (
-                    share < 1 and isinstance(error, Unreachable | NotProcessed)
-                ):
+                # The rejection says nothing about an earlier attempt, so only a first one is final. Even
+                # then, a call that was not sent within its share of the timeout gets the rest.
+                was_cut_short = reserves_retry and isinstance(error, Unreachable | NotProcessed)
+                if unknown_outcome is None and not was_cut_short:
                     raise
-            share = 1.0
+            reserves_retry = False
             await clock.sleep(min(RETRY_SECONDS, max(0.0, deadline - clock.monotonic())))
 
     async def _open(self, command: tuple[str, str], deadline: float, idempotency_key: str) -> None:
         """Open a session, unless the method is a query. Raises only ``Rejected``: no command was sent yet."""
         clock = self._client.world.clock
-        request = rpc.CallRequest(machine=command[0], method=command[1], idempotency_key=idempotency_key)
+        machine, method = command
+        request = rpc.CallRequest(machine=machine, method=method, idempotency_key=idempotency_key)
         read = rpc.OpenSessionResponse.FromString
-        async with self._opening:
-            for share in (ATTEMPT_SHARE * 1.25, 1.0):  # longer than a member waits for announcements
-                if self._session.id:
+        async with self._opening_session:
+            # Two attempts share the timeout. The first is longer than a member waits for announcements.
+            for share in (ATTEMPT_SHARE * 1.25, 1.0):
+                if self._session.id:  # another call has opened it
                     return
                 timeout = max(0.0, deadline - clock.monotonic()) * share
                 try:
@@ -258,7 +288,7 @@ class CommandSender:
                 except ClusterMismatch:
                     raise
                 except (OutcomeUnknown, Unreachable, NotProcessed) as error:
-                    if share == 1:
+                    if share == 1:  # the last attempt
                         raise Unreachable(f"{'.'.join(command)} was not sent: {error}") from error
                 else:
                     self._session.id = response.id

@@ -89,6 +89,7 @@ class GrpcConnection(GrpcChannel):
         keepalive: KeepaliveParams = DEFAULT_KEEPALIVE,
         framing: type[ClientFraming] = ClientFraming,
     ) -> None:
+        """Send the HTTP/2 preface on ``connection``. ``authority`` is the host and port for the requests."""
         super().__init__(world.clock)
         self._world = world
         self._connection = connection
@@ -102,7 +103,7 @@ class GrpcConnection(GrpcChannel):
         self._opened_at = self._received_at
         #: An upper bound of the round trip in seconds, from SETTINGS and probed calls; 0 before SETTINGS.
         self._round_trip = 0.0
-        self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
+        self._handshake_ended = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
         #: Called once, with the first cluster ID in a response, before the response's caller runs.
@@ -113,7 +114,7 @@ class GrpcConnection(GrpcChannel):
     async def wait_for_settings(self) -> None:
         """Wait for the server's SETTINGS. On ``OSError`` or a cancellation, the connection is closed."""
         try:
-            await self._greeted.wait()
+            await self._handshake_ended.wait()
         except BaseException:
             self.close()
             raise
@@ -143,9 +144,9 @@ class GrpcConnection(GrpcChannel):
         outgoing = call.outgoing
         while outgoing and not call.ended:
             data, end = outgoing[0]
-            taken = self._framing.send(call.stream_id, data, end)
-            if taken < len(data):
-                outgoing[0] = (data[taken:], end)
+            sent_bytes = self._framing.send(call.stream_id, data, end)
+            if sent_bytes < len(data):
+                outgoing[0] = (data[sent_bytes:], end)
                 break
             outgoing.popleft()
         if not outgoing:
@@ -174,6 +175,7 @@ class GrpcConnection(GrpcChannel):
             self._nursery.start_soon(self._probe, self._keepalive.probe)
 
     def _reset(self, call: Call, error: TercetError) -> None:
+        """Send RST_STREAM and fail the call with ``error``, unless it has ended."""
         if call.ended:
             return
         self._framing.reset(call.stream_id, ErrorCode.CANCEL)
@@ -186,7 +188,7 @@ class GrpcConnection(GrpcChannel):
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._write_rest, nursery.cancel_scope)
+                nursery.start_soon(self._write_pending, nursery.cancel_scope)
                 nursery.start_soon(self._keep_alive, nursery.cancel_scope)
                 try:
                     await self._connection.receive_each(self._on_data)
@@ -203,9 +205,9 @@ class GrpcConnection(GrpcChannel):
         self._received_at = self._world.clock.monotonic()
         for event in self._framing.receive(data):
             self._handle_event(event)
-        if self._framing.has_settings and not self._greeted.is_set():
+        if self._framing.has_settings and not self._handshake_ended.is_set():
             self._round_trip = self._received_at - self._opened_at
-            self._greeted.set()
+            self._handshake_ended.set()
         self._flush()
         return self.usable or not self.idle
 
@@ -216,6 +218,7 @@ class GrpcConnection(GrpcChannel):
             self.close("retired")
 
     def _stop_accepting_calls(self) -> None:
+        """Mark the connection as unusable, and start to monitor it if retryable calls remain on it."""
         if self.usable and self._nursery is not None and self._retryable_calls():
             self._nursery.start_soon(self._monitor_retired)
         self.usable = False
@@ -227,7 +230,7 @@ class GrpcConnection(GrpcChannel):
         """Close immediately. The outcome of open calls is unknown."""
         self.usable = False
         self._close_reason = self._close_reason or reason
-        self._greeted.set()
+        self._handshake_ended.set()
         self._connection.close()
         self._probed.clear()
         self._paths.clear()
@@ -239,11 +242,12 @@ class GrpcConnection(GrpcChannel):
     # Events.
 
     def _handle_event(self, event: Event) -> None:
+        """Pass an event of the framing to the call that it concerns, or to all calls."""
         kind, stream_id, value = event
         if kind == "goaway":
             self._handle_goaway(stream_id)
             return
-        if kind == "room" and not stream_id:
+        if kind == "window" and not stream_id:  # any call may be able to send again
             for waiting in list(self._calls.values()):
                 if waiting.outgoing:
                     self.pump(waiting)
@@ -264,7 +268,7 @@ class GrpcConnection(GrpcChannel):
             self._drop(call, call.outcome())
         elif kind == "reset":
             self._handle_reset(call, cast("int", value))
-        else:
+        else:  # "window"
             self.pump(call)
 
     def _report_cluster_id(self, call: Call) -> None:
@@ -282,13 +286,15 @@ class GrpcConnection(GrpcChannel):
         else:
             self._drop(call, ConnectionLost(f"the server reset the stream with code {code}"))
 
-    def _handle_goaway(self, last: int) -> None:
+    def _handle_goaway(self, last_stream_id: int) -> None:
+        """Fail the calls that the server will not process. The others continue."""
         self._stop_accepting_calls()
         for call in list(self._calls.values()):
-            if call.stream_id > last:
+            if call.stream_id > last_stream_id:
                 self._drop(call, NotProcessed("the server is going away"))
 
     def _drop(self, call: Call, error: TercetError | None) -> None:
+        """Forget a call and end it with ``error``, or None. The last call closes an unusable connection."""
         self._calls.pop(call.stream_id, None)
         if self._paths:
             self._paths.pop(call, None)
@@ -304,13 +310,15 @@ class GrpcConnection(GrpcChannel):
         if data and not self._channel.send(data):
             self._connection.close()  # the reader notices and fails every call
 
-    async def _write_rest(self, scope: trio.CancelScope) -> None:
+    async def _write_pending(self, scope: trio.CancelScope) -> None:
+        """Send the bytes that the socket did not take immediately. Cancel ``scope`` if that fails."""
         try:
             await self._channel.write_pending()
         except (OSError, trio.ClosedResourceError):
             scope.cancel()
 
     async def _keep_alive(self, scope: trio.CancelScope) -> None:
+        """Ping a silent server, and cancel ``scope`` if it stays silent; see ``KeepaliveParams``."""
         clock = self._world.clock
         keepalive = self._keepalive
         while True:
@@ -318,10 +326,10 @@ class GrpcConnection(GrpcChannel):
             now = clock.monotonic()
             if self.idle and not keepalive.while_idle:
                 self._received_at = now  # silence is expected without open calls
-            silent = now - self._received_at
-            if silent < keepalive.ping_after:
+            silent_seconds = now - self._received_at
+            if silent_seconds < keepalive.ping_after:
                 continue
-            if silent >= keepalive.ping_after + keepalive.ping_timeout:
+            if silent_seconds >= keepalive.ping_after + keepalive.ping_timeout:
                 scope.cancel()
                 return
             self._framing.ping()

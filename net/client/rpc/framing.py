@@ -40,11 +40,11 @@ FRAME_BYTES_MAX: Final = 16384
 BLOCK_BYTES_MAX: Final = 65536
 CACHED_BLOCKS: Final = 256
 
-#: ("data", id, bytes), ("headers", id, fields), ("end", id, None), ("reset", id, code), ("room", id, None)
-#: when a window has opened (id 0: any stream), ("goaway", last id, None).
+#: One of ("data", id, bytes), ("headers", id, fields), ("end", id, None), ("reset", id, code),
+#: ("window", id, None) when a send window has opened (id 0: of any stream), and ("goaway", last id, None).
 Event: TypeAlias = tuple[str, int, object]
 
-_ACK: Final = settings_frame(())[:4] + bytes((Flag.ACK,)) + bytes(4)
+_SETTINGS_ACK: Final = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 
 
 class FramingError(Rejected):
@@ -55,21 +55,22 @@ class ClientFraming:
     """The HTTP/2 state of one connection. Send ``take_output()`` after every method that may write."""
 
     def __init__(self, authority: str) -> None:
+        """Queue the preface and the client's settings. The server's limits start at their defaults."""
         self._authority = authority.encode()
-        self._blocks: dict[tuple[str, tuple[tuple[str, str], ...]], bytes] = {}
+        self._request_blocks: dict[tuple[str, tuple[tuple[str, str], ...]], bytes] = {}
         self._decoder = HeaderDecoder()
-        self._decoded: dict[bytes, list[Field]] = {}
+        self._decoded_blocks: dict[bytes, list[Field]] = {}
         self._buffer = b""
         self._block = b""  # a header block that awaits CONTINUATION frames
         self._block_stream = 0
-        self._block_ends = False
+        self._block_ends_stream = False
         self._next_stream = 1
         self.has_settings = False  # the server's first SETTINGS frame has arrived
         self._send_window = DEFAULT_WINDOW  # the connection's send window
         self._stream_windows: dict[int, int] = {}  # the send window of each open stream
         self._initial_window = DEFAULT_WINDOW
         self._frame_bytes = 16384  # the server's maximum frame size
-        self._streams_max = 100
+        self._streams_max = 100  # until the server's SETTINGS name a limit
         self._received = 0  # bytes received on the connection since the last WINDOW_UPDATE
         self._received_by_stream: dict[int, int] = {}
         self._output: list[bytes] = [
@@ -97,11 +98,11 @@ class ClientFraming:
         stream_id = self._next_stream
         self._next_stream += 2
         self._stream_windows[stream_id] = self._initial_window
-        block = self._blocks.get((path, metadata))
+        block = self._request_blocks.get((path, metadata))
         if block is None:
-            if len(self._blocks) >= CACHED_BLOCKS:
-                self._blocks.clear()
-            block = self._blocks[path, metadata] = self._request_block(path, metadata)
+            if len(self._request_blocks) >= CACHED_BLOCKS:
+                self._request_blocks.clear()
+            block = self._request_blocks[path, metadata] = self._request_block(path, metadata)
         self._output.append(headers_frames(stream_id, block, False, self._frame_bytes))
         return stream_id
 
@@ -118,11 +119,11 @@ class ClientFraming:
             return 0
         self._send_window -= allowed
         self._stream_windows[stream_id] -= allowed
-        for start in range(0, allowed or 1, self._frame_bytes):
+        for start in range(0, allowed or 1, self._frame_bytes):  # empty data still needs a frame
             part = data[start : min(start + self._frame_bytes, allowed)]
-            last = end and start + len(part) == len(data)
+            ends_stream = end and start + len(part) == len(data)
             size = len(part)
-            flags = Flag.END_STREAM if last else 0
+            flags = Flag.END_STREAM if ends_stream else 0
             self._output.append(FRAME.pack(size >> 8, size & 255, FrameType.DATA, flags, stream_id) + part)
         return allowed
 
@@ -143,15 +144,14 @@ class ClientFraming:
         position = 0
         end = len(data)
         while end - position >= FRAME_BYTES:
-            high, low, kind, flags, stream_id = FRAME.unpack_from(data, position)
+            size_high, size_low, kind, flags, stream_id = FRAME.unpack_from(data, position)
             start = position + FRAME_BYTES
-            size = high << 8 | low
+            size = size_high << 8 | size_low
             if size > FRAME_BYTES_MAX:
                 raise FramingError(f"frame of {size} bytes exceeds the limit of {FRAME_BYTES_MAX}")
-            position = start + size
-            if position > end:
-                position = start - FRAME_BYTES
+            if start + size > end:  # the frame is incomplete
                 break
+            position = start + size
             self._handle_frame(kind, flags, stream_id & MAX_STREAM_ID, data[start:position], events)
         self._buffer = data[position:]
         if self._received >= CONNECTION_WINDOW // 4:
@@ -164,6 +164,7 @@ class ClientFraming:
     def _handle_frame(
         self, kind: int, flags: int, stream_id: int, payload: bytes, events: list[Event]
     ) -> None:
+        """Handle one complete frame, and append its events. Frames of other types are ignored."""
         if self._block_stream and kind != FrameType.CONTINUATION:
             raise FramingError("a header block was interrupted")
         if kind == FrameType.DATA:
@@ -171,10 +172,10 @@ class ClientFraming:
         elif kind == FrameType.HEADERS:
             block = _unpadded(flags, payload)
             if flags & Flag.PRIORITY:
-                block = block[5:]
+                block = block[5:]  # skip the stream dependency and the weight
             self._block = block
             self._block_stream = stream_id
-            self._block_ends = bool(flags & Flag.END_STREAM)
+            self._block_ends_stream = bool(flags & Flag.END_STREAM)
             self._end_block(flags, events)
         elif kind == FrameType.CONTINUATION:
             if stream_id != self._block_stream or not stream_id:
@@ -205,6 +206,7 @@ class ClientFraming:
             raise FramingError("the server sent PUSH_PROMISE although push is disabled")
 
     def _handle_data(self, flags: int, stream_id: int, payload: bytes, events: list[Event]) -> None:
+        """Count a DATA frame against the receive windows, and report its data if the stream is open."""
         size = len(payload)
         self._received += size
         if self._received > CONNECTION_WINDOW:
@@ -230,29 +232,34 @@ class ClientFraming:
         return True
 
     def _end_block(self, flags: int, events: list[Event]) -> None:
+        """If ``flags`` has END_HEADERS, decode the header block and report it.
+
+        A server repeats the same few blocks, so their fields are cached until the HPACK table changes.
+        """
         if not flags & Flag.END_HEADERS:
             return
         stream_id = self._block_stream
         block = self._block
         self._block_stream = 0
         self._block = b""
-        fields = self._decoded.get(block)
+        fields = self._decoded_blocks.get(block)
         if fields is None:
             try:
                 fields = self._decoder.decode(block)
             except (HpackError, HeaderListTooLarge) as error:
                 raise FramingError(str(error)) from error
-            if self._decoder.changed or len(self._decoded) >= CACHED_BLOCKS:
-                self._decoded.clear()
+            if self._decoder.changed or len(self._decoded_blocks) >= CACHED_BLOCKS:
+                self._decoded_blocks.clear()
             if not self._decoder.changed:
-                self._decoded[block] = fields
+                self._decoded_blocks[block] = fields
         if stream_id in self._stream_windows:
             events.append(("headers", stream_id, fields))
-            if self._block_ends:
+            if self._block_ends_stream:
                 self._drop_stream(stream_id)
                 events.append(("end", stream_id, None))
 
     def _handle_window_update(self, stream_id: int, payload: bytes, events: list[Event]) -> None:
+        """Enlarge the send window of a stream, or of the connection if ``stream_id`` is 0."""
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if len(payload) != 4 or not increment:
             raise FramingError("WINDOW_UPDATE must be 4 bytes with a nonzero increment")
@@ -260,9 +267,10 @@ class ClientFraming:
             self._send_window += increment
         elif stream_id in self._stream_windows:
             self._stream_windows[stream_id] += increment
-        events.append(("room", stream_id, None))
+        events.append(("window", stream_id, None))
 
     def _handle_settings(self, flags: int, payload: bytes, events: list[Event]) -> None:
+        """Apply and acknowledge the server's limits. A new initial window also changes open streams."""
         if flags & Flag.ACK:
             return
         self.has_settings = True
@@ -281,8 +289,8 @@ class ClientFraming:
                 self._frame_bytes = value
             elif key == Setting.MAX_CONCURRENT_STREAMS:
                 self._streams_max = value
-        self._output.append(_ACK)
-        events.append(("room", 0, None))
+        self._output.append(_SETTINGS_ACK)
+        events.append(("window", 0, None))
 
     def _drop_stream(self, stream_id: int) -> bool:
         """Drop a stream's state. Return False if the stream was already closed."""
@@ -290,6 +298,7 @@ class ClientFraming:
         return self._stream_windows.pop(stream_id, None) is not None
 
     def _request_block(self, path: str, metadata: tuple[tuple[str, str], ...]) -> bytes:
+        """Return the header block of a gRPC request. It does not use the HPACK table, so it can be reused."""
         fields = [
             (b":method", b"POST"),
             (b":scheme", b"http"),
@@ -303,9 +312,9 @@ class ClientFraming:
 
 
 def _unpadded(flags: int, payload: bytes) -> bytes:
+    """Return a frame's payload without its padding, whose length is the first byte."""
     if not flags & Flag.PADDED:
         return payload
-    padding = payload[0] if payload else 256
-    if padding >= len(payload):
+    if not payload or payload[0] >= len(payload):
         raise FramingError("frame padding exceeds the payload")
-    return payload[1 : len(payload) - padding]
+    return payload[1 : len(payload) - payload[0]]

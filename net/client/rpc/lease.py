@@ -109,7 +109,7 @@ class LeaseCalls(Caller):
         connection: GrpcChannel | None = None
         response: bytes | None = None
         has_new_token = False
-        learners = 0
+        learner_rejections = 0
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
             while True:
                 connection = await self.connection()
@@ -122,9 +122,9 @@ class LeaseCalls(Caller):
                         has_new_token = True
                         continue
                     self.rotate_from(connection)
-                    if not self.reached_learner(error) or learners == LEARNERS_MAX:
+                    if not self.reached_learner(error) or learner_rejections == LEARNERS_MAX:
                         raise
-                    learners += 1
+                    learner_rejections += 1
                 except TercetError:
                     self.rotate_from(connection)
                     raise
@@ -133,6 +133,7 @@ class LeaseCalls(Caller):
         return response
 
     async def _keepalive_on_new_stream(self, connection: GrpcChannel, lease_id: int) -> bytes | None:
+        """Send one keep-alive on its own stream. Return the response, or None if there is none."""
         call = connection.start(KEEP_ALIVE_PATH, self.metadata)
         call.is_retryable = True
         try:
@@ -166,8 +167,9 @@ class KeepAlive:
         latency: float = 0.0,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
+        """Without ``alive_until``, give the first renewal the client's timeout."""
         self._client = client
-        self._nurseries = trio.open_nursery()
+        self._nursery_manager = trio.open_nursery()
         self._nursery: trio.Nursery | None = None
         self._on_lost = on_lost
         self._ttl = 0.0  # 0: renew immediately
@@ -180,7 +182,7 @@ class KeepAlive:
         self.lost = trio.Event()
 
     async def __aenter__(self) -> KeepAlive:
-        self._nursery = await self._nurseries.__aenter__()
+        self._nursery = await self._nursery_manager.__aenter__()
         self._nursery.start_soon(self._run)
         return self
 
@@ -192,7 +194,7 @@ class KeepAlive:
         self._nursery.cancel_scope.shield = True
         self._nursery.cancel_scope.cancel()
         # Let the body's exception propagate unchanged, without an exception group.
-        await self._nurseries.__aexit__(None, None, None)
+        await self._nursery_manager.__aexit__(None, None, None)
         return False
 
     async def _run(self) -> None:
@@ -202,11 +204,12 @@ class KeepAlive:
         self._mark_lost()
 
     async def _pause(self) -> None:
+        """Sleep until the next renewal is due, but not beyond the lease's deadline."""
         clock = self._client.world.clock
-        left = max(0.0, self.alive_until - clock.monotonic())
+        seconds_left = max(0.0, self.alive_until - clock.monotonic())
         # The interval counts from the last request, as the TTL does.
         pause = min(self._ttl / 3, RENEWAL_SECONDS_MAX) - self._latencies[-1]
-        await clock.sleep(max(0.0, min(pause, left)))
+        await clock.sleep(max(0.0, min(pause, seconds_left)))
 
     def _mark_lost(self) -> None:
         if self.lost.is_set():
@@ -222,11 +225,11 @@ class KeepAlive:
         one is not abandoned: on a slow link, every other one would be late too.
         """
         clock = self._client.world.clock
-        left = self.alive_until - clock.monotonic()
+        seconds_left = self.alive_until - clock.monotonic()
         # One slow response may be due to an election. Two show that the link is slow.
-        hedge_delay = max(_HEDGE_SECONDS_MIN, left / 4, 2 * min(self._latencies))
-        self._ttl = 0.0
-        with clock.timeout(left):
+        hedge_delay = max(_HEDGE_SECONDS_MIN, seconds_left / 4, 2 * min(self._latencies))
+        self._ttl = 0.0  # until an attempt succeeds
+        with clock.timeout(seconds_left):
             async with trio.open_nursery() as attempts:
                 while not attempts.cancel_scope.cancel_called:
                     await self._client.wait_for_application()
@@ -235,7 +238,7 @@ class KeepAlive:
                     except ClusterMismatch:  # the client's own cluster may return before the lease expires
                         continue
                     failed = trio.Event()
-                    attempts.start_soon(self._attempt, left, failed, attempts.cancel_scope)
+                    attempts.start_soon(self._attempt, seconds_left, failed, attempts.cancel_scope)
                     with clock.timeout(hedge_delay) as late:
                         await failed.wait()
                     if late.cancelled_caught:

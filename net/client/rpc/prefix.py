@@ -11,4 +11,6 @@ def prefix_end(prefix: bytes) -> bytes:
     For an empty prefix or one of only 0xff bytes, that is a zero byte: the range has no upper bound.
     """
     stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
+    if not stripped:
+        return b"\0"
+    return stripped[:-1] + bytes([stripped[-1] + 1])

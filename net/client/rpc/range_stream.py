@@ -18,5 +18,7 @@ _SMALL_LIMIT: Final = 1_000  # keys
 
 def may_be_long(request: rpc.RangeRequest) -> bool:
     """Return whether the response may be large and ``RangeStream`` supports the request."""
-    bounded = not request.range_end or request.count_only or 0 < request.limit <= _SMALL_LIMIT
-    return not bounded and not (request.sort_order or request.sort_target)
+    is_short = not request.range_end or request.count_only or 0 < request.limit <= _SMALL_LIMIT
+    if is_short:
+        return False
+    return not request.sort_order and not request.sort_target

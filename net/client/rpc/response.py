@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from typing import Final
 from urllib.parse import unquote
 
 from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import Status
 from tercet.core.wire.http2.hpack import Field
 
 from .errors import ConnectionLost, rpc_error
 
 __all__ = ["Reply", "framed"]
+
+_PREFIX_BYTES: Final = 5  # of each message; see ``framed``
 
 
 def framed(message: bytes) -> bytes:
@@ -35,40 +39,39 @@ class Reply:
         """Parse response bytes into messages."""
         buffer = self.buffer
         buffer += data
-        while len(buffer) >= 5:
-            end = 5 + int.from_bytes(buffer[1:5], "big")
+        while len(buffer) >= _PREFIX_BYTES:
+            end = _PREFIX_BYTES + int.from_bytes(buffer[1:_PREFIX_BYTES], "big")
             if len(buffer) < end:
                 break
-            self.put(bytes(buffer[5:end]))
+            self.put(bytes(buffer[_PREFIX_BYTES:end]))
             del buffer[:end]
 
     def put(self, message: bytes) -> None:
         """Append a complete message."""
         self.messages.append(message)
-        self._message_bytes += 5 + len(message)
+        self._message_bytes += _PREFIX_BYTES + len(message)
 
     @property
     def unread(self) -> int:
-        """The number of buffered bytes; 0 without a complete message, so that flow control admits its
-        rest.
-        """
+        """The number of buffered bytes, but 0 until a message is complete, so that its rest can arrive."""
         return self._message_bytes + len(self.buffer) if self.messages else 0
 
     def take(self) -> bytes:
         """Remove and return the oldest unread message, which must exist."""
         message = self.messages.popleft()
-        self._message_bytes -= 5 + len(message)
+        self._message_bytes -= _PREFIX_BYTES + len(message)
         return message
 
     def read_fields(self, fields: Iterable[Field]) -> None:
         """Read the status from headers or trailers."""
         for name, value in fields:
             if name == b"grpc-status":
-                self.code = int(value) if value.isdigit() else 2
+                self.code = int(value) if value.isdigit() else Status.UNKNOWN.value
             elif name == b"grpc-message":
                 self.text = unquote(value.decode("ascii", "replace"))
             elif name == b":status" and value != b"200":
-                self.code, self.text = 2, f"unexpected HTTP status {value.decode('ascii', 'replace')}"
+                self.code = Status.UNKNOWN.value
+                self.text = f"unexpected HTTP status {value.decode('ascii', 'replace')}"
 
     def outcome(self) -> TercetError | None:
         """Return the error of a call that the server has ended, or None if it succeeded."""

@@ -36,18 +36,15 @@ def timeout_error(path: str) -> RequestTimedOut:
 
 
 def wants_token(message: str) -> bool:
-    """Return whether an error message says that the token is expired, missing, or older than an auth
-    change.
-    """
+    """Return whether an error message says that the token is expired, missing or outdated."""
     return any(text in message for text in (INVALID_TOKEN, EMPTY_USER, OLD_REVISION))
 
 
 class RetryDecision(NamedTuple):
-    """The reaction to a failure. ``switch_endpoint``: switch endpoints. ``give_up``: raise instead of
-    retrying."""
+    """The reaction to a failed attempt."""
 
-    switch_endpoint: bool = False
-    give_up: bool = False
+    switch_endpoint: bool = False  # also if the call gives up, for the sake of later calls
+    give_up: bool = False  # raise the error instead of retrying
     log_in: bool = False  # renew the token and retry immediately
 
 
@@ -61,9 +58,9 @@ class RetryState:
     """
 
     __slots__ = (
-        "_before",
-        "_learners",
-        "_renewed",
+        "_has_renewed_token",
+        "_learner_rejections",
+        "_previous_error",
         "_stale_auth_retries",
         "_unknown_write",
         "idempotent",
@@ -77,15 +74,16 @@ class RetryState:
         self.message = message
         self.last: TercetError | None = None
         self.idempotent = idempotent
-        self._before: TercetError | None = None
+        self._previous_error: TercetError | None = None
         self._unknown_write: OutcomeUnknown | None = None  # the error of an attempt that may have applied
-        self._renewed = False  # the token is renewed at most once
-        self._learners = 0  # rejections by learners
+        self._has_renewed_token = False  # the token is renewed at most once
+        self._learner_rejections = 0
         self._stale_auth_retries = 0  # auth changes between sending the request and applying it
 
     def begin(self) -> None:
         """Record that the request is about to be sent, which makes its outcome unknown."""
-        self._before, self.last = self.last, timeout_error(self.path)
+        self._previous_error = self.last
+        self.last = timeout_error(self.path)
 
     def check_definite(self, rejection: Rejected) -> None:
         """Raise ``OutcomeUnknown`` if an earlier attempt may have applied the write that is now rejected."""
@@ -100,21 +98,23 @@ class RetryState:
         if isinstance(error, OutcomeUnknown) and self.path.endswith(_WRITES):
             self._unknown_write = error
         if isinstance(error, NotProcessed):
-            self.last = self._before or error
+            self.last = self._previous_error or error  # an earlier unknown outcome must not become definite
             return RetryDecision(switch_endpoint=True)
         if isinstance(error, RpcError):
-            renewable = {INVALID_TOKEN: has_token, EMPTY_USER: has_login}.get(error.message, False)
-            if renewable and not self._renewed:
-                self._renewed = True
+            is_token_invalid = error.message == INVALID_TOKEN and has_token
+            is_token_missing = error.message == EMPTY_USER and has_login
+            if (is_token_invalid or is_token_missing) and not self._has_renewed_token:
+                self._has_renewed_token = True
                 return RetryDecision(log_in=True)
             if error.message == OLD_REVISION and self._stale_auth_retries < STALE_AUTH_RETRIES_MAX:
                 self._stale_auth_retries += 1
                 return RetryDecision(log_in=True)
         self.last = error
-        lost = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
+        is_member_unavailable = not isinstance(error, RpcError) or error.code == Code.UNAVAILABLE
         if isinstance(error, RpcError) and error.message == NOT_SUPPORTED_FOR_LEARNER.message:
-            self._learners += 1  # the request was not processed, and a voter can serve it
-            return RetryDecision(switch_endpoint=True, give_up=self._learners > LEARNERS_MAX)
+            self._learner_rejections += 1  # the request was not processed, and a voter can serve it
+            return RetryDecision(switch_endpoint=True, give_up=self._learner_rejections > LEARNERS_MAX)
         # etcd fails a read with LEADER_CHANGED if an election happens while it waits.
-        transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
-        return RetryDecision(switch_endpoint=lost, give_up=not (lost and self.idempotent and transient))
+        is_transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
+        may_retry = is_member_unavailable and self.idempotent and is_transient
+        return RetryDecision(switch_endpoint=is_member_unavailable, give_up=not may_retry)

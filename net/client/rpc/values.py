@@ -259,6 +259,7 @@ class Get(msgspec.Struct, frozen=True):
     max_mod_revision: int = 0
 
     def request(self) -> rpc.RangeRequest:
+        """Return the protobuf request. Raise ``KeyError`` for an unknown sort order or sort target."""
         return rpc.RangeRequest(
             key=self.key,
             range_end=self.range_end,
@@ -412,9 +413,8 @@ def read_delete(message: rpc.DeleteRangeResponse) -> DeleteResult:
 
 
 def read_txn(message: rpc.TxnResponse) -> TxnResult:
-    return TxnResult(
-        header_of(message.header), message.succeeded, tuple(_response(one) for one in message.responses)
-    )
+    responses = tuple(map(_response, message.responses))
+    return TxnResult(header_of(message.header), message.succeeded, responses)
 
 
 def _response(message: rpc.ResponseOp) -> Result:

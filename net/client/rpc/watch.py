@@ -51,8 +51,8 @@ def orders_requested_progress(version: str) -> bool:
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
     if numbers is None:
         return False
-    found = tuple(map(int, numbers.groups()))
-    return found >= (3, 5, 13) or (3, 4, 31) <= found < (3, 5, 0)
+    release = tuple(map(int, numbers.groups()))
+    return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)
 
 
 class Watch:
@@ -75,6 +75,7 @@ class Watch:
         seen_revision: int,
         resume: bool,
     ) -> None:
+        """Set the resume revision. No stream is opened before ``async with`` or the first ``receive``."""
         self._client = client
         self._key = key
         self._range_end = range_end
@@ -175,11 +176,16 @@ class Watch:
             if not idle.cancelled_caught:
                 return message
             self._progress_at = clock.monotonic() + PROGRESS_SECONDS
-            status = self._status_call
-            if status is not None and status.messages:
-                if orders_requested_progress(rpc.StatusResponse.FromString(status.messages[0]).version):
-                    self._request_progress()
+            if self._may_request_progress():
+                self._request_progress()
         return await call.receive()
+
+    def _may_request_progress(self) -> bool:
+        """Return whether the member has reported a version that passes ``orders_requested_progress``."""
+        if self._status_call is None or not self._status_call.messages:
+            return False
+        status = rpc.StatusResponse.FromString(self._status_call.messages[0])
+        return orders_requested_progress(status.version)
 
     async def _reconnect(self) -> None:
         """Close the stream and pause before reconnecting."""
@@ -195,13 +201,13 @@ class Watch:
         """Create the watch on any endpoint that responds."""
         if self._restored:
             raise ClusterRestored(self._restored)
-        renew = False
+        needs_new_token = False
         renewals = 0
         while True:
             try:
-                if renew:
+                if needs_new_token:
                     await self._client.renew_token()
-                    renew = False
+                    needs_new_token = False
                 message = await self._create()
             except RpcError as error:
                 if not self._client.stream_may_reopen(error):
@@ -216,8 +222,8 @@ class Watch:
                 await self._reconnect()
                 continue
             if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
-                renew = True
-                renewals = renewals + 1
+                needs_new_token = True
+                renewals += 1
                 self.close_stream()
                 continue
             if not response.created and not response.canceled:
@@ -282,16 +288,16 @@ class Watch:
             return None
         received = self._fragments
         self._fragments = []
-        through = received[-1].kv.mod_revision if received else revision
-        self._check_replay(received, through)
+        complete_through = received[-1].kv.mod_revision if received else revision
+        self._check_replay(received, complete_through)
         events = tuple(event for event in received if event.kv.mod_revision >= self.next_revision)
-        if not events and (received or through + 1 < self.next_revision):
+        if not events and (received or complete_through + 1 < self.next_revision):
             return None  # a replay, or the progress of a member that lags
         if events:
-            self._replay_from = through
-            self._last_events = tuple(event for event in events if event.kv.mod_revision == through)
-        self.next_revision = max(self.next_revision, through + 1)
-        self._seen_revision = max(self._seen_revision, through)
+            self._replay_from = complete_through
+            self._last_events = tuple(event for event in events if event.kv.mod_revision == complete_through)
+        self.next_revision = max(self.next_revision, complete_through + 1)
+        self._seen_revision = max(self._seen_revision, complete_through)
         return WatchBatch(revision, events)
 
     def _created(self, revision: int) -> None:
@@ -303,6 +309,7 @@ class Watch:
         if revision >= self._seen_revision:
             self._seen_revision = max(self._seen_revision, min(revision, self.next_revision - 1))
             return
+        # The member either lags or was restored. A linearizable read tells which; see ``_check_revision``.
         request = rpc.RangeRequest(key=self._key or b"\0", count_only=True)
         try:
             self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
@@ -311,13 +318,13 @@ class Watch:
             self._client.rotate_from(self._connection)
 
     def _check_cluster(self, cluster_id: int) -> None:
-        """Check 1. etcd's gRPC proxy sends some responses with the ID 0."""
+        """Detect a restore from a changed cluster ID (check 1). etcd's gRPC proxy may send the ID 0."""
         self._cluster_id = self._cluster_id or cluster_id
         if cluster_id not in (0, self._cluster_id):
             self._fail_restored(f"the cluster ID changed from {self._cluster_id:x} to {cluster_id:x}")
 
     async def _check_revision(self, call: Call) -> None:
-        """Check 2. Raises the error of the linearizable read if that fails."""
+        """Detect a restore from the revision of the linearizable read ``call`` (check 2). Raise its error."""
         message = await call.receive()
         if message is None:
             raise ConnectionLost("a read ended without a response")
@@ -326,19 +333,24 @@ class Watch:
         if revision < self._seen_revision:
             self._fail_restored(f"the revision went back from {self._seen_revision} to {revision}")
 
-    def _check_replay(self, received: list[Event], through: int) -> None:
-        """Check 3, for a response that completes the stream up to the revision ``through``."""
+    def _check_replay(self, received: list[Event], complete_through: int) -> None:
+        """Detect a restore from replayed events that differ from the delivered ones (check 3).
+
+        The stream is complete up to the revision ``complete_through``, and ``received`` are its newest
+        events.
+        """
         if self._unrepeated is None:
             return
         repeated = {event.kv for event in received if event.kv.mod_revision < self.next_revision}
         self._unrepeated -= repeated
         unexpected = repeated - {event.kv for event in self._last_events}
-        if unexpected or (self._unrepeated and through >= self._replay_from):
+        if unexpected or (self._unrepeated and complete_through >= self._replay_from):
             self._fail_restored(f"the events before revision {self.next_revision} have changed")
-        if through >= self.next_revision - 1:
+        if complete_through >= self.next_revision - 1:
             self._unrepeated = None
 
     def _fail_restored(self, evidence: str) -> NoReturn:
+        """End the watch permanently with ``ClusterRestored``."""
         self.close_stream()
         self._restored = evidence
         raise ClusterRestored(evidence)

@@ -116,7 +116,7 @@ def _transaction(log: DecisionLog, transaction: Transaction) -> Description:
     read = [ObjectId.key(*span) for span in transaction._reads]
     written = [
         *map(ObjectId.key, transaction._writes),
-        *map(ObjectId.prefix, filter(None, transaction._cleared)),
+        *map(ObjectId.prefix, filter(None, transaction._deleted_prefixes)),
     ]
     outcome = yield
     if outcome.error:
@@ -258,7 +258,7 @@ def _key_loss(log: DecisionLog, owned: OwnedKey) -> None:
 
 
 def _batch_objects(batch: _Batch) -> list[ObjectId]:
-    sessions = [ObjectId.session(batch.number)] if batch.number else []
+    sessions = [ObjectId.session(batch.session_id)] if batch.session_id else []
     return [*sessions, *(ObjectId.machine(machine) for machine, _method in batch.calls)]
 
 
@@ -269,11 +269,11 @@ def _batch_handover(log: DecisionLog, batch: _Batch) -> Description:
     if not batch.has_ended and batch.calls:
         log.add(
             "the first caller leaves a batch whose deadline is {}; {} calls stay, and "
-            f"{'none' if batch.is_timed else 'each'} of them enforces the deadline",
+            f"{'none' if batch.is_first_caller_waiting else 'each'} of them enforces the deadline",
             relative_time(batch.deadline - log.clock.monotonic()),
             sum(map(len, batch.calls.values())),
             about=_batch_objects(batch),
-            importance=notable_if(batch.is_timed),
+            importance=notable_if(batch.is_first_caller_waiting),
         )
 
 
@@ -282,7 +282,7 @@ def _batch_end(log: DecisionLog, batch: _Batch, error: Exception | None) -> None
     left = batch.deadline - log.clock.monotonic()
     if not batch.has_ended and batch.calls and (error is not None or left < 0):
         pattern = "a batch of {} calls, whose deadline is {}, ends: {}"
-        log.add(pattern, batch.slots, relative_time(left), error or "ok", about=_batch_objects(batch))
+        log.add(pattern, batch.call_count, relative_time(left), error or "ok", about=_batch_objects(batch))
 
 
 @_CLIENT.describes(CommandSender, "_send")
@@ -291,7 +291,7 @@ def _command_retry(
     sender: CommandSender,
     command: tuple[str, str],
     arguments: str,
-    number: int,
+    session_id: int,
     sequence: int,
     deadline: float,
     unknown_outcome: Exception | None,
@@ -300,11 +300,10 @@ def _command_retry(
     """Describe a command that the client sends again after an attempt with an unknown outcome."""
     machine, method = command
     objects = [ObjectId.machine(machine)]
-    if number:
-        objects.append(ObjectId.session(number))
-    call = (
-        f"{machine}.{method} {arguments[:_ARGUMENT_CHARS]} as call {sequence} of session {number or '(none)'}"
-    )
+    if session_id:
+        objects.append(ObjectId.session(session_id))
+    session = session_id or "(none)"
+    call = f"{machine}.{method} {arguments[:_ARGUMENT_CHARS]} as call {sequence} of session {session}"
     if unknown_outcome is not None:
         log.add("retries {} after an unknown outcome: {}", call, unknown_outcome, about=objects)
     outcome = yield
@@ -314,7 +313,7 @@ def _command_retry(
 
 @_CLIENT.describes(CommandSender, "_is_final")
 def _session_loss(
-    log: DecisionLog, sender: CommandSender, failure: Any, number: int, unknown_outcome: Exception | None
+    log: DecisionLog, sender: CommandSender, failure: Any, session_id: int, unknown_outcome: Exception | None
 ) -> Description:
     """Describe whether the client repeats a command or gives up, after a failure that is not final."""
     outcome = yield
@@ -322,9 +321,9 @@ def _session_loss(
         log.add(
             f"{'gives up' if outcome.error else 'repeats'} a command of session {{}} whose outcome was "
             f"{'known' if unknown_outcome is None else 'unknown'}: {{}}",
-            number,
+            session_id,
             failure.message,
-            about=[ObjectId.session(number)],
+            about=[ObjectId.session(session_id)],
             importance=notable_if(unknown_outcome),
         )
 

@@ -331,7 +331,7 @@ def test_attempt_of_a_dead_leader_does_not_block_later_calls_without_arguments(
         committed[:] = [trio.Event()]
         async with tercet.connect(timeout=8) as db, trio.open_nursery() as nursery:
             await db.call(Ticker.tick)
-            db._client.commands._suspects.add(("ticker", method.name))  # as after a lost response
+            db._client.commands._unanswered_methods.add(("ticker", method.name))  # as after a lost response
             nursery.start_soon(crash_leader)
             with pytest.raises((tercet.OutcomeUnknown, tercet.Unreachable)):  # this request does wait
                 await db.call(method)

@@ -477,8 +477,8 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(
 def test_lock_workload_finds_canceled_waiter_left_in_queue(
     owner: object, farewell: str, monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
-    async def keep_lease(*_: object) -> bool:
-        return True
+    async def keep_lease(*_: object) -> lease._Revocation:
+        return lease._Revocation.ENDED
 
     monkeypatch.setattr(owner, farewell, keep_lease if owner is lease else lambda *_: None)
     outcomes = (run_workload("lock", seed=seed)[0] for seed in scan(range(3, 13)))

@@ -113,7 +113,7 @@ class Client:
                 self.fields[stream_id] += value
             elif kind == "end":
                 self.ended.append(stream_id)
-            elif kind == "room":
+            elif kind == "window":
                 for waiting in [stream_id] if stream_id in self.waiting else list(self.waiting):
                     self.push(waiting)
 
