@@ -32,6 +32,7 @@ class Catalog:
     """The instances under ``prefix`` in the data center ``name``. ``follow`` keeps them up to date."""
 
     def __init__(self, world: World, name: str, prefix: str) -> None:
+        """Create an empty copy, which must not be served until it is ``loaded``."""
         self.name = name
         self.loaded = False  # the registry has been read at least once
         self.malformed: set[bytes] = set()  # the keys that are skipped
@@ -57,16 +58,17 @@ class Catalog:
         if service not in self._services:
             return ()
         if service not in self._sorted:
-            by_address = {
-                (one.ip or one.host.encode(), one.port): one
-                for _, one in sorted(self._services[service].items())
-            }
-            self._sorted[service] = tuple(one for _, one in sorted(by_address.items()))
-        return [one for one in self._sorted[service] if tag in one.tags] if tag else self._sorted[service]
+            by_address = {}
+            for _key, instance in sorted(self._services[service].items()):
+                by_address[instance.ip or instance.host.encode(), instance.port] = instance
+            self._sorted[service] = tuple(by_address[address] for address in sorted(by_address))
+        instances = self._sorted[service]
+        return [instance for instance in instances if tag in instance.tags] if tag else instances
 
     def replace(self, values: Mapping[bytes, bytes], listed_at: float) -> None:
         """Replace all entries with a listing that was current at the monotonic time ``listed_at``."""
-        for key in [*values, *(key for key in self._values if key not in values)]:
+        deleted = [key for key in self._values if key not in values]
+        for key in [*values, *deleted]:
             self._apply(key, values.get(key))
         self._listed_at = listed_at
         self.loaded = True
@@ -85,6 +87,7 @@ class Catalog:
                 await self._pause(error)
 
     async def _list_and_watch(self, db: Client) -> None:
+        """Replace the copy with a listing, and apply the changes after it for ``RESYNC_SECONDS``."""
         clock = self._world.clock
         started = clock.monotonic()
         values: dict[bytes, bytes] = {}
@@ -102,6 +105,7 @@ class Catalog:
                     self._apply(event.key, event.value)
 
     async def _pause(self, error: TercetError) -> None:
+        """Wait before the next attempt, and log the first error of an outage."""
         if not self._failing:
             self._failing = True
             serving = "the last known state" if self.loaded else "SERVFAIL"
@@ -152,17 +156,21 @@ class DataCenters:
 
     def catalog(self, name: str = "") -> Catalog:
         """Return the catalog of a known data center ("": the local one). Raises ``Unavailable``."""
-        found = self.catalogs[name] if name else self.local
-        if not found.loaded:
-            raise Unavailable(f"the registry of {found.name} has not been read yet")
-        if found is not self.local and found.age > self._max_stale:
-            raise Unavailable(f"the registry of {found.name} was last read {found.age:.0f} s ago")
-        return found
+        catalog = self.catalogs[name] if name else self.local
+        if not catalog.loaded:
+            raise Unavailable(f"the registry of {catalog.name} has not been read yet")
+        if catalog is not self.local and catalog.age > self._max_stale:
+            raise Unavailable(f"the registry of {catalog.name} was last read {catalog.age:.0f} s ago")
+        return catalog
 
     def has_tag_below(self, service: str, suffix: str, datacenter: str) -> bool:
         """Return whether ``lookup`` can find a tag such as ``v1.2`` whose last labels are ``suffix``."""
-        catalogs = [self.catalog(datacenter), *(() if datacenter else self._candidates())]
-        tags = (tag for catalog in catalogs for one in catalog.instances(service) for tag in one.tags)
+        catalogs = [self.catalog(datacenter)]
+        if not datacenter:
+            catalogs += self._candidates()
+        tags = (
+            tag for catalog in catalogs for instance in catalog.instances(service) for tag in instance.tags
+        )
         return any(tag.endswith(f".{suffix}") for tag in tags)
 
     def _candidates(self) -> list[Catalog]:
@@ -176,13 +184,13 @@ class DataCenters:
         Raises:
             Unavailable: No instance was found, and a catalog that the result depends on is not usable.
         """
-        found = self.catalog(datacenter).instances(service, tag)
-        if found or datacenter:
-            return found
+        instances = self.catalog(datacenter).instances(service, tag)
+        if instances or datacenter:
+            return instances
         candidates = self._candidates()
         for catalog in candidates:
-            if found := catalog.instances(service, tag):
-                return found
+            if instances := catalog.instances(service, tag):
+                return instances
         if not all(catalog.loaded for catalog in candidates):
             raise Unavailable("the registry of a failover data center has not been read yet")
         return ()

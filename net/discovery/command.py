@@ -97,9 +97,11 @@ def dns(
     Responses come from memory, and continue while the cluster has no quorum.
     """
     datacenters = {datacenter.lower(): ",".join(_split(endpoints))}
-    given["listen"], given["http_listen"] = _split(given["listen"]) or ("",), _split(given["http_listen"])
+    given["listen"] = _split(given["listen"]) or ("",)  # ``DnsConfig`` rejects the empty address
+    given["http_listen"] = _split(given["http_listen"])
     given["default_host"] = default_host() or "127.0.0.1"
-    for name, _, members in (text.partition("=") for text in other):
+    for text in other:
+        name, _, members = text.partition("=")
         if not members or name.lower() in datacenters:
             raise click.UsageError(f"--other needs NAME=ENDPOINTS with a name that is not yet used: {name!r}")
         datacenters[name.lower()] = members

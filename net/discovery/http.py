@@ -43,7 +43,7 @@ class DiscoveryHandler(Collector):
             if request.path == "/sd/prometheus":
                 return self._targets(request)
             if request.path == "/health":
-                self._datacenters.catalog()
+                self._datacenters.catalog()  # raises until the local registry has been read
                 return Response(200, [TEXT], b"ok\n")
         except Unavailable as problem:
             return plain_error(503, str(problem))
@@ -63,16 +63,16 @@ class DiscoveryHandler(Collector):
         catalog = self._datacenters.catalog(datacenter)
         groups = [
             {
-                "targets": [one.address],
+                "targets": [instance.address],
                 "labels": {
                     "__meta_tercet_service": name,
                     "__meta_tercet_datacenter": catalog.name,
-                    "__meta_tercet_tags": ",".join(("", *one.tags, "")),
-                    "__meta_tercet_weight": str(one.weight),
+                    "__meta_tercet_tags": ",".join(("", *instance.tags, "")),
+                    "__meta_tercet_weight": str(instance.weight),
                 },
             }
             for name in ([service] if service else catalog.services())
-            for one in catalog.instances(name, tag)
+            for instance in catalog.instances(name, tag)
         ]
         return Response(200, [JSON], msgspec.json.encode(groups))
 
@@ -88,7 +88,9 @@ class DiscoveryHandler(Collector):
         )
         for name, catalog in self._datacenters.catalogs.items():
             age.add_metric([name], catalog.age)
-            instances.add_metric([name], sum(len(catalog.instances(one)) for one in catalog.services()))
+            instances.add_metric(
+                [name], sum(len(catalog.instances(service)) for service in catalog.services())
+            )
             malformed.add_metric([name], len(catalog.malformed))
         responses = CounterMetricFamily("tercet_dns_responses", "DNS responses by code.", labels=["rcode"])
         for code, count in self._zone.responses.items():

@@ -62,32 +62,38 @@ def parse_instance(name: str, value: bytes = b"") -> Instance:
     """Parse an entry. ``name`` is its key without the prefix. Raises ``ValueError`` with the reason."""
     service, _, address = name.partition("/")
     service = check_label("service", service)
-    parts = _ADDRESS.fullmatch(address)
-    host = (parts[3] or "").lower().removesuffix(".") if parts else ""
-    if parts is None or not 0 < int(parts[4]) < 65536 or (parts[3] and not _HOST_NAME.fullmatch(host)):
-        raise ValueError(
-            "need a host and a port, such as 10.0.0.1:8080, [fd00::1]:8080 or db.example.com:5432, got "
-            f"{address[:80]!r}"
-        )
-    packed = b""
-    port = int(parts[4])
-    if not host:
-        ip = ip_address(parts[1] or parts[2])
-        host = f"[{ip}]" if ip.version == 6 else str(ip)
-        packed = ip.packed
+    host, packed_ip, port = _parse_address(address)
     metadata = _parse_value(value)
     check_weight(metadata.weight)
     tags = tuple(tag.lower() for tag in metadata.tags)
-    return Instance(service, f"{host}:{port}", packed, port, metadata.weight, tags)
+    return Instance(service, f"{host}:{port}", packed_ip, port, metadata.weight, tags)
+
+
+def _parse_address(address: str) -> tuple[str, bytes, int]:
+    """Return the canonical host, its packed IP (b"" for a name) and the port. Raises ``ValueError``."""
+    parts = _ADDRESS.fullmatch(address)
+    if parts is not None:
+        ipv4, ipv6, name, port_text = parts.groups()
+        port = int(port_text)
+        host = (name or "").lower().removesuffix(".")
+        if 0 < port < 65536 and not name:
+            ip = ip_address(ipv4 or ipv6)
+            return f"[{ip}]" if ip.version == 6 else str(ip), ip.packed, port
+        if 0 < port < 65536 and _HOST_NAME.fullmatch(host):
+            return host, b"", port
+    raise ValueError(
+        "need a host and a port, such as 10.0.0.1:8080, [fd00::1]:8080 or db.example.com:5432, got "
+        f"{address[:80]!r}"
+    )
 
 
 def _parse_value(value: bytes) -> _Metadata:
     if len(value) > VALUE_BYTES_MAX:
         raise ValueError(f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
     try:
-        found = msgspec.json.decode(value or b"{}", type=int | _Metadata)
+        decoded = msgspec.json.decode(value or b"{}", type=int | _Metadata)
     except (msgspec.DecodeError, RecursionError) as problem:
         raise ValueError(
             f"the value must be empty, a weight, or JSON with weight and tags: {problem}"
         ) from None
-    return found if isinstance(found, _Metadata) else _Metadata(weight=found)
+    return decoded if isinstance(decoded, _Metadata) else _Metadata(weight=decoded)

@@ -53,6 +53,7 @@ class DnsConfig:
     credentials: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
+        """Check the data centers, the failover order and the listen addresses."""
         for name, endpoints in self.datacenters.items():
             if check_label("data center", name) in KEYWORDS:
                 raise ValueError(f"{name!r} is part of the naming scheme and cannot name a data center")
@@ -83,10 +84,12 @@ async def run_dns(
     zone = Zone(datacenters, config.domain, config.ttl, world.rng.stream("dns"), name_server)
     budget = divide_descriptors(world.descriptors)
     with ExitStack() as sockets:
-        tcp = [sockets.enter_context(closing(await world.net.listen(*one))) for one in addresses]
-        udp = [sockets.enter_context(closing(await world.net.listen_udp(*one))) for one in addresses]
+        tcp = [sockets.enter_context(closing(await world.net.listen(*address))) for address in addresses]
+        udp = [sockets.enter_context(closing(await world.net.listen_udp(*address))) for address in addresses]
         http_addresses = _bind_addresses(config.http_listen)
-        http = [sockets.enter_context(closing(await world.net.listen(*one))) for one in http_addresses]
+        http = [
+            sockets.enter_context(closing(await world.net.listen(*address))) for address in http_addresses
+        ]
         async with trio.open_nursery() as nursery:
             limiter = ConnectionLimiter(world, "DNS", min(budget.clients, TCP_CONNECTIONS_MAX))
             for socket, listener in zip(udp, tcp, strict=True):
@@ -111,19 +114,20 @@ async def run_dns(
 
 def _bind_addresses(texts: Sequence[str]) -> list[tuple[str, int]]:
     """Return the distinct hosts and ports. Each wildcard becomes "", since it covers both IPv4 and IPv6."""
-    found = (read_url(text).bind_address for text in texts)
-    return list(dict.fromkeys(("" if host in _WILDCARDS else host, port) for host, port in found))
+    addresses = (read_url(text).bind_address for text in texts)
+    return list(dict.fromkeys(("" if host in _WILDCARDS else host, port) for host, port in addresses))
 
 
 async def _own_addresses(world: World, hosts: Sequence[str]) -> list[bytes]:
     """Return the distinct packed addresses of the hosts; the loopback ones only if there are no others."""
-    found = []
+    addresses = []
     for host in hosts:
         try:
-            found.append(ip_address(host))
+            addresses.append(ip_address(host))
         except ValueError:
-            found.append(ip_address((await world.net.lookup_host(host))[0]))
-    return list(dict.fromkeys(one.packed for one in [ip for ip in found if not ip.is_loopback] or found))
+            addresses.append(ip_address((await world.net.lookup_host(host))[0]))
+    external = [ip for ip in addresses if not ip.is_loopback]
+    return list(dict.fromkeys(ip.packed for ip in external or addresses))
 
 
 async def _serve_udp(zone: Zone, socket: DatagramSocket) -> None:

@@ -115,7 +115,8 @@ def _encode_instance(instance: Instance, suffix: bytes, ttl: int) -> tuple[bytes
     """
     ip = instance.ip
     if ip:
-        label = b"%s-%d" % (b"%d-%d-%d-%d" % tuple(ip) if len(ip) == 4 else ip.hex().encode(), instance.port)
+        ip_text = b"%d-%d-%d-%d" % tuple(ip) if len(ip) == 4 else ip.hex().encode()
+        label = b"%s-%d" % (ip_text, instance.port)
         target = bytes([len(label)]) + label + suffix
         address = _record(b"", _ADDRESS_TYPES[len(ip)], ttl, ip)
     else:
@@ -130,8 +131,9 @@ def _target_address(label: str) -> bytes:
     parts = _TARGET.fullmatch(label)
     if parts is None:
         return b""
+    ipv4, ipv6 = parts.groups()
     try:
-        return IPv4Address(parts[1].replace("-", ".")).packed if parts[1] else bytes.fromhex(parts[2])
+        return IPv4Address(ipv4.replace("-", ".")).packed if ipv4 else bytes.fromhex(ipv6)
     except ValueError:
         return b""
 
@@ -158,6 +160,7 @@ class Zone:
         rng: random.Random,
         name_server: Sequence[bytes],
     ) -> None:
+        """Validate the domain, and encode the records that never change: NS, its glue, and SOA."""
         try:
             origin = dns.name.from_text(domain)
             dns.name.from_text(f"{'f' * 32}-65535.addr", origin)  # the longest SRV target must fit
@@ -187,7 +190,9 @@ class Zone:
             return b""
         query = _parse(message[2:]) if len(message) <= QUERY_BYTES_MAX else _Query(error=Rcode.FORMERR)
         limit = TCP_BYTES_MAX if tcp else query.payload or 512
-        room = limit - _HEADER.size - len(query.question) - (1 + _RECORD.size if query.payload else 0)
+        room = limit - _HEADER.size - len(query.question)
+        if query.payload:
+            room -= 1 + _RECORD.size  # for the OPT record of EDNS
         try:
             code, records = (query.error, _Records()) if query.error else self._resolve(query, room)
         except Unavailable:
@@ -195,13 +200,16 @@ class Zone:
             records = _Records()
         self.responses[code] += 1
         answers, authority, additional, truncated = records
-        flags = _QR | flags & (_OPCODE | _RD) | _TC * truncated | code & 0xF
+        flags = _QR | (flags & (_OPCODE | _RD)) | (code & 0xF)
+        if truncated:
+            flags |= _TC
         if code in (Rcode.NOERROR, Rcode.NXDOMAIN):
             flags |= _AA
             if not answers and not truncated and len(self._soa[0]) <= room:
                 authority = self._soa  # limits how long resolvers cache the negative response (RFC 2308)
         if query.payload:
-            additional = [*additional, b"\0" + _RECORD.pack(RdataType.OPT, UDP_BYTES_MAX, code >> 4 << 24, 0)]
+            extended_code = (code >> 4) << 24  # the code's upper bits are the first byte of the OPT's TTL
+            additional = [*additional, b"\0" + _RECORD.pack(RdataType.OPT, UDP_BYTES_MAX, extended_code, 0)]
         counts = (bool(query.question), len(answers), len(authority), len(additional))
         header = _HEADER.pack(message[:2], flags, *counts)
         return b"".join((header, query.question, *answers, *authority, *additional))
@@ -215,7 +223,7 @@ class Zone:
         if not labels:
             return Rcode.NOERROR, self._apex(query.kind, room)
         if len(labels) > 1 and labels[-1] == "dc" and labels[-2] in self._datacenters.catalogs:
-            labels.pop()
+            labels.pop()  # NAME.dc is another spelling of the data center NAME
         datacenter = labels.pop() if labels[-1] in self._datacenters.catalogs else ""
         match labels:
             case [] | ["service" | "addr"]:  # names exist below (RFC 8020)
@@ -235,28 +243,33 @@ class Zone:
                 tag = ".".join(tag_labels)
             case _:
                 return Rcode.NXDOMAIN, _Records()
+        is_rfc2782_name = labels[0][0] == "_"  # such as _web._tcp
         instances = self._datacenters.lookup(service, tag, datacenter)
         if not instances:
-            is_parent = (
-                tag and labels[0][0] != "_" and self._datacenters.has_tag_below(service, tag, datacenter)
-            )
-            return Rcode.NOERROR if is_parent else Rcode.NXDOMAIN, _Records()
+            if tag and not is_rfc2782_name and self._datacenters.has_tag_below(service, tag, datacenter):
+                return Rcode.NOERROR, _Records()
+            return Rcode.NXDOMAIN, _Records()
         if query.kind == RdataType.SRV:
             return Rcode.NOERROR, self._services(instances, _HEADER.size + len(query.question), room)
-        addresses = dict.fromkeys(one.ip for one in instances if one.ip)
-        if not addresses and query.kind in _ALIAS_TYPES and labels[0][0] != "_":
-            # With TTL 0: while a resolver caches the alias, it also follows it for SRV queries.
-            target = _encode_instance(self._rng.choice(instances), self._target_suffix, self._ttl)[1]
-            return Rcode.NOERROR, _fit([_record(_QUESTION_NAME, RdataType.CNAME, 0, target)], room)
+        addresses = dict.fromkeys(instance.ip for instance in instances if instance.ip)
+        if not addresses and query.kind in _ALIAS_TYPES and not is_rfc2782_name:
+            return Rcode.NOERROR, self._alias(instances, room)
         return Rcode.NOERROR, self._addresses(addresses, query.kind, room)
+
+    def _alias(self, instances: Sequence[Instance], room: int) -> _Records:
+        """Return a CNAME record for the host name of a random instance."""
+        _, target, _ = _encode_instance(self._rng.choice(instances), self._target_suffix, self._ttl)
+        # With TTL 0: while a resolver caches the alias, it also follows it for SRV queries.
+        return _fit([_record(_QUESTION_NAME, RdataType.CNAME, 0, target)], room)
 
     def _apex(self, kind: int, room: int) -> _Records:
         """Return the SOA or the NS record, or both for ANY. The latter comes with the addresses that fit."""
         answers = self._soa if kind in (RdataType.SOA, RdataType.ANY) else []
         if kind not in (RdataType.NS, RdataType.ANY):
             return _fit(answers, room)
-        found = _fit([*answers, self._ns], room)
-        return found._replace(additional=_fit(self._glue, room - sum(map(len, found.answers))).answers)
+        records = _fit([*answers, self._ns], room)
+        glue = _fit(self._glue, room - sum(map(len, records.answers)))
+        return records._replace(additional=glue.answers)
 
     def _addresses(self, addresses: Iterable[bytes], kind: int, room: int) -> _Records:
         """Return the A or AAAA records, or both for ANY, in random order."""
@@ -281,16 +294,17 @@ class Zone:
         return records
 
     def _encode_services(self, instances: Sequence[Instance], offset: int, room: int) -> _Records:
+        """Like ``_services``, but take the instances in order for as long as their records fit."""
         answers: list[bytes] = []
         additional: list[bytes] = []
-        for one in instances:
-            answer, target, address = _encode_instance(one, self._target_suffix, self._ttl)
+        for instance in instances:
+            answer, target, address = _encode_instance(instance, self._target_suffix, self._ttl)
             offset += len(answer)
             target_at = offset - len(target)
             if address:
-                address = (
-                    (_POINTER | target_at).to_bytes(2) if target_at <= _POINTER_MAX else target
-                ) + address
+                # The owner is a compression pointer to the SRV target, if a pointer can reach that far.
+                owner = (_POINTER | target_at).to_bytes(2) if target_at <= _POINTER_MAX else target
+                address = owner + address
             room -= len(answer) + len(address)
             if room < 0:
                 break

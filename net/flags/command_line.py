@@ -57,11 +57,11 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str], default_host
         reported = str(given.get("reported-version", MemberConfig().reported_version))
         return Startup("version", MemberConfig(reported_version=reported))
     warnings: list[str] = []
-    given, path = _merge(given, environment, warnings)
+    given, config_file = _merge(given, environment, warnings)
     startup = _startup(given, warnings, default_host)
     config = startup.config
-    not_yet = not path and given.get("v2-deprecation") == "not-yet"
-    if not_yet and config.behavior.v2_deprecated and not config.enable_v2:
+    asks_for_not_yet = not config_file and given.get("v2-deprecation") == "not-yet"
+    if asks_for_not_yet and config.behavior.v2_deprecated and not config.enable_v2:
         raise FlagError(
             'invalid value "not-yet" for flag -v2-deprecation: invalid value "not-yet" since etcd 3.6;'
             " remove the flag, or add --enable-v2"
@@ -100,6 +100,7 @@ def settings_of(
 
 
 def _flag_text(value: Value) -> str:
+    """Format a parsed value in command-line syntax."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):
@@ -108,6 +109,7 @@ def _flag_text(value: Value) -> str:
 
 
 def _startup(given: Mapping[str, Value], warnings: list[str], default_host: str) -> Startup:
+    """Resolve the settings into a configuration. Raises ``FlagError`` that names the offending flag."""
     try:
         config = resolve(given, warnings, default_host)
     except FlagError as problem:
@@ -126,9 +128,10 @@ def _with_flag(problem: str, given: Mapping[str, Value]) -> str:
     if "--" in problem or not problem.startswith(_VALUE_ERROR_PREFIXES):
         return problem
     for name, value in given.items():
-        for one in value if isinstance(value, tuple) else (value,):
-            if isinstance(one, str) and one and re.search(rf'["( ]{re.escape(one)}\b', problem):
-                return f"{problem} (--{name}={one})"
+        items = value if isinstance(value, tuple) else (value,)
+        for item in items:
+            if isinstance(item, str) and item and re.search(rf'["( ]{re.escape(item)}\b', problem):
+                return f"{problem} (--{name}={item})"
     return problem
 
 
@@ -152,13 +155,17 @@ def _variable(name: str) -> str:
 def _read_environment(
     given: Mapping[str, Value], environment: Mapping[str, str], warnings: list[str]
 ) -> dict[str, Value]:
-    known = {_variable(flag.name): flag for flag in TABLE if flag.name not in PRINT_AND_EXIT}
-    found: dict[str, Value] = {}
+    """Return the flags that ``ETCD_*`` variables set. Unknown variables add to ``warnings``.
+
+    Raise ``FlagError`` if a value is invalid, or if its flag is also ``given`` on the command line.
+    """
+    flags_by_variable = {_variable(flag.name): flag for flag in TABLE if flag.name not in PRINT_AND_EXIT}
+    values: dict[str, Value] = {}
     for variable in sorted(environment):
         text = environment[variable]
         if not variable.startswith("ETCD_") or not text:
             continue
-        flag = known.get(variable)
+        flag = flags_by_variable.get(variable)
         if flag is None:
             warnings.append(f"unrecognized environment variable {variable}")  # its value may be a secret
             continue
@@ -168,10 +175,10 @@ def _read_environment(
                 " command-line flag (either unset environment variable or disable flag)"
             )
         try:
-            found[flag.name] = read_value(flag, text)
+            values[flag.name] = read_value(flag, text)
         except ValueError as problem:
             raise FlagError(f'invalid value "{text}" for {variable}: {problem}') from None
-    return found
+    return values
 
 
 #: The text of ``tercet --help``. It fits on a terminal of 24 lines and 80 columns.

@@ -81,15 +81,15 @@ def read_config_file(path: str, warnings: list[str]) -> dict[str, Value]:
         raise FlagError(f"open {path}: {(problem.strerror or str(problem)).lower()}") from None
     except yaml.YAMLError as problem:
         raise FlagError(f"error converting YAML to JSON: yaml: {' '.join(str(problem).split())}") from None
-    found: dict[str, Value] = {}
+    values: dict[str, Value] = {}
     for key, value in _settings(document, ""):
         flag = FLAGS.get(_NESTED.get(key, key))
         if flag is None or flag.name in PRINT_AND_EXIT:
             hint = "" if flag else suggestion(key)
             warnings.append(f"unrecognized setting {key} in {path} is ignored{hint}")
         elif value not in (None, "", []):
-            found[flag.name] = _convert(flag, value)
-    return found
+            values[flag.name] = _convert(flag, value)
+    return values
 
 
 def _settings(mapping: Any, section: str) -> Iterator[tuple[str, Any]]:
@@ -102,7 +102,10 @@ def _settings(mapping: Any, section: str) -> Iterator[tuple[str, Any]]:
         )
     for key, value in mapping.items():
         path = f"{section}.{key}".lower().removeprefix(".")
-        yield from _settings(value, path) if path in _SECTIONS else [(path, value)]
+        if path in _SECTIONS:
+            yield from _settings(value, path)
+        else:
+            yield path, value
 
 
 def _convert(flag: Flag, value: Any) -> Value:

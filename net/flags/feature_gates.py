@@ -41,7 +41,7 @@ def parse_gates(text: str) -> tuple[str, ...]:
         ValueError: A gate is unknown or its value is not a boolean.
     """
     items = []
-    for part in filter(None, (one.strip() for one in text.split(","))):
+    for part in filter(None, map(str.strip, text.split(","))):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals:
             raise ValueError(f"missing bool value for {name}")
@@ -57,9 +57,11 @@ def parse_gates(text: str) -> tuple[str, ...]:
 def _settings(items: Iterable[str]) -> dict[str, bool]:
     """Return the gates that ``items`` set. An explicit gate overrides its group."""
     given = {item.partition("=")[0]: item.endswith("=True") for item in items}
-    by_group = {
-        name: given[group] for name, gate in _GATES.items() if (group := _GROUPS[gate.stage]) in given
-    }
+    by_group = {}
+    for name, gate in _GATES.items():
+        group = _GROUPS[gate.stage]
+        if group in given:
+            by_group[name] = given[group]
     return by_group | given
 
 
@@ -72,9 +74,9 @@ def gate_flags(items: Iterable[str]) -> dict[str, bool]:
 def gate_states(items: Iterable[str], flag: Callable[[str], bool]) -> tuple[tuple[str, str, bool], ...]:
     """Return (name, stage, enabled) for every gate. ``flag`` returns the final value of a boolean flag."""
     settings = _settings(items)
-    groups = [(name, stage, settings.get(name, False)) for stage, name in _GROUPS.items()]
-    gates = [
-        (name, gate.stage, flag(gate.flag) if gate.flag else settings.get(name, gate.stage == "BETA"))
-        for name, gate in _GATES.items()
-    ]
-    return (*groups, *gates)
+    states = [(name, stage, settings.get(name, False)) for stage, name in _GROUPS.items()]
+    for name, gate in _GATES.items():
+        is_default_on = gate.stage == "BETA"
+        is_enabled = flag(gate.flag) if gate.flag else settings.get(name, is_default_on)
+        states.append((name, gate.stage, is_enabled))
+    return tuple(states)

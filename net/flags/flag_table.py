@@ -483,6 +483,7 @@ _EXPERIMENTAL: Final = frozenset(flag.name for flag in _OTHER if flag.group == "
 
 
 def _with_prefix(rows: tuple[Flag, ...]) -> tuple[Flag, ...]:
+    """Return the ``experimental-`` forms of those flags that have one. The help does not list them."""
     return tuple(
         Flag(f"experimental-{row.name}", row.kind, row.default, "", row.effect, row.help, row.choices)
         for row in rows
@@ -508,5 +509,5 @@ FLAGS: Final[Mapping[str, Flag]] = MappingProxyType({flag.name: flag for flag in
 
 def suggestion(name: str) -> str:
     """Return a "did you mean" hint for an unknown flag, or ""."""
-    found = closest_match(name, [flag.name for flag in TABLE if flag.group])
-    return f" (did you mean {found}?)" if found else ""
+    similar = closest_match(name, [flag.name for flag in TABLE if flag.group])
+    return f" (did you mean {similar}?)" if similar else ""

@@ -17,8 +17,8 @@ def _parse_urls(text: str) -> tuple[str, ...]:
     """Parse a comma-separated URL list, sorted and deduplicated as in etcd."""
     if not text:
         return ()
-    found = {check_url(part.strip()) for part in text.split(",")}
-    return tuple(sorted(found))
+    urls = {check_url(part.strip()) for part in text.split(",")}
+    return tuple(sorted(urls))
 
 
 def check_url(url: str) -> str:

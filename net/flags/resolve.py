@@ -36,7 +36,7 @@ LEARNERS_MAX: Final = (1 << 31) - 1
 _HOUR: Final = 3600.0
 #: Maps each ``MemberConfig`` field to the flag of the same name.
 _PLAIN: Final = {
-    one.name: flag for one in fields(MemberConfig) if (flag := one.name.replace("_", "-")) in FLAGS
+    field.name: flag for field in fields(MemberConfig) if (flag := field.name.replace("_", "-")) in FLAGS
 }
 _TIMES: Final = frozenset(
     flag.name for flag in TABLE if flag.kind is Kind.DURATION or flag.name == "auth-token-ttl"
@@ -56,6 +56,7 @@ class _Values:
     """Typed access to flag values, with defaults filled in."""
 
     def __init__(self, given: Mapping[str, Value]) -> None:
+        """Merge the aliases of each flag, and use the default for every flag that is not given."""
         gates = given.get("feature-gates", ())
         assert isinstance(gates, tuple)
         #: The explicit values. A gate overrides its flag, which overrides its experimental- form.
@@ -63,8 +64,9 @@ class _Values:
         self.given.update({**given, **gate_flags(gates)})
         self._values: dict[str, Value] = {flag.name: read_value(flag, flag.default) for flag in TABLE}
         for name, value in self.given.items():
-            empty = value <= 0 if isinstance(value, (int, float)) else not value
-            if not (empty and (name in _DEFAULT_IF_EMPTY or FLAGS[name].kind is Kind.URLS)):
+            is_empty = value <= 0 if isinstance(value, (int, float)) else not value
+            selects_default = is_empty and (name in _DEFAULT_IF_EMPTY or FLAGS[name].kind is Kind.URLS)
+            if not selects_default:
                 self._values[name] = value
 
     def advertise(self, host: str) -> None:
@@ -77,8 +79,8 @@ class _Values:
 
     def plain(self, name: str) -> Any:
         """Return the value in the form that ``MemberConfig`` uses (durations in seconds)."""
-        found = self._values[name]
-        return float(found) if name in _TIMES and isinstance(found, int) else found
+        value = self._values[name]
+        return float(value) if name in _TIMES and isinstance(value, int) else value
 
     def text(self, name: str) -> str:
         return str(self._values[name])
@@ -87,19 +89,19 @@ class _Values:
         return bool(self._values[name])
 
     def number(self, name: str) -> int:
-        found = self._values[name]
-        assert isinstance(found, int), name
-        return found
+        value = self._values[name]
+        assert isinstance(value, int), name
+        return value
 
     def seconds(self, name: str) -> float:
-        found = self._values[name]
-        assert isinstance(found, (int, float)), name
-        return float(found)
+        value = self._values[name]
+        assert isinstance(value, (int, float)), name
+        return float(value)
 
     def texts(self, name: str) -> tuple[str, ...]:
-        found = self._values[name]
-        assert isinstance(found, tuple), name
-        return found
+        value = self._values[name]
+        assert isinstance(value, tuple), name
+        return value
 
 
 def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str = "") -> MemberConfig:
@@ -131,6 +133,7 @@ def resolve(given: Mapping[str, Value], warnings: list[str], default_host: str =
 
 
 def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
+    """Warn about each unsupported flag that is set to another value than its default."""
     for flag in TABLE:
         changed = flag.name in given and given[flag.name] != read_value(flag, flag.default)
         if changed and flag.effect is Effect.WARNED:
@@ -138,6 +141,7 @@ def _check_effects(given: Mapping[str, Value], warnings: list[str]) -> None:
 
 
 def _check_deprecated(values: _Values, warnings: list[str]) -> None:
+    """Append etcd's warnings about deprecated logging flags, which are still accepted."""
     if values.flag("debug"):
         warnings.append("[WARNING] Deprecated '--debug' flag is set to true (use '--log-level=debug' instead")
     packages = values.text("log-package-levels")
@@ -171,6 +175,7 @@ def _log_level(values: _Values) -> str:
 
 
 def _log_rotation(values: _Values) -> Rotation | None:
+    """Return the rotation of the log file, or None if it is disabled. It needs exactly one file."""
     if not values.flag("enable-log-rotation"):
         return None
     files = set(values.texts("log-outputs")) - {"default", "stderr", "stdout"}
@@ -192,6 +197,7 @@ def _read_rotation(values: _Values) -> Rotation:
 
 
 def _check_addresses(values: _Values) -> None:
+    """Raise ``FlagError`` if a listen URL needs a DNS lookup, or an advertised URL has no host."""
     for name in _LISTEN:
         for url in values.texts(name):
             parts = urlsplit(url)
@@ -224,19 +230,21 @@ def _check_discovery(values: _Values) -> None:
         )
 
 
-def _check_timing(heartbeat: int, election: int) -> None:
-    if heartbeat <= 0:
-        raise FlagError(f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
-    if election <= 0:
-        raise FlagError(f"--election-timeout must be >0 (set to {election}ms)")
-    if 5 * heartbeat > election:
+def _check_timing(heartbeat_ms: int, election_ms: int) -> None:
+    """Raise ``FlagError`` unless etcd accepts this heartbeat interval and this election timeout."""
+    if heartbeat_ms <= 0:
+        raise FlagError(f"--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)")
+    if election_ms <= 0:
+        raise FlagError(f"--election-timeout must be >0 (set to {election_ms}ms)")
+    if 5 * heartbeat_ms > election_ms:
         raise FlagError(
-            f"--election-timeout[{election}ms] should be at least as 5 times as"
-            f" --heartbeat-interval[{heartbeat}ms]"
+            f"--election-timeout[{election_ms}ms] should be at least as 5 times as"
+            f" --heartbeat-interval[{heartbeat_ms}ms]"
         )
-    if election > ELECTION_MS_MAX:
+    if election_ms > ELECTION_MS_MAX:
         raise FlagError(
-            f"--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_MS_MAX}ms"
+            f"--election-timeout[{election_ms}ms] is too long, and should be set less than"
+            f" {ELECTION_MS_MAX}ms"
         )
 
 
@@ -249,6 +257,7 @@ def _request_bytes(size: int, warnings: list[str]) -> int:
 
 
 def _check_features(values: _Values) -> None:
+    """Raise ``FlagError`` for an invalid or unsupported setting of an optional feature."""
     try:
         behavior_of(values.text("reported-version"))
     except ValueError as problem:
@@ -271,6 +280,7 @@ def _check_features(values: _Values) -> None:
 
 
 def _client_tls(values: _Values) -> TlsSettings:
+    """Return the TLS settings of the client port, which are not validated yet."""
     return TlsSettings(
         cert_file=values.text("cert-file"),
         key_file=values.text("key-file"),
@@ -291,6 +301,7 @@ def _client_tls(values: _Values) -> TlsSettings:
 
 
 def _peer_tls(values: _Values) -> TlsSettings:
+    """Return the TLS settings for accepting and dialing peers, which are not validated yet."""
     return TlsSettings(
         cert_file=values.text("peer-cert-file"),
         key_file=values.text("peer-key-file"),
@@ -365,13 +376,13 @@ def _initial_cluster(text: str, name: str) -> tuple[dict[str, tuple[str, ...]], 
             members.setdefault(member, []).append(check_url(url.strip()))
         except ValueError as problem:
             return {}, f"error setting up initial cluster: {problem} (--initial-cluster={text})"
-    found = {member: tuple(sorted(urls)) for member, urls in members.items()}
+    cluster = {member: tuple(sorted(urls)) for member, urls in members.items()}
     if name not in members:
-        return found, f'couldn\'t find local name "{name}" in the initial cluster configuration'
-    every = [url for urls in members.values() for url in urls]
-    if len(set(every)) != len(every):
-        return found, f"initial cluster {text} has duplicate url"
-    return found, ""
+        return cluster, f'couldn\'t find local name "{name}" in the initial cluster configuration'
+    all_urls = [url for urls in members.values() for url in urls]
+    if len(set(all_urls)) != len(all_urls):
+        return cluster, f"initial cluster {text} has duplicate url"
+    return cluster, ""
 
 
 def _retention(text: str, mode: str) -> float:
@@ -422,6 +433,8 @@ def _may_be_proxy(values: _Values) -> bool:
 
 
 def _proxy_mode(values: _Values) -> ProxyMode:
+    """Return the settings of the v2 proxy in seconds. A dial or write timeout of 0 means no limit."""
+
     def seconds(name: str) -> float:
         return values.number(f"proxy-{name}") / 1000
 
@@ -441,11 +454,11 @@ def _configure(
     """Build the configuration. Fields not listed here come from the flag of the same name."""
     name = values.text("name")
     domain = values.text("discovery-srv")
-    own_urls = values.texts("initial-advertise-peer-urls")
+    peer_urls = values.texts("initial-advertise-peer-urls")
     discovery_token = values.text("discovery") or values.text("discovery-token")
-    text = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in own_urls)
-    members, problem = ({}, "") if domain else _initial_cluster(text, name)
-    mode = values.text("auto-compaction-mode")
+    initial_cluster = values.text("initial-cluster") or ",".join(f"{name}={url}" for url in peer_urls)
+    members, problem = ({}, "") if domain else _initial_cluster(initial_cluster, name)
+    compaction_mode = values.text("auto-compaction-mode")
     plain = MemberConfig(**{field: values.plain(flag) for field, flag in _PLAIN.items()})
     if plain.enable_distributed_tracing and plain.distributed_tracing_sampling_rate < 0:
         raise FlagError(
@@ -467,9 +480,9 @@ def _configure(
         max_request_bytes=_request_bytes(values.number("max-request-bytes"), warnings),
         corrupt_check_time=plain.corrupt_check_time if "corrupt-check-time" in values.given else None,
         feature_gates=gate_states(values.texts("feature-gates"), values.flag),
-        local_address=_local_address(own_urls, warnings) if values.flag("set-member-localaddr") else "",
+        local_address=_local_address(peer_urls, warnings) if values.flag("set-member-localaddr") else "",
         cors=tuple(origin.strip() for origin in plain.cors),
-        auto_compaction_retention=_retention(values.text("auto-compaction-retention"), mode),
+        auto_compaction_retention=_retention(values.text("auto-compaction-retention"), compaction_mode),
         client_tls=client_tls,
         peer_tls=peer_tls,
         max_learners=min(plain.max_learners, LEARNERS_MAX),

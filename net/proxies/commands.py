@@ -63,12 +63,13 @@ def gateway(
     tls = None if insecure_discovery else ClientTls(ca_file=trusted_ca_file, server_name=discovery_srv)
 
     async def main() -> None:
-        found = given
+        """Find the members, and proxy connections to them until SIGTERM or SIGINT."""
+        members = given
         if discovery_srv:
-            found = await discover_members(world, discovery_srv, discovery_srv_name, tls)
+            members = await discover_members(world, discovery_srv, discovery_srv_name, tls)
         proxy = TcpProxy(
             world,
-            found,
+            members,
             retry_seconds=retry_delay,
             max_clients=divide_descriptors(world.descriptors).relayed,
         )
@@ -94,21 +95,22 @@ async def discover_members(world: World, domain: str, name: str, tls: ClientTls 
         ValueError: no member was found.
     """
     suffix = f"-{name}" if name else ""
-    found = []
+    members = []
     for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client")):
         try:
             records = await world.net.lookup_services(f"_{service}{suffix}._tcp.{domain}")
         except OSError:
             continue
-        found += [Address(scheme == "https", host, port) for host, port in records]
+        members += [Address(scheme == "https", host, port) for host, port in records]
     if tls is not None:
-        found = [address for address in found if await _verify_endpoint(world, address, tls)]
-    if not found:
+        members = [address for address in members if await _verify_endpoint(world, address, tls)]
+    if not members:
         raise ValueError(f"no endpoints discovered in {domain}")
-    return found
+    return members
 
 
 async def _verify_endpoint(world: World, address: Address, tls: ClientTls) -> bool:
+    """Return whether a TLS handshake with the endpoint succeeds. Log the reason if it does not."""
     if not address.secure:
         world.probe.log("warn", "ignored an insecure endpoint", address=address.authority)
         return False

@@ -17,7 +17,10 @@ class ProxyCommand(click.Command):
     """A command whose boolean flags also accept ``--flag=true`` and ``--flag=false``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        flags = {one.opts[0] for one in self.params if isinstance(one, click.Option) and one.is_flag}
+        """Reduce each boolean flag to its last value, as ``--flag`` or nothing, before click parses it."""
+        flags = {
+            option.opts[0] for option in self.params if isinstance(option, click.Option) and option.is_flag
+        }
         rest: list[str] = []
         enabled: dict[str, bool] = {}
         for argument in args:
@@ -29,7 +32,7 @@ class ProxyCommand(click.Command):
                 enabled[name] = not equals or parse_bool(value)
             except ValueError as problem:
                 raise click.BadParameter(str(problem), ctx, param_hint=name) from None
-        return super().parse_args(ctx, [*(name for name, on in enabled.items() if on), *rest])
+        return super().parse_args(ctx, [*(name for name, is_enabled in enabled.items() if is_enabled), *rest])
 
 
 def _option(name: str, default: Any, help_text: str, **settings: Any) -> click.Option:

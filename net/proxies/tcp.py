@@ -68,6 +68,7 @@ class TcpProxy:
             listener.close()
 
     async def _serve(self, client: Connection) -> None:
+        """Copy bytes between a client and a member until both have finished. Close both connections."""
         member: Connection | None = None
         try:
             member = await self._connect()
@@ -83,7 +84,7 @@ class TcpProxy:
     async def _connect(self) -> Connection | None:
         """Connect to the next reachable member; return None if there is none."""
         tried: list[_Endpoint] = []
-        while (endpoint := self._next(tried)) is not None:
+        while (endpoint := self._next_endpoint(tried)) is not None:
             tried.append(endpoint)
             try:
                 connection = await self._dial(endpoint)
@@ -99,7 +100,7 @@ class TcpProxy:
                 return connection
         return None
 
-    def _next(self, tried: Sequence[_Endpoint]) -> _Endpoint | None:
+    def _next_endpoint(self, tried: Sequence[_Endpoint]) -> _Endpoint | None:
         """Return the next untried endpoint in round-robin order; an inactive one only as a last resort."""
         last_resort = None
         for _ in self._endpoints:
@@ -126,6 +127,7 @@ class TcpProxy:
         raise TimeoutError(f"no connection within {DIAL_SECONDS:g} s")
 
     async def _retry_inactive(self) -> None:
+        """Dial the inactive endpoints periodically, and activate those that accept a connection."""
         while True:
             await self._world.clock.sleep(self._retry_seconds)
             for endpoint in self._endpoints:

@@ -119,6 +119,7 @@ class AdminLog:
 
 
 def _field(request: Message, path: str) -> object:
+    """Return the request's attribute at ``path`` in the form that etcd logs."""
     value = attrgetter(path)(request)
     if path == "ID":
         return f"{value:x}"

@@ -74,8 +74,8 @@ class _Record:
 
     def truncate(self) -> None:
         if not self.is_truncated:
-            event = _short_event(self.step.event)
-            effects = _short(self.step.effects)
+            event = _truncate_event(self.step.event)
+            effects = _truncate_effects(self.step.effects)
             self.step = msgspec.structs.replace(self.step, event=event, effects=effects)
             self.is_truncated = True
 
@@ -84,6 +84,7 @@ class FlightRecorder:
     """Records one member. The member must use ``world`` instead of the original world."""
 
     def __init__(self, world: World) -> None:
+        """Start in a gap, so that the recording begins with a summary of the state."""
         self._clock = world.clock
         self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         #: Number of steps recorded so far, excluding heartbeats.
@@ -93,32 +94,33 @@ class FlightRecorder:
         self._cost = 0
         self._budget_left = BUDGET
         self._ticks = 0
-        self._gap = True
-        self._before: RaftState | None = None
+        self._has_gap = True
+        self._previous_state: RaftState | None = None
 
     def steps(self) -> list[Step]:
         """Return the recorded steps, oldest first."""
-        beats = (
+        heartbeats = (
             Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._heartbeats
         )
         for record in self._recorded:
             record.truncate()
         steps = [record.step for record in self._recorded]
-        return sorted([*steps, *beats], key=lambda step: step.time_ns)
+        return sorted([*steps, *heartbeats], key=lambda step: step.time_ns)
 
     def _step(self, event: Any, effects: Any, state: Any) -> None:
-        busy = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
-        if busy or event is None:
-            self._gap = True
+        """Handle one step of the core: record it, or note a gap. Ticks renew the budget."""
+        is_over_budget = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
+        if is_over_budget or event is None:
+            self._has_gap = True
         else:
             if type(event) is Tick:
                 self._ticks += 1
                 if self._ticks % PERIOD_TICKS == 0:
                     self._budget_left = BUDGET
-                    self._end_gap(self._before or state)
+                    self._end_gap(self._previous_state or state)
             if effects is not NO_EFFECTS or type(event) in _ALWAYS_RECORDED:
                 self._maybe_record(event, effects, state)
-        self._before = state
+        self._previous_state = state
 
     def _maybe_record(self, event: Event, effects: Effects, state: RaftState) -> None:
         """Record a step if the budget allows it."""
@@ -127,17 +129,17 @@ class FlightRecorder:
             return
         cost = 1 + len(effects.entries)
         if cost > self._budget_left and (effects.soft_state is None or cost > BUDGET):
-            self._gap = True
+            self._has_gap = True
             self._budget_left = 0
             return
         self._budget_left -= cost
-        self._end_gap(self._before or state)
+        self._end_gap(self._previous_state or state)
         self._record(self._make_step(event, effects, state, self.count + 1), cost)
 
     def _end_gap(self, state: RaftState) -> None:
         """Record a state summary if steps were skipped."""
-        if self._gap:
-            self._gap = False
+        if self._has_gap:
+            self._has_gap = False
             self._record(self._make_step(Tick(), _summary(state), state, 0), _LAST_ENTRIES)
 
     def _make_step(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
@@ -145,6 +147,7 @@ class FlightRecorder:
         return step_of(state.config.node_id, sequence, time_ns, event, effects, b"")
 
     def _record(self, step: Step, cost: int) -> None:
+        """Append a step, and drop the oldest ones beyond ``STEPS_MAX`` and ``ENTRIES_MAX``."""
         self.count += 1
         record = _Record(step, cost)
         if _retained_bytes(step) > _RETAINED_BYTES_MAX:
@@ -204,57 +207,60 @@ def _summary(state: RaftState) -> Effects:
     )
 
 
-def _short(effects: Effects) -> Effects:
-    if not (effects.entries or effects.committed or effects.dropped or _carries(effects.send)):
+def _truncate_effects(effects: Effects) -> Effects:
+    """Return the effects with truncated commands, and only the index range of committed entries."""
+    if not (effects.entries or effects.committed or effects.dropped or _carry_entries(effects.send)):
         return effects
     return msgspec.structs.replace(
         effects,
-        entries=_short_entries(effects.entries),
-        committed=tuple(Entry(one.term, one.index) for one in _ends(effects.committed)),
-        send=tuple(map(_short_message, effects.send)),
-        send_after_persist=tuple(map(_short_message, effects.send_after_persist)),
-        dropped=tuple(map(_short_data, effects.dropped)),
+        entries=_truncate_entries(effects.entries),
+        committed=tuple(Entry(entry.term, entry.index) for entry in _first_and_last(effects.committed)),
+        send=tuple(map(_truncate_message, effects.send)),
+        send_after_persist=tuple(map(_truncate_message, effects.send_after_persist)),
+        dropped=tuple(map(_truncate_command, effects.dropped)),
     )
 
 
-def _carries(messages: tuple[Message, ...]) -> bool:
+def _carry_entries(messages: tuple[Message, ...]) -> bool:
     return not _CARRIERS.isdisjoint(map(type, messages))
 
 
-def _ends(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+def _first_and_last(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
     """Return the first and last entry, which identify the range."""
-    return entries[:: max(1, len(entries) - 1)]
+    return (entries[0], entries[-1]) if len(entries) > 2 else entries
 
 
-def _short_event(event: Event) -> Event:
+def _truncate_event(event: Event) -> Event:
     if isinstance(event, Receive):
-        return Receive(_short_message(event.message))
+        return Receive(_truncate_message(event.message))
     if isinstance(event, Propose):
-        return Propose(tuple(map(_short_data, event.entries)))
+        return Propose(tuple(map(_truncate_command, event.entries)))
     return event
 
 
-def _short_message(message: Message) -> Message:
+def _truncate_message(message: Message) -> Message:
     """Truncate a message deterministically, so that sender and receiver records still match."""
     if type(message) not in _CARRIERS:
         return message
     if isinstance(message, AppendRequest):
-        return msgspec.structs.replace(message, entries=_short_entries(message.entries))
+        return msgspec.structs.replace(message, entries=_truncate_entries(message.entries))
     if isinstance(message, ProposeRequest):
-        return msgspec.structs.replace(message, entries=tuple(map(_short_data, message.entries)))
+        return msgspec.structs.replace(message, entries=tuple(map(_truncate_command, message.entries)))
     return message
 
 
-def _short_entries(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    if all(len(one.data) <= DATA_BYTES_MAX for one in entries):
+def _truncate_entries(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    if all(len(entry.data) <= DATA_BYTES_MAX for entry in entries):
         return entries
     return tuple(
-        Entry(one.term, one.index, _short_data(one.data), one.kind) if one.kind == EntryKind.NORMAL else one
-        for one in entries
+        Entry(entry.term, entry.index, _truncate_command(entry.data), entry.kind)
+        if entry.kind == EntryKind.NORMAL
+        else entry
+        for entry in entries
     )
 
 
-def _short_data(data: bytes) -> bytes:
+def _truncate_command(data: bytes) -> bytes:
     """Truncate a large command: keep a prefix of a put's key and value, or else only the header."""
     if len(data) <= DATA_BYTES_MAX:
         return data

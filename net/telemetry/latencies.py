@@ -61,25 +61,25 @@ class Latencies:
     @classmethod
     def decode(cls, data: bytes) -> Latencies:
         """Deserialize the result of ``encode``."""
-        found = cls()
-        found._histogram.decode_and_add(data)
-        return found
+        latencies = cls()
+        latencies._histogram.decode_and_add(data)
+        return latencies
 
     def distribution(self) -> bytes:
         """Return the content of a ``.hgrm`` file, in milliseconds."""
         written = io.BytesIO()
         self._histogram.output_percentile_distribution(written, 1000.0)
         # The library does not scale the standard deviation: findings/hdrhistogram-stddev-unscaled.sh
-        right = f"StdDeviation   = {self.deviation * 1000:12.3f}]".encode()
-        return re.sub(rb"StdDeviation   = +[\d.]+\]", right, written.getvalue())
+        corrected = f"StdDeviation   = {self.deviation * 1000:12.3f}]".encode()
+        return re.sub(rb"StdDeviation   = +[\d.]+\]", corrected, written.getvalue())
 
 
-def merged(several: Iterable[Latencies]) -> Latencies:
+def merged(histograms: Iterable[Latencies]) -> Latencies:
     """Return a new histogram that combines the given ones."""
-    whole = Latencies()
-    for one in several:
-        whole.add(one)
-    return whole
+    combined = Latencies()
+    for histogram in histograms:
+        combined.add(histogram)
+    return combined
 
 
 def latency_log(started: float, seconds: float, by_tag: Mapping[str, Latencies]) -> str:
@@ -96,6 +96,7 @@ def latency_log(started: float, seconds: float, by_tag: Mapping[str, Latencies])
         f"#[BaseTime: {started:.3f} (seconds since epoch)]",  # origin of the timestamps below
         '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"',
     ]
-    for tag, one in by_tag.items():
-        lines.append(f"Tag={tag},0.000,{seconds:.3f},{one.longest * 1000:.3f},{one.encode().decode()}")
+    for tag, histogram in by_tag.items():
+        encoded = histogram.encode().decode()
+        lines.append(f"Tag={tag},0.000,{seconds:.3f},{histogram.longest * 1000:.3f},{encoded}")
     return "\n".join(lines) + "\n"

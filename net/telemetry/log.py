@@ -66,7 +66,10 @@ class JsonLog:
         if not self.enabled(level):
             return
         time = _timestamp(self._wall())
-        readable = {f"{k}_" if k in _RESERVED_FIELDS else k: _readable(v) for k, v in fields.items()}
+        readable = {
+            f"{name}_" if name in _RESERVED_FIELDS else name: _readable(value)
+            for name, value in fields.items()
+        }
         if self._console:
             rest = f"\t{msgspec.json.encode(readable).decode()}" if readable else ""
             location = f"\t{caller}" if caller else ""

@@ -67,6 +67,7 @@ class LogQueue:
             self._changed.wait_for(lambda: not (self._lines or self._is_writing), seconds)
 
     def _start_thread(self) -> None:
+        """Start the writer thread unless it runs. The caller holds the lock."""
         if self not in _active:
             _active.add(self)
             try:
@@ -75,6 +76,7 @@ class LogQueue:
                 _active.discard(self)
 
     def _run(self) -> None:
+        """In the writer thread: write lines in batches, outside the lock, until the queue stays empty."""
         while True:
             with self._changed:
                 self._is_writing = False

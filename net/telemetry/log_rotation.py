@@ -21,7 +21,7 @@ import msgspec
 __all__ = ["RotatingFile", "Rotation", "read_rotation"]
 
 _MIB: Final = 1 << 20
-_STAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}")
+_TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}")
 
 
 class Rotation(msgspec.Struct, frozen=True):
@@ -115,34 +115,41 @@ class RotatingFile:
         self._is_regular = stat.S_ISREG(status.st_mode) and not self._path.startswith("/dev/std")
 
     def _rotate(self) -> None:
+        """Rename the file to a backup, continue in a new one, and prune the backups. Raises ``OSError``."""
         now = self._now()
         shown = now.astimezone() if self._rotation.localtime else now.astimezone(UTC)
         stem, extension = os.path.splitext(self._path)
-        aside = f"{stem}-{shown:%Y-%m-%dT%H-%M-%S}.{shown.microsecond // 1000:03d}{extension}"
-        os.rename(self._path, aside)
-        old = self._descriptor
+        backup = f"{stem}-{shown:%Y-%m-%dT%H-%M-%S}.{shown.microsecond // 1000:03d}{extension}"
+        os.rename(self._path, backup)
+        old_descriptor = self._descriptor
         self._open()
-        os.close(old)
+        os.close(old_descriptor)
         if self._rotation.compress:
-            _compress(aside)
+            _compress(backup)
         self._prune_backups(now)
 
     def _prune_backups(self, now: datetime) -> None:
         """Delete backups that exceed the age or count limit."""
         directory, name = os.path.split(self._path)
         stem, extension = os.path.splitext(name)
-        shape = re.compile(re.escape(f"{stem}-") + _STAMP.pattern + re.escape(extension) + r"(\.gz)?")
-        aside = sorted((one for one in os.listdir(directory or ".") if shape.fullmatch(one)), reverse=True)
+        backup_name = re.compile(
+            re.escape(f"{stem}-") + _TIMESTAMP.pattern + re.escape(extension) + r"(\.gz)?"
+        )
+        newest_first = sorted(
+            (entry for entry in os.listdir(directory or ".") if backup_name.fullmatch(entry)), reverse=True
+        )
         rotation = self._rotation
-        oldest = (now - timedelta(days=rotation.maxage)).timestamp()
-        for position, one in enumerate(aside):
-            path = os.path.join(directory, one)
-            too_old = rotation.maxage and os.stat(path).st_mtime < oldest
-            if too_old or (rotation.maxbackups and position >= rotation.maxbackups):
+        cutoff = (now - timedelta(days=rotation.maxage)).timestamp()
+        for position, entry in enumerate(newest_first):
+            path = os.path.join(directory, entry)
+            too_old = rotation.maxage and os.stat(path).st_mtime < cutoff
+            too_many = rotation.maxbackups and position >= rotation.maxbackups
+            if too_old or too_many:
                 os.unlink(path)
 
 
 def _compress(path: str) -> None:
+    """Replace a file with ``PATH.gz``, which only its owner can read."""
     import gzip  # lazy, to keep CLI startup fast
     import shutil
 

@@ -69,17 +69,17 @@ class Histogram:
         self.total = 0.0
 
     @classmethod
-    def of(cls, given: HistogramSample) -> Histogram:
-        found = cls(DEFINITIONS[given.metric].buckets)
-        found.counts = list(given.counts)
-        found.total = given.total
-        return found
+    def of(cls, sample: HistogramSample) -> Histogram:
+        histogram = cls(DEFINITIONS[sample.metric].buckets)
+        histogram.counts = list(sample.counts)
+        histogram.total = sample.total
+        return histogram
 
     def copy(self) -> Histogram:
-        found = Histogram(self.bounds)
-        found.counts = list(self.counts)
-        found.total = self.total
-        return found
+        duplicate = Histogram(self.bounds)
+        duplicate.counts = list(self.counts)
+        duplicate.total = self.total
+        return duplicate
 
     def observe(self, value: float, count: int = 1) -> None:
         """Add ``count`` samples of ``value``."""
@@ -97,6 +97,7 @@ class Histogram:
         return HistogramSample(metric, tuple(self.counts), self.total, labels)
 
     def cumulative(self) -> list[tuple[str, float]]:
+        """Return each bucket's upper bound as text, with the number of samples up to that bound."""
         rows: list[tuple[str, float]] = []
         running = 0
         for bound, count in zip((*self.bounds, None), self.counts, strict=True):
@@ -141,8 +142,8 @@ class Metrics:
         key = _key(labels) if labels else ()
         histogram = series.get(key)
         if histogram is None:
-            known = DEFINITIONS.get(metric)
-            histogram = series[key] = Histogram(known.buckets if known else SECONDS)
+            definition = DEFINITIONS.get(metric)
+            histogram = series[key] = Histogram(definition.buckets if definition else SECONDS)
         return histogram
 
     def add_source(self, source: Source) -> None:
@@ -183,8 +184,8 @@ class Metrics:
         registry = CollectorRegistry(auto_describe=False)
         registry.register(gathered or self.gather())
         text = generate_latest(registry) + generate_latest(self.registry)
-        for name, known in DEFINITIONS.items():
-            if known.kind == "counter" and not name.endswith("_total"):
+        for name, definition in DEFINITIONS.items():
+            if definition.kind == "counter" and not name.endswith("_total"):
                 line = f"# TYPE {name} "
                 text = text.replace(f"{line}gauge\n".encode(), f"{line}counter\n".encode())
         return text
@@ -217,9 +218,9 @@ class MetricsSnapshot(Collector):
         simple = self._simple
         histograms = self._histograms
         for name in sorted(ALWAYS):
-            known = DEFINITIONS[name]
-            if known.kind == "histogram":
-                histograms.setdefault(name, {(): Histogram(known.buckets)})
+            definition = DEFINITIONS[name]
+            if definition.kind == "histogram":
+                histograms.setdefault(name, {(): Histogram(definition.buckets)})
             else:
                 simple.setdefault(name, {(): 0.0})
         for name in sorted({**simple, **histograms}):
@@ -230,28 +231,29 @@ class MetricsSnapshot(Collector):
 
 
 def _simple_family(name: str, series: Mapping[Labels, float], *, counted: bool) -> Metric:
-    known = DEFINITIONS.get(name)
-    text = known.help if known else name
-    kind = known.kind if known else ("counter" if counted else "gauge")
+    """Return a counter or gauge. ``counted`` tells which one a metric without a definition is."""
+    definition = DEFINITIONS.get(name)
+    help_text = definition.help if definition else name
+    is_counter = definition.kind == "counter" if definition else counted
     label_names = _label_names(series)
     family: CounterMetricFamily | GaugeMetricFamily
-    if kind == "counter" and (known is None or name.endswith("_total")):
-        family = CounterMetricFamily(name, text, labels=label_names)
+    if is_counter and (definition is None or name.endswith("_total")):  # see ``Metrics.render``
+        family = CounterMetricFamily(name, help_text, labels=label_names)
     else:
-        family = GaugeMetricFamily(name, text, labels=label_names)
+        family = GaugeMetricFamily(name, help_text, labels=label_names)
     for labels in sorted(series):
-        found = dict(labels)
-        family.add_metric([found.get(label, "") for label in label_names], series[labels])
+        label_values = dict(labels)
+        family.add_metric([label_values.get(label, "") for label in label_names], series[labels])
     return family
 
 
 def _histogram_family(name: str, series: Mapping[Labels, Histogram]) -> Metric:
-    known = DEFINITIONS.get(name)
+    definition = DEFINITIONS.get(name)
     label_names = _label_names(series)
-    family = HistogramMetricFamily(name, known.help if known else name, labels=label_names)
+    family = HistogramMetricFamily(name, definition.help if definition else name, labels=label_names)
     for labels in sorted(series):
-        found = dict(labels)
-        values = [found.get(label, "") for label in label_names]
+        label_values = dict(labels)
+        values = [label_values.get(label, "") for label in label_names]
         family.add_metric(values, series[labels].cumulative(), series[labels].total)
     return family
 

@@ -39,40 +39,40 @@ class GcPauses(Collector):
     """Measures the number, duration and last end time of garbage collector pauses."""
 
     def __init__(self) -> None:
-        self._begun = 0.0
+        self._started_at = 0.0
         self._count = 0
         self._seconds = 0.0
-        self._last = 0.0  # Unix seconds; 0 before the first collection
-        self._newest: deque[float] = deque(maxlen=_PAUSES_KEPT)
-        gc.callbacks.append(self._note)
+        self._last_ended_at = 0.0  # Unix seconds; 0 before the first collection
+        self._recent_pauses: deque[float] = deque(maxlen=_PAUSES_KEPT)
+        gc.callbacks.append(self._on_collection)
 
     def close(self) -> None:
         """Stop measuring."""
-        gc.callbacks.remove(self._note)
+        gc.callbacks.remove(self._on_collection)
 
-    def _note(self, phase: str, _: dict[str, int]) -> None:
+    def _on_collection(self, phase: str, _: dict[str, int]) -> None:
         if phase == "start":
-            self._begun = time.perf_counter()
+            self._started_at = time.perf_counter()
             return
-        taken = time.perf_counter() - self._begun
+        pause = time.perf_counter() - self._started_at
         self._count += 1
-        self._seconds += taken
-        self._last = time.time()
-        self._newest.append(taken)
+        self._seconds += pause
+        self._last_ended_at = time.time()
+        self._recent_pauses.append(pause)
 
     def collect(self) -> Iterator[Metric]:
         """Yield a summary of the recent pauses and the end time of the last one."""
         name = "go_gc_duration_seconds"
         pauses = Metric(name, "Pauses of the garbage collector.", "summary")
-        newest = sorted(self._newest) or [0.0]
+        ordered = sorted(self._recent_pauses) or [0.0]
         for quantile in _QUANTILES:
-            position = round(quantile * (len(newest) - 1))
-            pauses.add_sample(name, {"quantile": f"{quantile:g}"}, newest[position])
+            position = round(quantile * (len(ordered) - 1))
+            pauses.add_sample(name, {"quantile": f"{quantile:g}"}, ordered[position])
         pauses.add_sample(f"{name}_sum", {}, self._seconds)
         pauses.add_sample(f"{name}_count", {}, self._count)
         yield pauses
-        last = "End of the last garbage collection in Unix seconds; 0 if there was none."
-        yield GaugeMetricFamily("go_memstats_last_gc_time_seconds", last, value=self._last)
+        help_text = "End of the last garbage collection in Unix seconds; 0 if there was none."
+        yield GaugeMetricFamily("go_memstats_last_gc_time_seconds", help_text, value=self._last_ended_at)
 
 
 def runtime_samples() -> Iterator[Sample]:
@@ -90,5 +90,6 @@ def runtime_samples() -> Iterator[Sample]:
     if files := portable.open_files():
         yield Sample("os_fd_used", float(len(files)))
     if traffic := portable.network_bytes():
-        yield Sample("process_network_receive_bytes_total", float(traffic[0]))
-        yield Sample("process_network_transmit_bytes_total", float(traffic[1]))
+        received, sent = traffic
+        yield Sample("process_network_receive_bytes_total", float(received))
+        yield Sample("process_network_transmit_bytes_total", float(sent))

@@ -35,6 +35,7 @@ class _TracedProbe:
     __slots__ = ("_inner", "add_source", "count", "gauge", "log", "observe", "point", "step")
 
     def __init__(self, inner: Probe, step: Callable[[object, object, object], None]) -> None:
+        """Copy the methods of ``inner``, so that calls to them cost no more than before."""
         self._inner = inner
         self.log = inner.log
         self.count = inner.count
@@ -42,14 +43,14 @@ class _TracedProbe:
         self.observe = inner.observe
         self.add_source = inner.add_source
         self.point = inner.point
-        before = inner.step
+        inner_step = inner.step
 
         def both(event: object, effects: object, state: object) -> None:
-            if before is not None:
-                before(event, effects, state)
+            if inner_step is not None:
+                inner_step(event, effects, state)
             step(event, effects, state)
 
-        self.step: Callable[[object, object, object], None] | None = step if before is None else both
+        self.step: Callable[[object, object, object], None] | None = step if inner_step is None else both
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._inner, name)  # extra attributes of real or simulated probes
@@ -76,6 +77,7 @@ class TraceWriter:
     """
 
     def __init__(self, world: World, path: str, header: Header) -> None:
+        """Move an earlier trace out of the way, create the file, and queue the header."""
         disk = world.disk
         if disk.exists(path):
             number = 1
@@ -109,6 +111,7 @@ class TraceWriter:
                 self._file.close()
 
     def _step(self, event: object, effects: object, state: object) -> None:
+        """Queue the record of one step. End the trace if too much is waiting for the disk."""
         if self._ended:
             return
         if self._unwritten_bytes > _UNWRITTEN_BYTES_MAX:
@@ -130,6 +133,7 @@ class TraceWriter:
             await self._clock.sleep(_PAUSE_SECONDS)
 
     async def _write(self) -> None:
+        """Write the queued records in a disk thread. A disk error ends the trace and is only logged."""
         parts = self._parts
         self._parts = []
         if not parts:

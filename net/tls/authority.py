@@ -56,9 +56,7 @@ class Authority:
         return cls(_signed(builder, key, key))
 
     def sign(self, name: str, hosts: Sequence[str], now: float, days: int) -> Pair:
-        """Issue a server and client certificate with common name ``name`` for ``hosts`` (names or
-        addresses).
-        """
+        """Issue a server and client certificate with the common name ``name`` for host names or addresses."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, self._certificate.subject, key, now, days, _LEAF_USAGES)
@@ -102,6 +100,7 @@ def _builder(
     days: int,
     usages: Sequence[str],
 ) -> x509.CertificateBuilder:
+    """Return an unsigned certificate for ``key``: of a CA with ``_CA_USAGES``, and otherwise of a leaf."""
     begin = datetime.fromtimestamp(int(now), UTC)
     is_ca = usages is _CA_USAGES
     builder = (
@@ -113,7 +112,7 @@ def _builder(
         .not_valid_before(begin)
         .not_valid_after(begin + timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
-        .add_extension(x509.KeyUsage(**{one: one in usages for one in _USAGES}), critical=True)
+        .add_extension(x509.KeyUsage(**{usage: usage in usages for usage in _USAGES}), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
     if is_ca:
@@ -123,6 +122,7 @@ def _builder(
 
 
 def _with_hosts(builder: x509.CertificateBuilder, hosts: Sequence[str]) -> x509.CertificateBuilder:
+    """Add the hosts as subject alternative names, without duplicates or empty ones."""
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(host for host in hosts if host):
         try:
@@ -135,5 +135,5 @@ def _with_hosts(builder: x509.CertificateBuilder, hosts: Sequence[str]) -> x509.
 def _signed(
     builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer: ec.EllipticCurvePrivateKey
 ) -> Pair:
-    plain = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return Pair(builder.sign(signer, hashes.SHA256()).public_bytes(_PEM), plain)
+    unencrypted_key = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return Pair(builder.sign(signer, hashes.SHA256()).public_bytes(_PEM), unencrypted_key)

@@ -31,13 +31,14 @@ def _write(directory: Path, stem: str, pair: Pair) -> None:
 
 
 def _write_file(path: Path, data: bytes, mode: int) -> None:
-    fresh = path.with_name(f".{path.name}.new")
-    fresh.unlink(missing_ok=True)
-    with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    """Replace a file atomically and durably. It has the permissions ``mode`` from its creation on."""
+    temporary = path.with_name(f".{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
         file.flush()
         portable.sync_file(file.fileno())
-    fresh.replace(path)
+    temporary.replace(path)
     portable.sync_name(str(path))
 
 
@@ -57,27 +58,29 @@ def _authority(directory: Path) -> Authority:
         return Authority(Pair(certificate.read_bytes(), key.read_bytes()))
     if certificate.exists():
         raise ValueError(f"{key} is missing: the CA key is required to sign more certificates")
-    made = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
-    _write(directory, "ca", made.pair)
-    return made
+    authority = Authority.create("tercet", time.time(), AUTHORITY_DAYS)
+    _write(directory, "ca", authority.pair)
+    return authority
 
 
-def _name(text: str) -> str:
+def _check_name(text: str) -> str:
     if not _NAME.fullmatch(text) or text == "ca":
         raise click.BadParameter(f"{text!r} is not a valid file name: use letters, digits, - and _")
     return text
 
 
-def _member(text: str) -> tuple[str, tuple[str, ...]]:
+def _parse_member(text: str) -> tuple[str, tuple[str, ...]]:
+    """Parse ``NAME=HOST,...`` into the name and its hosts, to which localhost is added."""
     name, _, hosts = text.partition("=")
-    found = tuple(host.strip() for host in hosts.split(",") if host.strip())
-    if not found:
+    addresses = tuple(host.strip() for host in hosts.split(",") if host.strip())
+    if not addresses:
         example = f"{name or 'n1'}=10.0.0.1,n1.example.org"
         raise click.BadParameter(f"{text!r} has no addresses; for example: {example}")
-    return _name(name), tuple(dict.fromkeys((*found, *_LOCAL)))
+    return _check_name(name), tuple(dict.fromkeys((*addresses, *_LOCAL)))
 
 
-def _usage(directory: Path, members: list[str], clients: list[str]) -> str:
+def _instructions(directory: Path, members: list[str], clients: list[str]) -> str:
+    """Return the text that shows the flags for using the first member's and client's certificates."""
     lines: list[str] = []
     if members:
         name = members[0]
@@ -121,23 +124,24 @@ def certs(
     \b
     tercet certs --member n1=10.0.0.1 --member n2=10.0.0.2 --member n3=10.0.0.3 --client root
     """
-    wanted = [_member(text) for text in members]
-    users = [_name(text) for text in clients]
-    if not wanted and not users:
+    member_hosts = [_parse_member(text) for text in members]
+    users = [_check_name(text) for text in clients]
+    if not member_hosts and not users:
         raise click.UsageError("specify at least one --member or --client")
     if browser and not users:
         raise click.UsageError("--browser needs a --client, for example: --client alice --browser")
     try:
         directory.mkdir(parents=True, exist_ok=True)
         authority = _authority(directory)
-        for name, hosts in (*wanted, *((user, ()) for user in users)):
+        for name, hosts in (*member_hosts, *((user, ()) for user in users)):
             if (directory / f"{name}.crt").exists() and not renew:
                 click.echo(f"{directory}/{name}.crt already exists; --renew replaces it")
                 continue
             _write(directory, name, authority.sign(name, hosts, time.time(), days))
             click.echo(f"{directory}/{name}.crt  {', '.join(hosts) or 'a client'}, {days} days")
-        for user in users if browser else ():
-            _export(directory, user)
+        if browser:
+            for user in users:
+                _export(directory, user)
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from None
-    click.echo(_usage(directory, [name for name, _ in wanted], users))
+    click.echo(_instructions(directory, [name for name, _ in member_hosts], users))

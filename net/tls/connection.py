@@ -50,6 +50,7 @@ class TlsConnection:
         server_name: str | None = None,
         early: bytes = b"",
     ) -> None:
+        """Connect OpenSSL to two memory buffers. Nothing is sent before ``handshake``."""
         self._transport = transport
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -87,9 +88,11 @@ class TlsConnection:
     def raw_certificates(self) -> list[bytes]:
         """Return the peer's certificate chain as DER, leaf first."""
         chain = getattr(self._tls, "get_unverified_chain", None)  # Python 3.13
-        found = [bytes(der) for der in chain()] if chain is not None else []
-        own = self._tls.getpeercert(binary_form=True)
-        return found or ([own] if own else [])
+        certificates = [bytes(der) for der in chain()] if chain is not None else []
+        if certificates:
+            return certificates
+        leaf = self._tls.getpeercert(binary_form=True)
+        return [leaf] if leaf else []
 
     async def handshake(
         self, accept: Callable[[TlsConnection], None] | None = None, budget: WorkBudget | None = None
@@ -109,11 +112,11 @@ class TlsConnection:
                     await budget.call(self._tls.do_handshake)
                 break
             except ssl.SSLWantReadError:
-                await self._push()
+                await self._send_pending()
                 self._feed(await self._transport.receive(RECEIVE_BYTES))
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    await self._push()  # send the alert
+                    await self._send_pending()  # send the alert
                 raise
         subject = self.certificate().get("subject", ())
         names = [value for part in subject for key, value in part if key == "commonName"]
@@ -124,7 +127,7 @@ class TlsConnection:
             except CertificateRejected:
                 await self._send_alert()
                 raise
-        await self._push()
+        await self._send_pending()
         self._established = True
 
     async def _send_alert(self) -> None:
@@ -140,7 +143,8 @@ class TlsConnection:
     # Sending.
 
     def try_send(self, data: bytes | memoryview) -> int:
-        self._check()
+        """Send without waiting, and return the number of bytes sent. The caller must pass the rest again."""
+        self._check_open()
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
         if not self._flush():
@@ -156,7 +160,8 @@ class TlsConnection:
         return taken
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        self._check()
+        """Encrypt and send all of ``data``, except for bytes that ``try_send`` has encrypted already."""
+        self._check_open()
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this connection")
         await trio.lowlevel.checkpoint()
@@ -164,10 +169,10 @@ class TlsConnection:
         taken = self._skip_encrypted(len(view))
         self._sending = True
         try:
-            await self._push()
+            await self._send_pending()
             while taken < len(view):
                 taken += self._tls.write(view[taken : taken + CHUNK_BYTES])
-                await self._push()
+                await self._send_pending()
         finally:
             self._sending = False
 
@@ -186,7 +191,7 @@ class TlsConnection:
             self._unsent = self._unsent[taken:]
         return not self._unsent
 
-    async def _push(self) -> None:
+    async def _send_pending(self) -> None:
         """Send all pending ciphertext, blocking as needed."""
         while self._unsent or self._outgoing.pending:
             data = self._unsent + self._outgoing.read()
@@ -196,7 +201,8 @@ class TlsConnection:
     # Receiving.
 
     async def receive(self, max_bytes: int) -> bytes:
-        self._check()
+        """Return up to ``max_bytes`` of plaintext, or b"" after the peer's close_notify."""
+        self._check_open()
         await trio.lowlevel.checkpoint_if_cancelled()
         data = self._decrypt(max_bytes)
         if data is not None:
@@ -218,7 +224,7 @@ class TlsConnection:
     def _deliver(self, on_data: Callable[[bytes], bool]) -> bool:
         """Pass all complete records to ``on_data``. Return False at EOF, or if it returns False."""
         while True:
-            self._check()
+            self._check_open()
             try:
                 data = self._decrypt(RECEIVE_BYTES)
             except OSError as problem:
@@ -271,6 +277,7 @@ class TlsConnection:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _feed(self, data: bytes) -> None:
+        """Pass received ciphertext to OpenSSL; b"" is the end of the stream."""
         if data:
             self._incoming.write(data)
         else:
@@ -279,7 +286,7 @@ class TlsConnection:
     # Closing.
 
     def close_sending(self) -> None:
-        self._check()
+        self._check_open()
         self._send_close_notify()
         self._transport.close_sending()
 
@@ -298,7 +305,7 @@ class TlsConnection:
         if not self._sending:
             self._flush()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this connection was already closed")
 

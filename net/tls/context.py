@@ -51,7 +51,7 @@ class ServerCredentials:
         self.settings = settings
         self._world = world
         self._protocols = list(protocols)
-        self._seen: tuple[bytes, bytes, bytes] | None = None
+        self._loaded_files: tuple[bytes, bytes, bytes] | None = None
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
@@ -62,9 +62,9 @@ class ServerCredentials:
             read_file(self._world, settings.key_file),
             read_file(self._world, settings.trusted_ca_file) if settings.trusted_ca_file else b"",
         )
-        if self._context is None or files != self._seen:
+        if self._context is None or files != self._loaded_files:
             self._context = self._build(*files)
-            self._seen = files
+            self._loaded_files = files
         return self._context
 
     def revoked(self) -> bytes | None:
@@ -72,6 +72,7 @@ class ServerCredentials:
         return read_file(self._world, self.settings.crl_file) if self.settings.crl_file else None
 
     def _build(self, certificate: bytes, key: bytes, authorities: bytes) -> ssl.SSLContext:
+        """Create a context from PEM data. Raises ``TlsError``."""
         settings = self.settings
         context = _context(
             ssl.PROTOCOL_TLS_SERVER, settings.min_version, settings.max_version, settings.cipher_suites
@@ -95,7 +96,7 @@ class ClientCredentials:
         self.settings = settings
         self._world = world
         self._protocols = list(protocols)
-        self._seen: tuple[bytes, bytes, bytes] | None = None
+        self._loaded_files: tuple[bytes, bytes, bytes] | None = None
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
@@ -111,12 +112,13 @@ class ClientCredentials:
             read_file(self._world, settings.key_file) if settings.key_file else b"",
             read_file(self._world, settings.ca_file) if settings.ca_file else b"",
         )
-        if self._context is None or files != self._seen:
+        if self._context is None or files != self._loaded_files:
             self._context = self._build(*files)
-            self._seen = files
+            self._loaded_files = files
         return self._context
 
     def _build(self, certificate: bytes, key: bytes, authorities: bytes) -> ssl.SSLContext:
+        """Create a context from PEM data. As in Go, only SANs count as host names. Raises ``TlsError``."""
         settings = self.settings
         context = _context(
             ssl.PROTOCOL_TLS_CLIENT, settings.min_version, settings.max_version, settings.cipher_suites
@@ -136,11 +138,11 @@ class ClientCredentials:
 
 def peer_client_tls(settings: TlsSettings) -> ClientTls:
     """Derive the client settings for dialing peers from the settings of the peer port."""
-    separate = bool(settings.client_cert_file)
+    has_client_certificate = bool(settings.client_cert_file)
     return ClientTls(
         ca_file=settings.trusted_ca_file,
-        cert_file=settings.client_cert_file if separate else settings.cert_file,
-        key_file=settings.client_key_file if separate else settings.key_file,
+        cert_file=settings.client_cert_file if has_client_certificate else settings.cert_file,
+        key_file=settings.client_key_file if has_client_certificate else settings.key_file,
         server_name=settings.server_name,
         insecure_skip_verify=settings.auto,
         allowed_cn=settings.allowed_cn,
@@ -151,10 +153,11 @@ def peer_client_tls(settings: TlsSettings) -> ClientTls:
     )
 
 
-def _context(protocol: int, lowest: str, highest: str, suites: Sequence[str]) -> ssl.SSLContext:
+def _context(protocol: int, min_version: str, max_version: str, suites: Sequence[str]) -> ssl.SSLContext:
+    """Return a context with the options that both sides share. Versions and suites have Go's names."""
     context = ssl.SSLContext(protocol)
-    context.minimum_version = tls_version(lowest) or ssl.TLSVersion.TLSv1_2
-    context.maximum_version = tls_version(highest) or ssl.TLSVersion.MAXIMUM_SUPPORTED
+    context.minimum_version = tls_version(min_version) or ssl.TLSVersion.TLSv1_2
+    context.maximum_version = tls_version(max_version) or ssl.TLSVersion.MAXIMUM_SUPPORTED
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
     # Treat truncation as an error. Older Pythons set this option; OpenSSL 1.1.1 does not have it.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
@@ -182,9 +185,8 @@ def _trust(context: ssl.SSLContext, path: str, authorities: bytes, purpose: ssl.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust intermediate CAs too, as Go does
     if b"CERTIFICATE-----" not in authorities:
         raise TlsError(f"tls: no certificate found in {path}")
+    text = authorities.decode("ascii", "ignore")  # only comments can be non-ASCII
     try:
-        context.load_verify_locations(
-            cadata=authorities.decode("ascii", "ignore")
-        )  # only comments can be non-ASCII
+        context.load_verify_locations(cadata=text)
     except ssl.SSLError as problem:
         raise TlsError(f"tls: invalid CA certificates in {path}: {problem.reason or problem}") from None

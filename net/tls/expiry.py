@@ -40,4 +40,5 @@ def expiry_samples(world: HasDisk, client: TlsSettings, peer: TlsSettings) -> It
 
 @lru_cache(maxsize=8)  # a CA bundle can have hundreds of certificates
 def _earliest_expiry(pem: bytes) -> float:
-    return min(one.not_valid_after_utc for one in x509.load_pem_x509_certificates(pem)).timestamp()
+    certificates = x509.load_pem_x509_certificates(pem)
+    return min(certificate.not_valid_after_utc for certificate in certificates).timestamp()

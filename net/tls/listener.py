@@ -44,7 +44,7 @@ _REASONS: Final = {
 
 
 class TlsListener:
-    """Accepts TLS connections and, with ``plain_too``, plaintext ones.
+    """Accepts TLS connections and, with ``allow_plaintext``, plaintext ones.
 
     Args:
         world: the member's world.
@@ -108,6 +108,7 @@ class _Accepted:
         await inner.send_all(data)
 
     async def receive(self, max_bytes: int) -> bytes:
+        """Negotiate if necessary, and return plaintext, starting with what protocol detection has read."""
         inner = self._inner or await self._negotiate()
         if self._early:
             data = self._early[:max_bytes]
@@ -145,7 +146,8 @@ class _Accepted:
             try:
                 first = await self._transport.receive(FIRST_BYTES)
                 if first and first[0] != _HANDSHAKE_RECORD and self._allow_plaintext:
-                    self._early, self._inner = first, self._transport
+                    self._early = first
+                    self._inner = self._transport
                     return self._transport
                 if first:
                     context = self._credentials.context()

@@ -113,21 +113,21 @@ def tls_version(name: str) -> ssl.TLSVersion | None:
     """Parse a TLS version flag; return None for "". Raises ``TlsError`` for an unknown name."""
     if not name:
         return None
-    found = _VERSIONS.get(name)
-    if found is None:
+    version = _VERSIONS.get(name)
+    if version is None:
         raise TlsError(f'unexpected TLS version "{name}"')
-    return found
+    return version
 
 
 def openssl_ciphers(names: Sequence[str]) -> str:
     """Return the OpenSSL cipher list for the TLS 1.2 suites in ``names``. Raises ``TlsError`` if unknown."""
-    found: dict[str, None] = {}
+    ciphers: dict[str, None] = {}
     for name in names:
         if name not in CIPHERS:
             raise TlsError(f'unexpected TLS cipher suite "{name}"')
         if CIPHERS[name]:
-            found[CIPHERS[name]] = None
-    return ":".join(found)
+            ciphers[CIPHERS[name]] = None
+    return ":".join(ciphers)
 
 
 def check_settings(settings: TlsSettings, *, in_use: bool = True) -> None:

@@ -41,7 +41,7 @@ def check_allowed(
     certificate: Mapping[str, Any], common_name: str, allowed_cn: Sequence[str], hostnames: Sequence[str]
 ) -> None:
     """Raise ``CertificateRejected`` unless the certificate has a name of each list that is not empty."""
-    if allowed_cn and not any(common_name == name for name in allowed_cn):
+    if allowed_cn and common_name not in allowed_cn:
         raise CertificateRejected("client certificate authentication failed")
     if hostnames and not any(matches_host(certificate, name) for name in hostnames):
         raise CertificateRejected("client certificate authentication failed")
@@ -52,8 +52,8 @@ def common_name_in(certificate: bytes) -> str:
     from cryptography import x509  # lazy: slow to import
     from cryptography.x509.oid import NameOID
 
-    found = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(found[0].value) if found else ""
+    names = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(names[0].value) if names else ""
 
 
 def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> None:
@@ -62,14 +62,14 @@ def check_revoked(revocations: bytes | None, certificates: Sequence[bytes]) -> N
         return
     from cryptography import x509  # lazy: slow to import
 
-    pem = b"-----BEGIN" in revocations
+    is_pem = b"-----BEGIN" in revocations
     try:
-        found = x509.load_pem_x509_crl(revocations) if pem else x509.load_der_x509_crl(revocations)
+        revoked = x509.load_pem_x509_crl(revocations) if is_pem else x509.load_der_x509_crl(revocations)
     except ValueError as problem:
         raise CertificateRejected(f"transport: cannot read the revocation list: {problem}") from None
     for der in certificates:
         serial = x509.load_der_x509_certificate(der).serial_number
-        if found.get_revoked_certificate_by_serial_number(serial) is not None:
+        if revoked.get_revoked_certificate_by_serial_number(serial) is not None:
             raise CertificateRejected(f"transport: certificate serial {serial:x} revoked")
 
 
@@ -101,18 +101,22 @@ def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
 
 
 def _subject_alt_names(certificate: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    rows = certificate.get("subjectAltName", ())
-    return [v for k, v in rows if k == "IP Address"], [v for k, v in rows if k == "DNS"]
+    """Return the certificate's IP addresses and its DNS names."""
+    entries = certificate.get("subjectAltName", ())
+    addresses = [value for kind, value in entries if kind == "IP Address"]
+    names = [value for kind, value in entries if kind == "DNS"]
+    return addresses, names
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an IP address without its zone, and unwrap an IPv4-mapped one. None if it is not an address."""
     try:
-        found = ipaddress.ip_address(text.partition("%")[0].strip())
+        address = ipaddress.ip_address(text.partition("%")[0].strip())
     except ValueError:
         return None
-    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped is not None:
-        return found.ipv4_mapped
-    return found
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
 
 
 def _covers(pattern: str, host: str) -> bool:
@@ -120,12 +124,16 @@ def _covers(pattern: str, host: str) -> bool:
     pattern = pattern.lower().rstrip(".")
     host = host.lower().rstrip(".")
     if pattern.startswith("*."):
-        return bool(host.partition(".")[0]) and host.partition(".")[2] == pattern[2:]
+        first_label, _, parent = host.partition(".")
+        return bool(first_label) and parent == pattern[2:]
     return pattern == host
 
 
 async def _any_resolves_to(names: Sequence[str], host: str, resolver: Resolver) -> bool:
-    """Look up all names concurrently, so that the time of a slow name server does not add up."""
+    """Return whether one of the DNS names, which may be wildcards, belongs to the address ``host``.
+
+    The lookups run concurrently, so that the time of a slow name server does not add up.
+    """
     wildcards = [name for name in names if name.startswith("*.")]
     has_match = False
 

@@ -26,6 +26,7 @@ _UNITS: Final = {
     "ns": 1, "us": 1_000, "µs": 1_000, "μs": 1_000, "ms": 1_000_000,
     "s": 1_000_000_000, "m": 60_000_000_000, "h": 3_600_000_000_000,
 }  # fmt: skip
+_BASES: Final = {"0x": 16, "0b": 2, "0o": 8}
 _PART: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)([^0-9.]*)")
 
 
@@ -33,18 +34,18 @@ class OutOfRange(ValueError):
     """A well-formed integer does not fit into 64 bits."""
 
 
-def _syntax(function: str, word: str) -> ValueError:
+def _syntax_error(function: str, word: str) -> ValueError:
     return ValueError(f"strconv.{function}: parsing {quoted(word)}: invalid syntax")
 
 
-def _range(function: str, word: str) -> ValueError:
+def _range_error(function: str, word: str) -> ValueError:
     return OutOfRange(f"strconv.{function}: parsing {quoted(word)}: value out of range")
 
 
-def _digits(word: str, base: int, function: str) -> int:
+def _parse_digits(word: str, base: int, function: str) -> int:
     alphabet = "0123456789abcdefghijklmnopqrstuvwxyz"[:base]
     if not word or any(char not in alphabet for char in word.lower()):
-        raise _syntax(function, word)
+        raise _syntax_error(function, word)
     return int(word, base)
 
 
@@ -55,45 +56,46 @@ def parse_int(word: str, base: int = 10) -> int:
     """
     sign = -1 if word.startswith("-") else 1
     body = word[1:] if word[:1] in ("-", "+") else word
-    chosen, body = _base(body) if base == 0 else (base, body)
+    actual_base, body = _split_base(body) if base == 0 else (base, body)
     try:
-        value = sign * _digits(body, chosen, "ParseInt")
+        value = sign * _parse_digits(body, actual_base, "ParseInt")
     except ValueError:
-        raise _syntax("ParseInt", word) from None
+        raise _syntax_error("ParseInt", word) from None
     if not -(1 << 63) <= value < 1 << 63:
-        raise _range("ParseInt", word)
+        raise _range_error("ParseInt", word)
     return value
 
 
 def parse_uint(word: str, base: int = 10) -> int:
     """Parse an unsigned 64-bit integer; see ``parse_int``."""
-    chosen, body = _base(word) if base == 0 else (base, word)
+    actual_base, body = _split_base(word) if base == 0 else (base, word)
     try:
-        value = _digits(body, chosen, "ParseUint")
+        value = _parse_digits(body, actual_base, "ParseUint")
     except ValueError:
-        raise _syntax("ParseUint", word) from None
+        raise _syntax_error("ParseUint", word) from None
     if value >= 1 << 64:
-        raise _range("ParseUint", word)
+        raise _range_error("ParseUint", word)
     return value
 
 
-def _base(word: str) -> tuple[int, str]:
+def _split_base(word: str) -> tuple[int, str]:
     """Return the base implied by a number's prefix, and its digits without underscores."""
-    base = 10
-    digits = word
-    for prefix, named in (("0x", 16), ("0b", 2), ("0o", 8)):
-        if word.lower().startswith(prefix):
-            base = named
-            digits = word[2:]
-            break
+    prefix = word[:2].lower()
+    if prefix in _BASES:
+        base = _BASES[prefix]
+        digits = word[2:]
+    elif len(word) > 1 and word[0] == "0":
+        base = 8
+        digits = word[1:]
     else:
-        if len(word) > 1 and word[0] == "0":
-            base = 8
-            digits = word[1:]
+        base = 10
+        digits = word
     if "_" not in digits:
         return base, digits
-    parts = (digits if base == 10 else "0" + digits).split("_")
-    return base, "".join(parts) if all(parts) else digits  # misplaced underscores fail later
+    groups = (digits if base == 10 else "0" + digits).split("_")  # an underscore may follow a prefix
+    if not all(groups):  # a misplaced underscore stays, so that the digits fail to parse
+        return base, digits
+    return base, "".join(groups)
 
 
 def parse_bool(word: str) -> bool:
@@ -102,7 +104,7 @@ def parse_bool(word: str) -> bool:
         return True
     if word in _FALSE:
         return False
-    raise _syntax("ParseBool", word)
+    raise _syntax_error("ParseBool", word)
 
 
 def parse_duration(word: str) -> float:
@@ -112,21 +114,22 @@ def parse_duration(word: str) -> float:
         return 0.0
     if not body:
         raise ValueError(f"time: invalid duration {quoted(word)}")
-    total = 0.0
+    nanoseconds = 0.0
     position = 0
     while position < len(body):
         part = _PART.match(body, position)
         if part is None:
             raise ValueError(f"time: invalid duration {quoted(word)}")
-        if not part[2]:
+        number, unit = part.groups()
+        if not unit:
             raise ValueError(f"time: missing unit in duration {quoted(word)}")
-        if part[2] not in _UNITS:
-            raise ValueError(f"time: unknown unit {quoted(part[2])} in duration {quoted(word)}")
-        total += float(part[1]) * _UNITS[part[2]]
+        if unit not in _UNITS:
+            raise ValueError(f"time: unknown unit {quoted(unit)} in duration {quoted(word)}")
+        nanoseconds += float(number) * _UNITS[unit]
         position = part.end()
-    if total >= 1 << 63:
+    if nanoseconds >= 1 << 63:
         raise ValueError(f"time: invalid duration {quoted(word)}")
-    return (-total if word.startswith("-") else total) / 1e9
+    return (-nanoseconds if word.startswith("-") else nanoseconds) / 1e9
 
 
 def duration_text(seconds: float) -> str:
@@ -149,6 +152,7 @@ def duration_text(seconds: float) -> str:
 
 
 def _decimal(value: int, unit: int) -> str:
+    """Format ``value / unit`` exactly, without trailing zeros. ``unit`` is a power of 10."""
     whole, part = divmod(value, unit)
     digits = f"{part:0{len(str(unit)) - 1}d}".rstrip("0") if part else ""
     return f"{whole}.{digits}" if digits else str(whole)
@@ -168,7 +172,7 @@ def quoted(value: str | bytes) -> str:
         code = ord(char)
         if char in _ESCAPES:
             parts.append(_ESCAPES[char])
-        elif 0xDC80 <= code <= 0xDCFF:
+        elif 0xDC80 <= code <= 0xDCFF:  # the surrogate escape of an invalid byte
             parts.append(f"\\x{code - 0xDC00:02x}")
         elif char == " " or (char.isprintable() and not char.isspace()):
             parts.append(char)
@@ -188,8 +192,8 @@ def size_text(size: int) -> str:
     exponent = 0
     power = 1
     while size >= power * 1000 and exponent < 6:
-        exponent = exponent + 1
-        power = power * 1000
-    value = int(size / power * 10 + 0.5) / 10
+        exponent += 1
+        power *= 1000
+    value = int(size / power * 10 + 0.5) / 10  # one decimal, with halves rounded up
     unit = ("B", "kB", "MB", "GB", "TB", "PB", "EB")[exponent]
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

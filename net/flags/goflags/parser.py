@@ -160,19 +160,20 @@ def parse_flags(flags: Mapping[str, Flag], argv: Sequence[str], dialect: Dialect
                 break
         elif dialect is Dialect.PFLAG:
             if argument.startswith("--"):
-                _long(flags, argument, rest, parsed)
+                _parse_long(flags, argument, rest, parsed)
             else:
-                _shorts(shorts, argument, rest, parsed)
+                _parse_shorthands(shorts, argument, rest, parsed)
         elif parsed.arguments and argument.lstrip("-").partition("=")[0] not in defined:
-            parsed.arguments.append(argument)
+            parsed.arguments.append(argument)  # STDFLAG_MIXED: such as the -5 of ``set /temperature -5``
         else:
-            _stdflag(shorts | flags, argument, rest, parsed)
+            _parse_stdflag(shorts | flags, argument, rest, parsed)
     parsed.arguments += rest
     parsed.help = bool(parsed.given.pop(HELP.name, False))
     return parsed
 
 
-def _stdflag(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+def _parse_stdflag(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    """Store one ``-name`` or ``--name`` flag in ``parsed``. Its value may be taken from ``rest``."""
     name, equals, value = argument[1:].removeprefix("-").partition("=")
     if not name or name[0] == "-":
         raise FlagError(f"bad flag syntax: {argument}")
@@ -189,33 +190,35 @@ def _stdflag(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: 
         raise FlagError(f"invalid value {quoted(value)} for flag -{name}: {error}") from None
 
 
-def _long(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+def _parse_long(flags: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    """Store one ``--name`` flag of pflag in ``parsed``. Its value may be taken from ``rest``."""
     name, equals, value = argument[2:].partition("=")
     if not name or name[0] in "-=":
         raise FlagError(f"bad flag syntax: {argument}")
     flag = flags.get(name)
     if flag is None:
         raise FlagError(f"unknown flag: --{name}")
-    _set(flag, value if equals else _omitted_value(flag, rest, argument), parsed)
+    _parse_and_store(flag, value if equals else _omitted_value(flag, rest, argument), parsed)
 
 
-def _shorts(shorts: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
-    chars = argument[1:]
-    while chars:
-        char = chars[0]
-        chars = chars[1:]
+def _parse_shorthands(shorts: Mapping[str, Flag], argument: str, rest: list[str], parsed: Parsed) -> None:
+    """Store flags such as ``-abc``, ``-nVALUE`` or ``-n=VALUE``. A value may be taken from ``rest``."""
+    remaining = argument[1:]
+    while remaining:
+        char = remaining[0]
+        remaining = remaining[1:]
         flag = shorts.get(char)
         if flag is None:
-            raise FlagError(f"unknown shorthand flag: {_rune(char)} in -{char}{chars}")
-        if chars[:1] == "=" and len(chars) > 1:
-            value = chars[1:]
-            chars = ""
-        elif chars and flag.kind != "bool":
-            value = chars
-            chars = ""
+            raise FlagError(f"unknown shorthand flag: {_quoted_character(char)} in -{char}{remaining}")
+        if remaining[:1] == "=" and len(remaining) > 1:
+            value = remaining[1:]
+            remaining = ""
+        elif remaining and flag.kind != "bool":
+            value = remaining
+            remaining = ""
         else:
-            value = _omitted_value(flag, rest, f"{_rune(char)} in {argument}")
-        _set(flag, value, parsed)
+            value = _omitted_value(flag, rest, f"{_quoted_character(char)} in {argument}")
+        _parse_and_store(flag, value, parsed)
 
 
 def _omitted_value(flag: Flag, rest: list[str], shown: str) -> str:
@@ -227,11 +230,12 @@ def _omitted_value(flag: Flag, rest: list[str], shown: str) -> str:
     return rest.pop(0)
 
 
-def _rune(char: str) -> str:
+def _quoted_character(char: str) -> str:
+    """Quote one character in single quotes, as in pflag's messages."""
     return "'" + quoted(char)[1:-1].replace('\\"', '"') + "'"
 
 
-def _set(flag: Flag, argument: str, parsed: Parsed) -> None:
+def _parse_and_store(flag: Flag, argument: str, parsed: Parsed) -> None:
     try:
         _store(flag, flag_value(flag, argument), parsed)
     except ValueError as error:
@@ -240,6 +244,7 @@ def _set(flag: Flag, argument: str, parsed: Parsed) -> None:
 
 
 def _store(flag: Flag, value: Value, parsed: Parsed) -> None:
+    """Set a flag's value. A repeated ``strings`` flag accumulates its values."""
     before = parsed.given.get(flag.name)
     if flag.kind == "strings" and isinstance(before, tuple) and isinstance(value, tuple):
         value = before + value

@@ -105,27 +105,15 @@ def grpc_proxy(action: str, **given: Any) -> None:
 
 def _configure(given: dict[str, Any]) -> ProxyConfig:
     """Build the configuration. Raises ``ValueError`` for an invalid address, certificate or cipher suite."""
-    if given["auto_tls"] and given["self_signed_cert_validity"] <= 0:
-        raise ValueError("--self-signed-cert-validity must be greater than 0")
-    server = TlsSettings(
-        cert_file=given["cert_file"],
-        key_file=given["key_file"],
-        trusted_ca_file=given["trusted_ca_file"],
-        crl_file=given["client_crl_file"],
-        cipher_suites=given["listen_cipher_suites"],
-        min_version=given["tls_min_version"],
-        max_version=given["tls_max_version"],
-        self_signed_years=given["self_signed_cert_validity"],
-        auto=given["auto_tls"],
-        skip_san_check=True,
-    )
-    check_settings(server)
+    server_tls = _server_tls(given)
     listen_address = read_url(given["listen_addr"])
-    metrics = given["metrics_addr"]
-    files = ClientTls(
-        ca_file=given["cacert"], cert_file=given["cert"], key_file=given["key"],
+    metrics_url = given["metrics_addr"]
+    member_tls = ClientTls(
+        ca_file=given["cacert"],
+        cert_file=given["cert"],
+        key_file=given["key"],
         insecure_skip_verify=given["insecure_skip_tls_verify"],
-    )  # fmt: skip
+    )
     advertised = given["advertise_client_url"]
     prefix = given["resolver_prefix"]
     ttl = given["resolver_ttl"]
@@ -149,7 +137,7 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
         ),
         ordered_reads=given["experimental_serializable_ordering"],
         log_messages=given["experimental_enable_grpc_logging"],
-        tls=None if files == ClientTls() else files,
+        tls=None if member_tls == ClientTls() else member_tls,
         namespace=given["namespace"].encode(),
         own=rpc.Member(name=platform.node(), clientURLs=[advertised]) if advertised else None,
         resolver_prefix=prefix.encode(),
@@ -158,16 +146,36 @@ def _configure(given: dict[str, Any]) -> ProxyConfig:
         front=MemberConfig(
             name="grpc-proxy",
             data_dir=given["data_dir"],
-            listen_client_urls=(f"{'https' if server.usable else 'http'}://{listen_address.authority}",),
-            listen_metrics_urls=(metrics,) if metrics else (),
+            listen_client_urls=(f"{'https' if server_tls.usable else 'http'}://{listen_address.authority}",),
+            listen_metrics_urls=(metrics_url,) if metrics_url else (),
             max_concurrent_streams=given["max_concurrent_streams"],
             max_request_bytes=max(limits.send_bytes, RelayLimits().send_bytes),
             grpc_keepalive_min_time=given["grpc_keepalive_min_time"],
             grpc_keepalive_interval=given["grpc_keepalive_interval"],
             grpc_keepalive_timeout=given["grpc_keepalive_timeout"],
-            client_tls=server,
+            client_tls=server_tls,
         ),
     )
+
+
+def _server_tls(given: dict[str, Any]) -> TlsSettings:
+    """Return the TLS settings toward the proxy's clients. Raises ``ValueError`` if they are inconsistent."""
+    if given["auto_tls"] and given["self_signed_cert_validity"] <= 0:
+        raise ValueError("--self-signed-cert-validity must be greater than 0")
+    settings = TlsSettings(
+        cert_file=given["cert_file"],
+        key_file=given["key_file"],
+        trusted_ca_file=given["trusted_ca_file"],
+        crl_file=given["client_crl_file"],
+        cipher_suites=given["listen_cipher_suites"],
+        min_version=given["tls_min_version"],
+        max_version=given["tls_max_version"],
+        self_signed_years=given["self_signed_cert_validity"],
+        auto=given["auto_tls"],
+        skip_san_check=True,
+    )
+    check_settings(settings)
+    return settings
 
 
 async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> None:
@@ -186,8 +194,8 @@ async def _serve(world: World, config: ProxyConfig, given: dict[str, Any]) -> No
     if domain:
         verified_tls = ClientTls(ca_file=given["cacert"], server_name=domain)
         tls = None if given["insecure_discovery"] else verified_tls
-        found = await discover_members(world, domain, given["discovery_srv_name"], tls)
-        urls = tuple(f"{'https' if one.secure else 'http'}://{one.authority}" for one in found)
+        members = await discover_members(world, domain, given["discovery_srv_name"], tls)
+        urls = tuple(f"{'https' if member.secure else 'http'}://{member.authority}" for member in members)
         config = replace(config, endpoints=urls)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         try:

@@ -31,6 +31,7 @@ class Namespace:
     """
 
     def __init__(self, prefix: bytes) -> None:
+        """List, for each gRPC method, where its requests and its responses contain keys."""
         self._prefix = prefix
         self._end = prefix_end(prefix)
         add = self._add
@@ -90,6 +91,7 @@ class Namespace:
         self._prefix_interval(request)
 
     def _prefix_interval(self, request: Any) -> None:
+        """Prefix a key and its range end. A range without an upper bound ends with the namespace."""
         if request.range_end == _FROM_KEY:
             request.range_end = self._end
         elif request.range_end:
@@ -102,6 +104,7 @@ class Namespace:
         self._add(request, "key")
 
     def _prefix_txn(self, request: Any) -> None:
+        """Prefix the keys of all comparisons and of the operations of both branches, recursively."""
         for compare in request.compare:
             self._prefix_interval(compare)
         for operation in (*request.success, *request.failure):
@@ -136,6 +139,7 @@ class Namespace:
             self._strip(pair, "key")
 
     def _strip_txn(self, response: Any) -> None:
+        """Strip the prefix from the response of each operation, recursively."""
         rewriters = {
             "response_range": self._strip_range,
             "response_put": self._strip_put,
@@ -154,6 +158,9 @@ class Namespace:
                 self._strip(event.prev_kv, "key")
 
     def _strip_lease(self, response: Any) -> None:
-        ours = [key.removeprefix(self._prefix) for key in response.keys if key.startswith(self._prefix)]
+        """Strip the prefix from a lease's keys, and omit those outside the namespace."""
+        visible_keys = [
+            key.removeprefix(self._prefix) for key in response.keys if key.startswith(self._prefix)
+        ]
         del response.keys[:]
-        response.keys.extend(ours)
+        response.keys.extend(visible_keys)

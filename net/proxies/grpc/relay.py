@@ -71,17 +71,18 @@ class Relay:
         ordered_reads: bool = False,
         log_messages: bool = False,
     ) -> None:
+        """Register every method in ``stream``, including the unary ones. ``unary`` stays empty."""
         self._ordered_reads = ordered_reads
         self._log_messages = log_messages
         self._client = client
         self._namespace = namespace
         self._limits = limits or RelayLimits()
         self.unary: Mapping[str, UnaryHandler] = {}
-        streams: dict[str, StreamHandler] = {
-            path: partial(self._stream if method.client_streaming or method.server_streaming else self._unary,
-                          method)
-            for path, method in METHODS.items() if path != RANGE_STREAM
-        }  # fmt: skip
+        streams: dict[str, StreamHandler] = {}
+        for path, method in METHODS.items():
+            if path != RANGE_STREAM:
+                is_streaming = method.client_streaming or method.server_streaming
+                streams[path] = partial(self._stream if is_streaming else self._unary, method)
         if members is not None:
             streams[MEMBER_LIST] = partial(_list_proxies, members)
         self.stream: Mapping[str, StreamHandler] = streams
@@ -89,6 +90,7 @@ class Relay:
     # ---- unary calls
 
     async def _unary(self, method: Method, call: StreamCall) -> None:
+        """Forward one request and its response. Only a request that was not processed is sent again."""
         request = self._prepare_request(method, await call.receive() or b"")
         metadata = _forwarded_metadata(call.metadata)
         while True:
@@ -111,6 +113,7 @@ class Relay:
     # ---- streams
 
     async def _stream(self, method: Method, call: StreamCall) -> None:
+        """Forward messages in both directions until the member ends the call, and raise its error, if any."""
         upstream = await self._open(method, call)
         failure: RpcError | None = None
         try:
@@ -137,6 +140,7 @@ class Relay:
     async def _send_requests(
         self, method: Method, call: StreamCall, upstream: Call, scope: trio.CancelScope
     ) -> None:
+        """Forward the client's messages. After an invalid one, fail the call and cancel ``scope``."""
         try:
             while (message := await call.receive()) is not None:
                 upstream.send(self._prepare_request(method, message))
@@ -162,6 +166,7 @@ class Relay:
     # ---- shared helpers
 
     async def _connect(self) -> GrpcChannel:
+        """Return a connection to the cluster. Raise UNAVAILABLE if ``CONNECT_SECONDS`` pass first."""
         connection: GrpcChannel | None = None
         with self._client.world.clock.timeout(CONNECT_SECONDS):
             try:
@@ -173,6 +178,7 @@ class Relay:
         return connection
 
     def _prepare_request(self, method: Method, message: bytes) -> bytes:
+        """Return a request as the cluster should get it. Raise ``RpcError`` if it is invalid or too big."""
         self._log("gRPC request", method, message)
         if self._ordered_reads and method.path in _READS:
             request = _READS[method.path].FromString(message)

@@ -129,17 +129,20 @@ def _members(
     config: ProxyConfig, client: RpcClient, nursery: trio.Nursery
 ) -> Callable[[], Sequence[rpc.Member]] | None:
     """Return the ``members`` argument of ``Relay``; start the registration in ``nursery`` if configured."""
-    own = config.own
-    if own is None:
+    this_proxy = config.own
+    if this_proxy is None:
         return None
     if not config.resolver_prefix:
-        return lambda: [own]
-    registry = ProxyRegistry(client, config.namespace + config.resolver_prefix, own, config.resolver_ttl)
+        return lambda: [this_proxy]
+    registry = ProxyRegistry(
+        client, config.namespace + config.resolver_prefix, this_proxy, config.resolver_ttl
+    )
     nursery.start_soon(registry.run)
     return lambda: registry.members
 
 
 def _check_common_name(world: World, tls: ClientTls | None) -> None:
+    """Raise ``TlsError`` if the proxy's client certificate names a user, or cannot be read."""
     if tls is None or not tls.cert_file:
         return
     try:

@@ -92,12 +92,12 @@ class Endpoints:
             log("warn", "failed to get cluster from remote peers", **{"peer-urls": self._peers})
             return
         rows = response.rows
-        found = {url for row in rows for url in row.clientURLs}
-        added = sorted(found - set(self._urls))
+        client_urls = {url for row in rows for url in row.clientURLs}
+        added = sorted(client_urls - set(self._urls))
         self._world.rng.stream("proxy/endpoints").shuffle(added)
-        if added or len(found) != len(self._urls):
-            self._urls = [url for url in self._urls if url in found] + added
-            self._failed = {url: until for url, until in self._failed.items() if url in found}
+        if added or len(client_urls) != len(self._urls):
+            self._urls = [url for url in self._urls if url in client_urls] + added
+            self._failed = {url: until for url, until in self._failed.items() if url in client_urls}
             log("info", "endpoints found", endpoints=self._urls)
         peers = tuple(sorted(url for row in rows for url in row.peerURLs))
         if peers != self._peers or not self._world.disk.exists(self._path):

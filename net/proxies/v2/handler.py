@@ -69,17 +69,18 @@ class V2ProxyHandler:
         return Response(200, [*cors, TEXT], body + b"\n")
 
     async def _forward(self, world: World, request: Request) -> Response:
-        began = world.clock.monotonic()
+        """Return the response of the first member that sends one. A write is not retried once it is sent."""
+        started_at = world.clock.monotonic()
         method = request.method
         world.probe.count("etcd_proxy_requests_total", method=method)
         urls = self._endpoints.ordered()
         if not urls:
             return self._drop(world, request, 503, "zero_endpoints", "zero endpoints currently available")
         for url in urls:
-            sent = False
+            may_be_sent = False
             try:
                 upstream = await self._upstreams.acquire(url)
-                sent = True
+                may_be_sent = True
                 response = await self._round_trip(upstream, request)
             except OSError as problem:
                 self._endpoints.mark_failed(url)
@@ -87,20 +88,21 @@ class V2ProxyHandler:
                     "etcd_proxy_dropped_total", method=method, proxying_error="failed_sending_request"
                 )
                 world.probe.log("warn", "failed to direct request", endpoint=url, error=str(problem))
-                if sent and method not in _SAFE_METHODS:
+                if may_be_sent and method not in _SAFE_METHODS:
                     text = f"{url} did not respond: the request may have been applied"
                     return self._drop(world, request, 502, "failed_getting_response", text)
                 continue
             except ValueError as problem:  # the request cannot be encoded, so nothing was sent
                 return plain_error(400, f"400 Bad Request: {problem}", self._cors(request))
             world.probe.count("etcd_proxy_handled_total", method=method, code=str(response.status))
-            elapsed = world.clock.monotonic() - began
+            elapsed = world.clock.monotonic() - started_at
             world.probe.observe("etcd_proxy_handling_duration_seconds", elapsed, method=method)
             return response
         text = f"unable to get response from {len(urls)} endpoint(s)"
         return self._drop(world, request, 502, "failed_getting_response", text)
 
     def _drop(self, world: World, request: Request, status: int, reason: str, text: str) -> Response:
+        """Count a request that no member has responded to, and return the error response."""
         world.probe.count("etcd_proxy_dropped_total", method=request.method, proxying_error=reason)
         body = msgspec.json.encode({"message": f"httpproxy: {text}"})
         return Response(status, [*self._cors(request), JSON], body)
@@ -128,16 +130,16 @@ class V2ProxyHandler:
 
     def _streamed_response(self, upstream: Upstream, status: int, headers: Headers) -> Response:
         """Stream a response of unbounded duration, such as a watch or a large directory."""
-        whole = False
+        is_complete = False
 
         async def produce(write: Callable[[bytes], Awaitable[None]]) -> None:
-            nonlocal whole
+            nonlocal is_complete
             while piece := await upstream.receive():
                 await write(piece)
-            whole = True
+            is_complete = True
 
         def end() -> None:
-            if whole:
+            if is_complete:
                 self._upstreams.release(upstream)
             else:
                 upstream.close()
@@ -147,16 +149,16 @@ class V2ProxyHandler:
 
 def _request_headers(request: Request, upstream: Upstream) -> Headers:
     """Return the request headers to send to the member."""
-    kept = [(name, value) for name, value in request.headers.items() if name not in _HOP_BY_HOP]
+    headers = [(name, value) for name, value in request.headers.items() if name not in _HOP_BY_HOP]
     if "host" not in request.headers:  # optional in HTTP/1.0, but required upstream in HTTP/1.1
-        kept.append(("Host", read_url(upstream.url).authority))
+        headers.append(("Host", read_url(upstream.url).authority))
     client = request.remote.rpartition(":")[0].strip("[]")
-    before = request.headers.get("x-forwarded-for")
-    kept = [pair for pair in kept if pair[0] != "x-forwarded-for"]
-    kept.append(("X-Forwarded-For", f"{before}, {client}" if before else client))
+    earlier_hops = request.headers.get("x-forwarded-for")
+    headers = [pair for pair in headers if pair[0] != "x-forwarded-for"]
+    headers.append(("X-Forwarded-For", f"{earlier_hops}, {client}" if earlier_hops else client))
     if request.body or request.method not in _SAFE_METHODS:
-        kept.append(("Content-Length", str(len(request.body))))
-    return kept
+        headers.append(("Content-Length", str(len(request.body))))
+    return headers
 
 
 def _response_headers(head: HttpExchange) -> Headers:

@@ -42,19 +42,21 @@ def starts_as_proxy(world: World, config: MemberConfig) -> bool:
         Rejected: the directory holds both member and proxy data.
     """
     disk = world.disk
-    found = disk.list(config.data_dir) if disk.exists(config.data_dir) else []
-    if "proxy" in found and "member" in found:
+    entries = disk.list(config.data_dir) if disk.exists(config.data_dir) else []
+    has_proxy_data = "proxy" in entries
+    has_member_data = "member" in entries
+    if has_proxy_data and has_member_data:
         raise Rejected(
             f"invalid datadir {config.data_dir}: both member and proxy directories exist; remove one"
         )
-    wanted = config.proxy.mode != "off"
-    for kind, is_proxy in (("member", False), ("proxy", True)):
-        if kind in found:
-            if wanted is not is_proxy:
-                text = f"{config.data_dir} belongs to a {kind}: starting as {kind} and ignoring --proxy"
-                world.probe.log("warn", text)
-            return is_proxy
-    return wanted
+    wants_proxy = config.proxy.mode != "off"
+    if not has_proxy_data and not has_member_data:
+        return wants_proxy
+    if wants_proxy != has_proxy_data:
+        kind = "proxy" if has_proxy_data else "member"
+        text = f"{config.data_dir} belongs to a {kind}: starting as {kind} and ignoring --proxy"
+        world.probe.log("warn", text)
+    return has_proxy_data
 
 
 async def run_proxy(
@@ -84,12 +86,10 @@ async def run_proxy(
             upstreams = Upstreams(world, config.proxy, dialer, nursery)
             serve = only_http(world, make_router_handler(V2ProxyHandler(config, endpoints, upstreams)))
             clients = ConnectionLimiter(world, "client", divide_descriptors(world.descriptors).relayed)
-            for limiter, bound in (
-                (clients, (*listeners.client, *listeners.http)),
-                (listeners.metrics_limiter, listeners.metrics),
-            ):
-                for listener in bound:
-                    nursery.start_soon(limiter.accept_loop, listener, serve)
+            for listener in (*listeners.client, *listeners.http):
+                nursery.start_soon(clients.accept_loop, listener, serve)
+            for listener in listeners.metrics:
+                nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, serve)
             addresses = tuple(listener.address for listener in listeners.client)
             world.probe.log("info", "v2 proxy started listening on client requests", addresses=addresses)
             task_status.started(RunningProxy(addresses))

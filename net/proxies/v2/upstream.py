@@ -70,8 +70,7 @@ class Upstream:
         return True
 
     async def monitor_idle(self) -> None:
-        """Monitor the idle connection until ``stop_monitor``. Close it if it becomes readable or times out
-        first."""
+        """Monitor the idle connection until ``stop_monitor``. Close it if it becomes readable or expires."""
         with self._idle:
             with self._clock.timeout(IDLE_SECONDS), suppress(OSError, trio.ClosedResourceError):
                 await self._connection.receive(1)
@@ -103,9 +102,9 @@ class Upstreams:
         """Return a connection to a member for one request. If this raises ``OSError``, nothing was sent."""
         idle = self._idle.get(url)
         while idle:
-            found = idle.pop()
-            if await found.stop_monitor():
-                return found
+            upstream = idle.pop()
+            if await upstream.stop_monitor():
+                return upstream
         with self._world.clock.timeout(self._mode.dial_timeout):
             return Upstream(self._world, self._mode, url, await self._dialer.dial(url))
         raise TimeoutError(f"dial {url}: i/o timeout")
