@@ -81,6 +81,7 @@ async def _serve_dns(
 
 
 def _banner(launcher: Launcher, data_dir: Path, dns_port: int, table: str) -> str:
+    """Return the text that follows a successful start: the member ``table``, and commands to try."""
     plans = [member.plan for member in launcher.members.values()]
     every = ",".join(f"{HOST}:{plan.ports[0]}" for plan in plans)
     discovery = (
@@ -127,18 +128,17 @@ def _plans(
         return wanted, []
     started = [member for member in known.all() if member.is_started]
     plans = sorted((plan_of(data_dir, member) for member in started), key=lambda plan: plan.ports)
-    given = [
-        name for name in ("port", "port_step", "members")
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-    ]  # fmt: skip
-    ports = {plan.ports for plan in wanted}
-    if given and not ports & {plan.ports for plan in plans}:
+    sources = [context.get_parameter_source(name) for name in ("port", "port_step", "members")]
+    wants_other_ports = {plan.ports for plan in wanted}.isdisjoint(plan.ports for plan in plans)
+    if ParameterSource.COMMANDLINE in sources and wants_other_ports:
         raise click.ClickException(
             f"{data_dir} holds a cluster on ports {', '.join(str(plan.ports[0]) for plan in plans)}. "
             "Start it without --port, or use a different --data-dir for the new cluster"
         )
-    taken = {port for plan in plans for port in plan.ports} | {plan.name for plan in plans}
-    return plans, [plan for plan in wanted if not taken & {plan.name, *plan.ports}]
+    used_names = {plan.name for plan in plans}
+    used_ports = {port for plan in plans for port in plan.ports}
+    vacant = [plan for plan in wanted if plan.name not in used_names and used_ports.isdisjoint(plan.ports)]
+    return plans, vacant
 
 
 def _check_ports(plans: Sequence[ClusterLayout]) -> None:

@@ -49,6 +49,7 @@ async def serve(
 
 
 async def _handle_request(launcher: Launcher, stream: trio.SocketStream) -> None:
+    """Execute one request, and send its output and status. A slow client loses lines of output."""
     send, receive = trio.open_memory_channel[dict[str, object]](64)
 
     def report(text: str) -> None:
@@ -56,6 +57,7 @@ async def _handle_request(launcher: Launcher, stream: trio.SocketStream) -> None
             send.send_nowait({"output": text})
 
     async def work() -> None:
+        """Read and execute the request. Queue its output, and then the exit status."""
         status = 1
         async with send:
             try:

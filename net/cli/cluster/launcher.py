@@ -12,7 +12,7 @@ import signal
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from google.protobuf.json_format import ParseDict
@@ -53,6 +53,13 @@ class LauncherError(Exception):
     """A control command failed. The message gives the reason and the next step."""
 
 
+class MemberTable(NamedTuple):
+    """The members with their IDs, URLs and states, ready for printing."""
+
+    text: str
+    has_leader: bool  # all running members agree on one
+
+
 class Launcher:
     """Supervisor of the cluster in one data directory.
 
@@ -85,9 +92,9 @@ class Launcher:
     def start_all(self) -> None:
         """Start every member that has data, or all members if the cluster is new."""
         urls = {name: member.plan.peer_url for name, member in self.members.items()}
-        first = not any(member.plan.has_data for member in self.members.values())
+        is_new_cluster = not any(member.plan.has_data for member in self.members.values())
         for member in self.members.values():
-            if first or member.plan.has_data:
+            if is_new_cluster or member.plan.has_data:
                 member.start([*command_line(member.plan, urls), *self._flags])
             else:
                 self._echo(self._missing_data_message(member))
@@ -102,6 +109,7 @@ class Launcher:
         """Return the clause that names the next step if a member's data is unusable."""
         voters = [row.get("name", "") for row in self._listed if not row.get("isLearner")]
         voters = voters or list(self.members)
+        # A member that has exited with an error status cannot run on its data either.
         usable = [
             name
             for name, member in self.members.items()
@@ -124,34 +132,39 @@ class Launcher:
     async def print_banner(self, banner: Callable[[str], str]) -> None:
         """Print the banner once all running members agree on a leader; warn once if that is slow."""
         deadline = trio.current_time() + READY_SECONDS
-        while not (member_table := await self.member_table())[1]:
+        while not (table := await self.member_table()).has_leader:
             if trio.current_time() > deadline:
                 deadline = math.inf
                 directory = next(iter(self.members.values())).plan.data_dir.parent
                 self._echo(f"no leader within {READY_SECONDS:.0f} s; the logs are in {directory}")
             await trio.sleep(POLL_SECONDS)
-        self._echo(banner(member_table[0]))
+        self._echo(banner(table.text))
 
-    async def member_table(self) -> tuple[str, bool]:
-        """Return the member table and whether all running members agree on a leader."""
+    async def member_table(self) -> MemberTable:
+        """Query the members, and return one line for each."""
         states = {}
         for name, member in self.members.items():
             state = {} if member.paused else await _raft_status(member.plan.client_url)
             if member.is_running() or state:  # a member may have been started elsewhere
                 states[name] = state
         leaders = {state.get("lead", "0") for state in states.values()}
-        agreed = len(leaders) == 1 and "0" not in leaders
+        has_leader = len(leaders) == 1 and "0" not in leaders
         lines = [f"  {'member':<6}  {'id':<16}  {'client':<22}  peer"]
         for name, member in self.members.items():
             plan = member.plan
-            own = states.get(name, {}).get("id")
-            shown = "" if own is None else own.zfill(16)
-            mark = "paused" if member.paused else "down" if name not in states else ""
-            if agreed and own in leaders:
-                mark = "leader"
-            line = f"  {name:<6}  {shown:<16}  {plan.client_url:<22}  {plan.peer_url:<22}  {mark}"
+            member_id = states.get(name, {}).get("id")
+            padded_id = "" if member_id is None else member_id.zfill(16)
+            if has_leader and member_id in leaders:
+                note = "leader"
+            elif member.paused:
+                note = "paused"
+            elif name not in states:
+                note = "down"
+            else:
+                note = ""
+            line = f"  {name:<6}  {padded_id:<16}  {plan.client_url:<22}  {plan.peer_url:<22}  {note}"
             lines.append(line.rstrip())
-        return "\n".join(lines), agreed
+        return MemberTable("\n".join(lines), has_leader)
 
     async def report_exits(self) -> None:
         """Report member exits. Return when all members have exited with an error status."""
@@ -166,9 +179,10 @@ class Launcher:
             await trio.sleep(POLL_SECONDS)
 
     async def _exit_message(self, member: MemberProcess, status: int) -> str:
+        """Describe a member's exit, the quorum after it, and the command that brings the member back."""
         name = member.plan.name
         message = describe_exit(name, status, member.exit_reason())
-        if status == 0 and (listed := await self._list()) is not None and name not in _names(listed):
+        if status == 0 and (listed := await self._fetch_members()) is not None and name not in _names(listed):
             return (
                 f"{name} was removed from the cluster and has stopped. "
                 f"{await self._quorum_status()}\n  Replace "
@@ -198,11 +212,12 @@ class Launcher:
 
     async def _health(self) -> Health:
         """Fetch each member's report from its peer port, which needs no login, and assess them."""
-        self._listed = await self._list() or self._listed
+        self._listed = await self._fetch_members() or self._listed
         reports: list[MemberReport] = []
         stopped: list[int] = []
 
         async def fetch(row: Json) -> None:
+            """Add one member to ``reports``, to ``stopped``, or to neither if it only does not respond."""
             member = self.members.get(row.get("name", ""))
             if member is not None and member.paused:
                 stopped.append(row["id"])
@@ -235,7 +250,8 @@ class Launcher:
         """
         if action == "status":
             health = await self._settled_health()
-            report(f"{(await self.member_table())[0]}\n")
+            table = await self.member_table()
+            report(f"{table.text}\n")
             if not health.accepts_writes:
                 raise LauncherError(health.summary)
             report(health.summary)
@@ -276,6 +292,7 @@ class Launcher:
         )
 
     async def _start(self, member: MemberProcess, report: Report) -> None:
+        """Resume a paused member or restart one that has data, and wait until it serves requests."""
         name = member.plan.name
         if member.is_running():
             raise LauncherError(f"{name} is already running")
@@ -285,7 +302,7 @@ class Launcher:
             await self._require_free_port(member)
             member.start([*command_line(member.plan, self._urls()), *self._flags])
         else:
-            self._listed = await self._list() or self._listed
+            self._listed = await self._fetch_members() or self._listed
             raise LauncherError(self._missing_data_message(member))
         await self._wait_started(member)
         await self._broadcast(f"{name} is running again. {await self._quorum_status(name)}", report)
@@ -304,7 +321,7 @@ class Launcher:
         # A member that was removed while it was down exits only when it contacts the others.
         await _poll_while_running(member, _knows_leader, LEADER_SECONDS)
         if member.status is not None:
-            self._listed = await self._list() or self._listed
+            self._listed = await self._fetch_members() or self._listed
             raise LauncherError(
                 f"{name} failed to start. {describe_exit(name, member.status, member.exit_reason())}\n"
                 f"  Its log is {member.log_path}\n"
@@ -317,27 +334,27 @@ class Launcher:
         """Remove a member and its data, add a learner in its place, and promote the learner."""
         name = member.plan.name
         plan = member.plan
-        listed = await self._list()
+        listed = await self._fetch_members()
         if listed is None:
             raise LauncherError("no member is responding; start one before replacing a member")
         health = await self._settled_health()
         if health.state in (State.QUORUM_LOST, State.OUT_OF_REACH):
             raise LauncherError(f"{name} cannot be replaced without a quorum. {health.summary}")
-        change = partial(self._change, member, report, await self._login(user))
+        change = partial(self._change_membership, member, report, await self._login(user))
         # After a failed replacement, the learner has a peer URL but no name.
-        known = next(
+        old_entry = next(
             (row for row in listed if row.get("name") == name or plan.peer_url in row["peerURLs"]), None
         )
-        if known is not None:
-            await change("/v3/cluster/member/remove", {"ID": known["id"]})
+        if old_entry is not None:
+            await change("/v3/cluster/member/remove", {"ID": old_entry["id"]})
         member.exit_reported = True
         member.stop()
         await trio.to_thread.run_sync(member.wait)
         shutil.rmtree(plan.data_dir / "member", ignore_errors=True)
-        wanted = {"peerURLs": [plan.peer_url], "isLearner": True}
-        added = await change("/v3/cluster/member/add", wanted)
-        rows = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
-        member.start([*command_line(plan, rows, "existing"), *self._flags])
+        learner = {"peerURLs": [plan.peer_url], "isLearner": True}
+        added = await change("/v3/cluster/member/add", learner)
+        peer_urls = {row.get("name") or name: row["peerURLs"][0] for row in added["members"]}
+        member.start([*command_line(plan, peer_urls, "existing"), *self._flags])
         await self._wait_started(member)
         report(f"{name} joined as learner {int(added['member']['ID']):x} and is catching up")
         await change("/v3/cluster/member/promote", {"ID": added["member"]["ID"]})
@@ -398,7 +415,7 @@ class Launcher:
     def _urls(self) -> Mapping[str, str]:
         return {name: member.plan.peer_url for name, member in self.members.items()}
 
-    async def _list(self) -> list[Json] | None:
+    async def _fetch_members(self) -> list[Json] | None:
         """Return the member list from the first member that responds, or None. It needs no login."""
         for member in self.members.values():
             if member.is_running():
@@ -424,7 +441,7 @@ class Launcher:
                 raise LauncherError(f"{name} cannot log in: {response['message']}")
         return ""
 
-    async def _change(
+    async def _change_membership(
         self, changed: MemberProcess, report: Report, token: str, path: str, body: Json
     ) -> Json:
         """Send a membership change through another member, retrying until the cluster accepts it."""
@@ -439,9 +456,9 @@ class Launcher:
                     return response
                 reason = response["error"]
                 if reason in _ROOT_ONLY:
-                    format_command = self._format_command(f"replace {changed.plan.name} --user root")
+                    command_as_root = self._format_command(f"replace {changed.plan.name} --user root")
                     raise LauncherError(
-                        f"{reason}. Membership changes require the root role: {format_command}"
+                        f"{reason}. Membership changes require the root role: {command_as_root}"
                     )
                 if reason != last_reason:
                     last_reason = reason

@@ -59,8 +59,10 @@ def lay_out(
     """
     ports = [first_client_port] + [first_client_port + step * (number + 1) for number in range(1, size)]
     return [
-        ClusterLayout(name, data_dir / name, f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}")
-        for name, port in ((f"n{number}", port) for number, port in enumerate(ports, 1))
+        ClusterLayout(
+            f"n{number}", data_dir / f"n{number}", f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
+        )
+        for number, port in enumerate(ports, 1)
     ]
 
 
@@ -77,11 +79,11 @@ def browser_flags(
 
     ``hosts`` are accepted in a Host header in addition to the loopback names. "*" allows all in both.
     """
-    own = [f"http://{host}:{plan.ports[0]}" for plan in plans for host in (HOST, "localhost")]
-    return [
-        *([] if "*" in origins else ["--reject-cross-origin"]), "--cors", ",".join([*own, *origins]),
-        "--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts]),
-    ]  # fmt: skip
+    member_origins = [f"http://{host}:{plan.ports[0]}" for plan in plans for host in (HOST, "localhost")]
+    flags = [] if "*" in origins else ["--reject-cross-origin"]
+    flags += ["--cors", ",".join([*member_origins, *origins])]
+    flags += ["--host-whitelist", ",".join([HOST, "localhost", "::1", *hosts])]
+    return flags
 
 
 def plan_of(data_dir: Path, member: MemberView) -> ClusterLayout:
@@ -99,17 +101,19 @@ def read_members(data_dir: Path) -> Members | None:
     a member is running.
     """
     disk = RealDisk()
-    found: list[tuple[int, Members]] = []
+    states: list[tuple[int, Members]] = []
     for path in sorted(data_dir.glob("*/member/backend")):
         lock = disk.lock(str(path.parent / "wal" / "lock"))
         try:
-            found.append(_read_state(disk, path))
+            states.append(_read_state(disk, path))
         except (OSError, Corruption):
             continue
         finally:
             lock.release()
-    best = max(found, key=lambda state: state[0], default=None)
-    return best[1] if best is not None and len(best[1]) else None
+    if not states:
+        return None
+    _applied_index, members = max(states, key=lambda state: state[0])
+    return members if len(members) else None
 
 
 def _read_state(disk: Disk, path: Path) -> tuple[int, Members]:

@@ -91,28 +91,31 @@ async def request_json(
     token: str = "",
     method: str = "POST",
 ) -> Json:
-    """Send one JSON request as the token's user. An array is returned under ``items``, and the message of a
-    failure under ``error``.
+    """Send one JSON request as the token's user, and return the response as an object.
+
+    An array is returned under ``items``, and the message of a failure under ``error``.
     """
     headers = {"Authorization": token} if token else {}
     data = json.dumps(body or {}).encode() if method == "POST" else None
     request = urllib.request.Request(f"{url}{path}", data, headers, method=method)
 
     def call() -> Json:
+        """Send the request in a worker thread. The body of an HTTP error is read like any other."""
         try:
             with _DIRECT.open(request, timeout=seconds) as response:
-                found = json.load(response)
+                document = json.load(response)
         except urllib.error.HTTPError as error:
             with error:
-                found = json.load(error)
-        if isinstance(found, list):
-            return {"items": found}
-        if not isinstance(found, dict):
+                document = json.load(error)
+        if isinstance(document, list):
+            return {"items": document}
+        if not isinstance(document, dict):
             return {"error": "response is not a JSON object"}
-        return {**found, "error": found.get("message", "")} if "code" in found else found
+        if "code" in document:  # an error of the gateway
+            return {**document, "error": document.get("message", "")}
+        return document
 
     try:
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
-    # includes truncated or non-HTTP replies
-    except (OSError, ValueError, http.client.HTTPException) as problem:
+    except (OSError, ValueError, http.client.HTTPException) as problem:  # also a truncated or non-HTTP reply
         return {"error": str(problem)}

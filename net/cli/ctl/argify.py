@@ -35,12 +35,13 @@ def unquoted(word: bytes) -> bytes:
     return _ESCAPE.sub(_unescape, word[1:-1])
 
 
-def _unescape(found: re.Match[bytes]) -> bytes:
-    plain, two, octal, four, eight = found.groups()
-    if plain is not None:
-        return _PLAIN[plain]
-    if two is not None:
-        return bytes([int(two, 16)])
+def _unescape(match: re.Match[bytes]) -> bytes:
+    """Return the bytes that one match of ``_ESCAPE`` stands for."""
+    letter, hex_byte, octal, short_code_point, long_code_point = match.groups()
+    if letter is not None:
+        return _PLAIN[letter]
+    if hex_byte is not None:
+        return bytes([int(hex_byte, 16)])
     if octal is not None:
         return bytes([int(octal, 8) & 255])
-    return chr(int(four or eight, 16)).encode("utf-8", "replace")
+    return chr(int(short_code_point or long_code_point, 16)).encode("utf-8", "replace")

@@ -28,7 +28,7 @@ __all__ = ["as_snapshot"]
 
 _CHUNK_BYTES: Final = 1 << 20
 #: LMDB's magic number, which follows the 16-byte header of the first page.
-_LMDB: Final = (0xBEEFC0DE).to_bytes(4, "little")
+_LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, "little")
 _KEYS_NAMED: Final = 20
 
 
@@ -73,19 +73,20 @@ def _reject_etcd_path(path: str) -> None:
 def _is_tercet_backend(path: str) -> bool:
     try:
         with open(path, "rb") as file:
-            return file.read(20)[16:] == _LMDB
+            return file.read(20)[16:] == _LMDB_MAGIC
     except OSError:
         return False
 
 
 def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
+    """Yield the snapshot file of a backend in chunks. Raises ``Failure`` if it is empty or corrupt."""
     damaged: dict[tuple[str, bytes], None] = {}
 
-    def note(bucket: str, key: bytes) -> None:
+    def record_damage(bucket: str, key: bytes) -> None:
         damaged[bucket, key] = None
 
     try:
-        backend = RealBackend(path, DiskThreads(1), note if allow_damaged else None)
+        backend = RealBackend(path, DiskThreads(1), record_damage if allow_damaged else None)
         try:
             loaded = load_machine(backend)
             if loaded.meta is None:
@@ -93,7 +94,7 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
             store = loaded.machine.store
             keys = StoredKeys(backend, loaded.meta.compacted, store.holds, lambda: store.compacted)
             export = Export(StoredState(backend, loaded.meta, keys).buckets)
-            for _ in export.measure():
+            for _ in export.measure():  # the first pass, which computes the layout
                 pass
             yield from export.chunks(_CHUNK_BYTES)
             if damaged:
@@ -111,16 +112,16 @@ def _export_chunks(path: str, allow_damaged: bool) -> Iterator[bytes]:
 def _report_damage(damaged: dict[tuple[str, bytes], None], backend: RealBackend) -> None:
     """Print the keys whose values are in rows with bad checksums."""
     names: dict[str, None] = {}
-    others: dict[str, None] = {}
+    other_buckets: dict[str, None] = {}
     for bucket, key in damaged:
         index = backend.get(INDEX_BUCKET, key) if bucket == DATA_BUCKET else None
         if index is None:
-            others[bucket] = None
+            other_buckets[bucket] = None
         else:
-            names.update((repr(record.key)[1:], None) for record in decode_index(index))
+            names.update((repr(record.key).removeprefix("b"), None) for record in decode_index(index))
     if names:
         shown = ", ".join(list(names)[:_KEYS_NAMED])
         more = f" and {len(names) - _KEYS_NAMED} more" if len(names) > _KEYS_NAMED else ""
         write_error(f"One or more values of these keys are damaged: {shown}{more}\n")
-    if others:
-        write_error(f"Damaged rows were copied unchanged from these buckets: {', '.join(others)}\n")
+    if other_buckets:
+        write_error(f"Damaged rows were copied unchanged from these buckets: {', '.join(other_buckets)}\n")

@@ -15,7 +15,8 @@ from types import TracebackType
 from typing import Any, TypeVar, cast
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import RpcError, Status
+from tercet.core.wire.http2.frames import ErrorCode
 from tercet.core.wire.http2.hpack import Field
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.errors import (
@@ -93,7 +94,7 @@ class BlockingClient:
         self._settings = settings
         self._given = endpoints or settings.endpoints
         self._endpoints = dialable(self._given)
-        self._next = 0
+        self._rotation = 0
         self._unreachable: dict[str, str] = {}  # by endpoint, since the last successful dial
         self._connection: _Connection | None = None
         self._resolver = _Resolver()
@@ -131,38 +132,38 @@ class BlockingClient:
         deadline = time.monotonic() + self._settings.command_timeout
         if long_running:
             deadline = max(deadline, time.monotonic() + self._settings.dial_timeout)
+        response_deadline = deadline + NO_TIMEOUT_SECONDS if long_running else deadline
         try:
-            found = self._call(
-                path, request, deadline, deadline + NO_TIMEOUT_SECONDS if long_running else deadline
-            )
+            response = self._call(path, request, deadline, response_deadline)
         except TercetError as error:
             if not long_running and time.monotonic() >= deadline:  # report any error as a timeout
                 raise RequestTimedOut(DEADLINE) from error
             raise
-        return cast("ResponseT", response_type.FromString(found))  # type: ignore[attr-defined]
+        return cast("ResponseT", response_type.FromString(response))  # type: ignore[attr-defined]
 
     def _log_in(self) -> None:
+        """Obtain a token for later calls, if the settings have a user."""
         if self._settings.login is None:
             return
         self._metadata = ()
         name, password = self._settings.login
         deadline = time.monotonic() + self._settings.command_timeout
         request = rpc.AuthenticateRequest(name=name, password=password)
-        found = self._call("/etcdserverpb.Auth/Authenticate", request, deadline, deadline)
-        self._metadata = (("token", rpc.AuthenticateResponse.FromString(found).token),)
+        response = self._call("/etcdserverpb.Auth/Authenticate", request, deadline, deadline)
+        self._metadata = (("token", rpc.AuthenticateResponse.FromString(response).token),)
 
     def _call(self, path: str, request: Any, deadline: float, response_deadline: float) -> bytes:
         """Return the serialized response, given monotonic deadlines for connecting and for the response."""
         idempotent = path in READS or path.endswith("/Authenticate")
-        attempts = RetryState(path, request.SerializeToString(), idempotent)
+        retry = RetryState(path, request.SerializeToString(), idempotent)
         try:
-            response = self._call_with_retries(attempts, deadline, response_deadline)
+            response = self._call_with_retries(retry, deadline, response_deadline)
         except _DeadlineExceeded:
             self._disconnect()
             unreachable = Unreachable(self._why_unreachable())
-            if attempts.last is None:
+            if retry.last is None:
                 raise unreachable from None
-            raise attempts.last from (unreachable if self._unreachable else None)
+            raise retry.last from (unreachable if self._unreachable else None)
         if self._identity is not None and not self._identity.cluster_id:
             self._identity.cluster_id = cluster_id_of(path, response)
         return response
@@ -175,7 +176,8 @@ class BlockingClient:
             try:
                 return connection.unary(retry.path, retry.message, self._metadata, response_deadline)
             except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                decision = retry.decide(error, bool(self._metadata) and not self._settings.token)
+                # A token from --auth-jwt-token cannot be renewed, so it does not count.
+                decision = retry.decide(error, has_token=bool(self._metadata) and not self._settings.token)
                 if decision.switch_endpoint:
                     self._disconnect()
                 if decision.give_up:
@@ -188,15 +190,15 @@ class BlockingClient:
     def _connected(self, deadline: float) -> _Connection:
         """Return the current connection, or dial the endpoints in turn until the deadline."""
         while self._connection is None or not self._connection.usable:
-            url = self._endpoints[self._next % len(self._endpoints)]
+            url = self._endpoints[self._rotation % len(self._endpoints)]
             try:
                 self._connection = self._open(url, deadline)
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
-                given = self._given[self._next % len(self._given)]
+                given = self._given[self._rotation % len(self._given)]
                 if time.monotonic() < deadline or given not in self._unreachable:  # else it was cut short
                     self._unreachable[given] = why
-                self._next += 1
+                self._rotation += 1
                 time.sleep(min(_remaining(deadline), RETRY_SECONDS))
         self._unreachable.clear()
         return self._connection
@@ -233,7 +235,7 @@ class BlockingClient:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-            self._next += 1
+            self._rotation += 1
 
 
 class _Lookup(threading.Thread):
@@ -319,6 +321,7 @@ class _Connection:
         return connection
 
     def _wait_for_settings(self, deadline: float) -> None:
+        """Send the HTTP/2 preface, and read until the server's SETTINGS arrive. Raises ``OSError``."""
         with suppress(OSError):  # a TLS alert with the reason may still be readable
             self._connection.sendall(self._framing.take_output())
         try:
@@ -336,8 +339,10 @@ class _Connection:
     def unary(
         self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...], deadline: float
     ) -> bytes:
-        """Make a unary call. Raises ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or
-        ``_DeadlineExceeded``."""
+        """Make a unary call, and return the serialized response.
+
+        Raise ``RpcError``, ``ConnectionLost``, ``NotProcessed`` or ``_DeadlineExceeded``.
+        """
         try:
             stream = self._framing.open(path, metadata)
             reply = self._exchange(stream, framed(message), deadline)
@@ -351,7 +356,7 @@ class _Connection:
         if path == RANGE_STREAM:
             return b"".join(reply.messages)  # protobuf merges concatenated messages
         if len(reply.messages) != 1:
-            raise rpc_error(13, "expected exactly one response message for a unary call")
+            raise rpc_error(Status.INTERNAL, "expected exactly one response message for a unary call")
         return reply.messages[0]
 
     def close(self) -> None:
@@ -362,35 +367,37 @@ class _Connection:
         """Send within the flow-control windows and receive until the server ends the stream."""
         reply = Reply()
         ended = False
-        unsent = True
+        has_more_to_send = True
         while not ended:
-            if unsent:
-                taken = self._framing.send(stream, data, True)
-                unsent = taken < len(data)
-                data = data[taken:]
+            if has_more_to_send:
+                sent_bytes = self._framing.send(stream, data, end=True)
+                has_more_to_send = sent_bytes < len(data)
+                data = data[sent_bytes:]
             self._send(deadline)
             for event in self._framing.receive(self._receive(deadline)):
-                ended = self._handle_event(event, stream, reply) or ended
+                if self._handle_event(event, stream, reply):
+                    ended = True
         self._send(deadline)
         return reply
 
     def _handle_event(self, event: Event, stream: int, reply: Reply) -> bool:
         """Handle an event and return whether it ends the call."""
-        kind, about, value = event
-        if kind == "goaway":
+        kind, stream_id, value = event
+        if kind == "goaway":  # ``stream_id`` is the last stream that the server processes
             self.usable = False
-            if stream > about:
+            if stream > stream_id:
                 raise NotProcessed("the server is going away")
-        elif about != stream:
-            pass
-        elif kind == "data":
+            return False
+        if stream_id != stream:
+            return False
+        if kind == "data":
             reply.feed(cast("bytes", value))
             self._framing.replenish_window(stream, 0)
         elif kind == "headers":
             reply.read_fields(cast("list[Field]", value))
         elif kind == "reset":
-            raise _reset(cast("int", value))
-        return kind == "end" and about == stream
+            raise _reset_error(cast("int", value))
+        return kind == "end"
 
     def _send(self, deadline: float) -> None:
         output = self._framing.take_output()
@@ -406,9 +413,9 @@ class _Connection:
         last_received = time.monotonic()
         ping_sent = False
         while True:
-            expires_at = (
-                last_received + self._keepalive_time + (self._keepalive_timeout if ping_sent else 0.0)
-            )
+            expires_at = last_received + self._keepalive_time
+            if ping_sent:
+                expires_at += self._keepalive_timeout
             silence = max(expires_at - time.monotonic(), SHORTEST_SECONDS)
             self._connection.settimeout(min(_remaining(deadline), silence))
             try:
@@ -427,9 +434,8 @@ class _Connection:
             return data
 
 
-def _reset(code: int) -> TercetError:
-    refused = 7
-    if code == refused:
+def _reset_error(code: int) -> TercetError:
+    if code == ErrorCode.REFUSED_STREAM:
         return NotProcessed("the server refused the stream")
     return ConnectionLost(f"the server reset the stream with code {code}")
 
@@ -491,6 +497,7 @@ def _host(name: str) -> str | bytes:
 
 
 def _wrap_tls(settings: Settings, connection: socket.socket, address: Address) -> socket.socket:
+    """Perform the TLS handshake. On failure, close the socket and raise ``OSError``."""
     from tercet.net.tls.settings import ClientTls, TlsError
 
     from .tls import tls_context

@@ -153,7 +153,10 @@ def cause_of(error: BaseException | None) -> str:
 
 def with_advice(cause: str) -> str:
     """Return the text of a dial error, followed by the next step if one is known."""
-    return next((f"{cause}; {step}" for part, step in _ADVICE.items() if part in cause.lower()), cause)
+    for part, next_step in _ADVICE.items():
+        if part in cause.lower():
+            return f"{cause}; {next_step}"
+    return cause
 
 
 def log_cause(cause: str) -> None:
@@ -190,9 +193,9 @@ async def unary_call(
     seconds = client.request_timeout if timeout is None else timeout
     deadline = clock.monotonic() + seconds
     try:
-        found: ResponseT = await client.call(path, request, read, seconds, idempotent=path in READS)
+        response: ResponseT = await client.call(path, request, read, seconds, idempotent=path in READS)
     except TercetError as error:
         if clock.monotonic() >= deadline:  # report any error as a timeout
             raise RequestTimedOut(DEADLINE) from error
         raise
-    return found
+    return response

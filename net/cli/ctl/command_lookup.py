@@ -37,7 +37,7 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
     path: tuple[Command, ...] = (program.root,)
     rest = list(argv)
     while path[-1].children:
-        position = _argument(all_flags(program, path), rest)
+        position = _first_positional(all_flags(program, path), rest)
         child = path[-1].child(rest[position]) if position is not None else None
         if child is None or position is None:
             break
@@ -46,7 +46,7 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
         if child.raw_arguments:
             break
     if len(path) == 1:
-        position = _argument(all_flags(program, path), rest)
+        position = _first_positional(all_flags(program, path), rest)
         if position is not None:
             word = rest[position]
             text = f'unknown command {quoted(word)} for "{program.root.name}"'
@@ -57,7 +57,7 @@ def find(program: Program, argv: Sequence[str]) -> tuple[tuple[Command, ...], li
     return path, rest
 
 
-def _argument(flags: dict[str, Flag], argv: list[str]) -> int | None:
+def _first_positional(flags: dict[str, Flag], argv: list[str]) -> int | None:
     """Return the index of the first positional argument, or None."""
     shorts = {flag.short: flag for flag in flags.values() if flag.short}
     position = 0
@@ -81,26 +81,23 @@ def _argument(flags: dict[str, Flag], argv: list[str]) -> int | None:
 
 def suggestions(command: Command, typed: str) -> list[str]:
     """Return the subcommands that are similar to ``typed`` or start with it."""
-    return [
-        child.name
-        for child in command.children
-        if not child.hidden
-        and (
-            _distance(typed.lower(), child.name.lower()) <= DISTANCE_MAX
-            or child.name.lower().startswith(typed.lower())
-        )
-    ]
+    typed = typed.lower()
+
+    def is_similar(name: str) -> bool:
+        return _distance(typed, name) <= DISTANCE_MAX or name.startswith(typed)
+
+    return [child.name for child in command.children if not child.hidden and is_similar(child.name.lower())]
 
 
-def _distance(one: str, other: str) -> int:
+def _distance(source: str, target: str) -> int:
     """Return the Levenshtein distance."""
-    row = list(range(len(other) + 1))
-    for index, char in enumerate(one, 1):
-        before = row[0]
-        row[0] = index
-        for column, wanted in enumerate(other, 1):
-            before, row[column] = (
-                row[column],
-                min(row[column] + 1, row[column - 1] + 1, before + (char != wanted)),
-            )
+    row = list(range(len(target) + 1))  # from the part of ``source`` so far to each prefix of ``target``
+    for length, source_char in enumerate(source, 1):
+        previous_row = row
+        row = [length]
+        for column, target_char in enumerate(target, 1):
+            deletion = previous_row[column] + 1
+            insertion = row[column - 1] + 1
+            substitution = previous_row[column - 1] + (0 if source_char == target_char else 1)
+            row.append(min(deletion, insertion, substitution))
     return row[-1]

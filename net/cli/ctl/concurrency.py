@@ -91,6 +91,7 @@ class Mutex:
         return not owners or owners[0].create_revision == self.revision
 
     async def _wait(self) -> None:
+        """Wait until no key under the prefix is older than this one, by watching each predecessor in turn."""
         predecessor = Get(
             self.prefix,
             prefix_end(self.prefix),

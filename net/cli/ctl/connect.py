@@ -46,9 +46,9 @@ async def connect(
         tls=settings.tls,
         login=settings.login,
         keepalive=KeepaliveParams(
-            max(settings.dial_timeout, 1e-3),
-            max(settings.keepalive_time, 1e-3),
-            max(settings.keepalive_timeout, 1e-3),
+            dial=max(settings.dial_timeout, 1e-3),  # flags allow 0, but ``KeepaliveParams`` does not
+            ping_after=max(settings.keepalive_time, 1e-3),
+            ping_timeout=max(settings.keepalive_timeout, 1e-3),
             wait_for_settings=True,
             probe=max(timeout * PROBE_FRACTION, 1e-3),
         ),

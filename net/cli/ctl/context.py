@@ -49,6 +49,7 @@ class Context:
         environment: Mapping[str, str],
         argv: list[str],
     ) -> None:
+        """Combine the given flags with the defaults. Environment variables are read only by ``settings``."""
         self.program = program
         self.path = path
         self.arguments = parsed.arguments
@@ -117,6 +118,7 @@ class Context:
         return self._cached_settings
 
     def _build_settings(self) -> Settings:
+        """Validate the global flags in etcdctl's order. Raises ``Failure`` for the first invalid one."""
         self._read_environment()
         if self.flag("debug"):
             self._print_flags()
@@ -128,7 +130,7 @@ class Context:
             )
         token = self.text("auth-jwt-token")
         login = None if token else self._login(self.text("user"), self.text("password"))
-        _ = self.printer
+        _ = self.printer  # raises for an unknown format
         server_name = "" if self.flag("insecure-discovery") else self.text("discovery-srv")
         return self._settings(endpoints, self._tls("", server_name), login)._replace(token=token)
 
@@ -141,13 +143,9 @@ class Context:
     def _settings(
         self, endpoints: tuple[str, ...], tls: ClientTls | None, login: tuple[str, str] | None
     ) -> Settings:
-        times = (
-            self.seconds(name)
-            for name in ("command-timeout", "dial-timeout", "keepalive-time", "keepalive-timeout")
-        )
-        command, dial, keepalive_time, keepalive_timeout = times
-        keepalive_time = max(keepalive_time, PING_SECONDS_MIN) if keepalive_time > 0 else math.inf
-        keepalive_timeout = keepalive_timeout if keepalive_timeout > 0 else PONG_SECONDS
+        """Return settings with the timeouts and size limits of the flags. Raises ``Failure``."""
+        keepalive_time = self.seconds("keepalive-time")
+        keepalive_timeout = self.seconds("keepalive-timeout")
         send = max(self.number("max-request-bytes"), 0)
         receive = max(self.number("max-recv-bytes"), 0)
         if 0 < receive < send:
@@ -155,15 +153,24 @@ class Context:
                 BAD_CONNECTION,
                 f"gRPC message recv limit ({receive} bytes) must be greater than send limit ({send} bytes)",
             )
-        limits = send or SEND_BYTES_MAX, receive or RECEIVE_BYTES_MAX
-        return Settings(endpoints, command, tls, login, dial, keepalive_time, keepalive_timeout, *limits)
+        return Settings(
+            endpoints=endpoints,
+            command_timeout=self.seconds("command-timeout"),
+            tls=tls,
+            login=login,
+            dial_timeout=self.seconds("dial-timeout"),
+            keepalive_time=max(keepalive_time, PING_SECONDS_MIN) if keepalive_time > 0 else math.inf,
+            keepalive_timeout=keepalive_timeout if keepalive_timeout > 0 else PONG_SECONDS,
+            send_limit=send or SEND_BYTES_MAX,
+            receive_limit=receive or RECEIVE_BYTES_MAX,
+        )
 
     def _variables(self) -> dict[str, Flag]:
         """Map environment variable names to the command's global and inherited flags."""
-        above = (*self.program.flags, *(flag for one in self.path[:-1] for flag in one.inherited))
+        shared = (*self.program.flags, *(flag for ancestor in self.path[:-1] for flag in ancestor.inherited))
         return {
             f"{self.program.prefix}_{flag.name.upper().replace('-', '_')}": flag
-            for flag in sorted(above, key=lambda one: one.name)
+            for flag in sorted(shared, key=lambda flag: flag.name)
         }
 
     def _print_flags(self) -> None:
@@ -190,20 +197,18 @@ class Context:
             known, other = group.split((Failure, TercetError))
             if known is None or other is not None:
                 raise
-            first = _first(known)
+            first = _first_leaf(known)
             raise (first if isinstance(first, Failure) else Failure(ERROR, report_error(first))) from None
 
     def _read_environment(self) -> None:
-        prefix = self.program.prefix
+        """Set global flags from their variables, and warn about other variables with the program's prefix.
+
+        As in etcdctl, an empty variable counts as unrecognized, and a flag that is also given is fatal.
+        """
         flags = self._variables()
-        others = ("API", *(WATCH_VARIABLES if self.path[-1].name == "watch" else ()))
-        for variable, word in self.environment.items():
+        for variable, text in self.environment.items():
             flag = flags.get(variable)
-            if flag is None or not (word or flag.name in self.given):
-                rest = variable.removeprefix(prefix + "_")
-                if rest not in (variable, *(others if word else ())):
-                    log("warn", "unrecognized environment variable", **{"environment-variable": variable})
-            elif flag.name in self.given:
+            if flag is not None and flag.name in self.given:
                 log(
                     "fatal",
                     "conflicting environment variable is shadowed by corresponding command-line flag (either"
@@ -211,28 +216,43 @@ class Context:
                     **{"environment-variable": variable},
                 )
                 raise Failure(ERROR, "")
-            else:
-                self.chosen.add(flag.name)
-                try:
-                    self._values[flag.name] = flag_value(flag, word)
-                except ValueError:  # as in Go: booleans become false, other flags keep their default
-                    self._values[flag.name] = flag.kind != "bool" and flag.default
+            if flag is not None and text:
+                self._set_from_variable(flag, text)
+            elif self._is_unrecognized(variable, text):
+                log("warn", "unrecognized environment variable", **{"environment-variable": variable})
+
+    def _set_from_variable(self, flag: Flag, text: str) -> None:
+        self.chosen.add(flag.name)
+        try:
+            self._values[flag.name] = flag_value(flag, text)
+        except ValueError:  # as in Go
+            self._values[flag.name] = False if flag.kind == "bool" else flag.default
+
+    def _is_unrecognized(self, variable: str, text: str) -> bool:
+        """Return whether a variable that sets no flag has the program's prefix, and no other use either."""
+        prefix = f"{self.program.prefix}_"
+        if not variable.startswith(prefix):
+            return False
+        other_uses = ("API", *WATCH_VARIABLES) if self.path[-1].name == "watch" else ("API",)
+        return not text or variable.removeprefix(prefix) not in other_uses
 
     def _endpoints(self) -> tuple[str, ...]:
+        """Return the endpoints from ``--discovery-srv``, or if it yields none, from ``--endpoints``."""
         domain = self.text("discovery-srv")
-        found = (
-            discover_endpoints(domain, self.text("discovery-srv-name"), self.flag("insecure-discovery"))
-            if domain
-            else ()
-        )
-        return found or tuple(url.strip() for url in cast("tuple[str, ...]", self._values["endpoints"]))
+        if domain:
+            discovered = discover_endpoints(
+                domain, self.text("discovery-srv-name"), self.flag("insecure-discovery")
+            )
+            if discovered:
+                return discovered
+        return tuple(url.strip() for url in self.texts("endpoints"))
 
     def _tls(self, prefix: str, server_name: str = "") -> ClientTls | None:
+        """Return validated TLS settings, or None for plaintext. The flags' ``prefix`` is "" or "dest-"."""
         authorities, cert, key = (self.text(prefix + name) for name in ("cacert", "cert", "key"))
-        skip = not prefix and self.flag("insecure-skip-tls-verify")
-        if not (authorities or cert or key or server_name or skip) and self.flag(
-            prefix + "insecure-transport"
-        ):
+        skip_verify = not prefix and self.flag("insecure-skip-tls-verify")
+        has_tls_option = authorities or cert or key or server_name or skip_verify
+        if not has_tls_option and self.flag(prefix + "insecure-transport"):
             return None
         from tercet.net.tls.settings import ClientTls
 
@@ -242,7 +262,7 @@ class Context:
             ca_file=authorities,
             cert_file=cert,
             key_file=key,
-            insecure_skip_verify=skip,
+            insecure_skip_verify=skip_verify,
             server_name=server_name,
         )
         check_tls(tls)
@@ -263,9 +283,9 @@ class Context:
         return (name, secret) if name and secret else None
 
 
-def _first(group: BaseExceptionGroup[Any]) -> Any:
-    found = group.exceptions[0]
-    return _first(found) if isinstance(found, BaseExceptionGroup) else found
+def _first_leaf(group: BaseExceptionGroup[Any]) -> Any:
+    first = group.exceptions[0]
+    return _first_leaf(first) if isinstance(first, BaseExceptionGroup) else first
 
 
 def discover_endpoints(domain: str, service: str, insecure: bool) -> tuple[str, ...]:
@@ -279,7 +299,7 @@ def discover_endpoints(domain: str, service: str, insecure: bool) -> tuple[str, 
     from .connect import lookup_services
 
     suffix = f"-{service}" if service else ""
-    found: list[str] = []
+    urls: list[str] = []
     problems = []
     for kind, scheme in (("etcd-client-ssl", "https"), ("etcd-client", "http")):
         try:
@@ -290,9 +310,9 @@ def discover_endpoints(domain: str, service: str, insecure: bool) -> tuple[str, 
         for host, port in services:
             url = f"{scheme}://{host}:{port}"
             if insecure or scheme == "https":
-                found.append(url)
+                urls.append(url)
             else:
                 write_error(f"ignoring discovered insecure endpoint {quoted(url)}\n")
-    if len(problems) > 1:
+    if len(problems) > 1:  # both lookups have failed
         raise Failure(ERROR, f"dns lookup errors: {' and '.join(problems)}")
-    return tuple(found)
+    return tuple(urls)

@@ -48,9 +48,11 @@ def credential_options(function: Function) -> Function:
 
 
 def _option(flag: Flag) -> Callable[[Function], Function]:
+    """Return a click decorator for one flag. It parses values as ``tercetctl`` does."""
+
     def collect(context: click.Context, _: click.Parameter, text: str | None) -> None:
         given = context.params.setdefault("credential_flags", {})
-        if text is None:
+        if text is None:  # the flag is not given
             return
         try:
             given[flag.name] = flag_value(flag, text)

@@ -66,7 +66,7 @@ def defragment(data_dir: str, wal_dir: str = "", timeout: float | None = None) -
         except OSError as problem:
             raise Failure(ERROR, f"{path} is unchanged: {problem.strerror}") from None
     else:
-        with _rewritten(data_dir, timeout):
+        with _rewritten(data_dir, timeout):  # etcd's format: the rewrite itself compacts it
             pass
 
 
@@ -86,7 +86,7 @@ def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, tim
             "and restore it",
         )
     with _rewritten(data_dir, timeout) as buckets:
-        meta = dict(buckets.get(b"meta", tuple)())
+        meta = dict(buckets[b"meta"]()) if b"meta" in buckets else {}
         current = minor_version(meta.pop(b"storageVersion", b"").decode(errors="replace"))
         if current is None and not any(meta.get(b"term", b"")):
             raise Failure(ERROR, "missing term information")
@@ -98,7 +98,9 @@ def set_storage_version(data_dir: str, target: tuple[int, int], force: bool, tim
 
 
 def _check_migration(data_dir: str, current: tuple[int, int], target: tuple[int, int]) -> None:
-    if current != target and (newer := max(current, target)) not in STORAGE_VERSIONS:
+    """Raise ``Failure`` if a version is unknown, or if the WAL has entries that ``target`` cannot read."""
+    newer = max(current, target)
+    if current != target and newer not in STORAGE_VERSIONS:
         raise Failure(
             ERROR, f'cannot create migration plan: version "{newer[0]}.{newer[1]}.0" is not supported'
         )
@@ -115,6 +117,7 @@ def _check_migration(data_dir: str, current: tuple[int, int], target: tuple[int,
 
 
 def _wait_until_closed(path: str, is_held: Callable[[str], bool], timeout: float | None) -> None:
+    """Poll until ``is_held`` is false, or raise ``Failure``. See ``defragment`` for ``timeout``."""
     started = time.monotonic()
     while is_held(path):
         if timeout is None or (timeout and time.monotonic() - started >= timeout):
@@ -157,7 +160,7 @@ def _rewritten(data_dir: str, timeout: float | None) -> Iterator[dict[bytes, Ent
         buckets: dict[bytes, Entries] = {name: bucket.items for name, bucket in Import(read, size).buckets()}
         yield buckets
         export = Export(sorted(buckets.items()))
-        for _ in export.measure():
+        for _ in export.measure():  # the first pass, which computes the layout
             pass
         file = PartFile(path)
         offset = 0
@@ -173,6 +176,7 @@ def _rewritten(data_dir: str, timeout: float | None) -> Iterator[dict[bytes, Ent
 
 @contextmanager
 def _locked(lock_path: str, path: str) -> Iterator[None]:
+    """Hold the lock file during the body. If that fails, raise ``Failure`` about the database ``path``."""
     from .connect import world
 
     try:

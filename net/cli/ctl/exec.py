@@ -33,13 +33,13 @@ def start_error(program: str, error: OSError) -> str:
 async def run_command(command: Sequence[str], environment: Mapping[str, str]) -> Failure | None:
     """Run a command with inherited stdout and stderr. Return its failure, or None on success."""
     try:
-        done = await trio.run_process(
+        process = await trio.run_process(
             list(command), check=False, env=dict(environment), stdin=subprocess.DEVNULL
         )
     except OSError as error:
         return Failure(ERROR, start_error(command[0], error))
-    if done.returncode == 0:
+    if process.returncode == 0:
         return None
-    if done.returncode > 0:
-        return Failure(done.returncode, f"exit status {done.returncode}")
-    return Failure(255, f"signal: {_SIGNALS.get(signal_name(-done.returncode), -done.returncode)}")
+    if process.returncode > 0:
+        return Failure(process.returncode, f"exit status {process.returncode}")
+    return Failure(255, f"signal: {_SIGNALS.get(signal_name(-process.returncode), -process.returncode)}")

@@ -35,11 +35,12 @@ def opened(path: str, operation: str = "open") -> Iterator[tuple[Read, int]]:
         descriptor = portable.open_file(path, os.O_RDONLY)
     except OSError as problem:
         raise Failure(ERROR, f"{operation} {path}: {reason(problem)}") from None
+
+    def read(offset: int, length: int) -> bytes:
+        return portable.read_at(descriptor, length, offset)
+
     try:
-        yield (
-            (lambda offset, length: portable.read_at(descriptor, length, offset)),
-            os.fstat(descriptor).st_size,
-        )
+        yield read, os.fstat(descriptor).st_size
     except DamagedDatabase:
         raise Failure(ERROR, "invalid database") from None
     except OSError as problem:
@@ -59,6 +60,7 @@ class PartFile:
     """
 
     def __init__(self, path: str) -> None:
+        """Open and lock ``PATH.part``. An existing file at ``path`` stays until ``finish``."""
         self._path = path
         self.part = path + ".part"
         self._is_renamed = False

@@ -24,8 +24,8 @@ def write_latencies(stem: Path, by_name: Mapping[str, Latencies], started: float
         OSError: A file could not be written. Earlier files remain.
     """
     stem.parent.mkdir(parents=True, exist_ok=True)
-    for name, one in by_name.items():
-        stem.with_name(f"{stem.name}-{name}.hgrm").write_bytes(one.distribution())
+    for name, latencies in by_name.items():
+        stem.with_name(f"{stem.name}-{name}.hgrm").write_bytes(latencies.distribution())
     stem.with_name(f"{stem.name}.hlog").write_text(
         latency_log(started, time.time() - started, by_name), encoding="utf-8"
     )

@@ -31,9 +31,9 @@ def check_peer_urls(urls: list[str]) -> None:
 
 def _problem(url: str) -> str:
     """Return the error for an invalid peer URL, or ""."""
-    wrong = _parse_error(url)
-    if wrong:
-        return f"parse {quoted(url)}: {wrong}"
+    parse_error = _parse_error(url)
+    if parse_error:
+        return f"parse {quoted(url)}: {parse_error}"
     scheme = _SCHEME.match(url)
     if scheme is None or scheme[0].lower() not in ("http:", "https:", "unix:", "unixs:"):
         return f"URL scheme must be http, https, unix, or unixs: {url}"

@@ -83,6 +83,7 @@ class RawWatch:
         await self._client.world.clock.sleep(RETRY_SECONDS)
 
     def _advance(self, response: rpc.WatchResponse) -> None:
+        """Move the start revision of the next stream past everything that ``response`` covers."""
         start = self._create.start_revision
         if response.events:
             self._create.start_revision = response.events[-1].kv.mod_revision + 1

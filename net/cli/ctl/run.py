@@ -58,13 +58,14 @@ def _usage_error(program: Program, error: Exception, usage: str) -> int:
 
 
 def _run(context: Context) -> int:
+    """Import and call the command's function. Print an expected error, and return the exit status."""
     module, _, function = context.path[-1].run.partition(":")
-    act = getattr(import_module(f"tercet.net.cli.ctl.{module}"), function)
-    if not gc.isenabled():
+    run_command = getattr(import_module(f"tercet.net.cli.ctl.{module}"), function)
+    if not gc.isenabled():  # ``main`` has disabled it for the imports
         gc.freeze()
         gc.enable()
     try:
-        act(context)
+        run_command(context)
     except Failure as failure:
         if failure.text:
             write_error(f"Error: {failure.text}\n")

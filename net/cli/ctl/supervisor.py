@@ -52,20 +52,25 @@ class Supervisor:
     def __init__(
         self, command: Sequence[str], stop_signal: int, grace_period: float, report: Callable[[str], object]
     ) -> None:
+        """Choose the signals to forward, and create the cancel scopes. Nothing is started yet."""
         self._command = command
         self._stop_signal = stop_signal
         self._grace_period = grace_period
         self._report = report
         self._stop_signals = {*HELD_SIGNALS, stop_signal}
-        on_terminal = any(map(os.isatty, range(3)))
-        names = (*_FORWARDED, *(() if on_terminal else _FORWARDED_WITHOUT_TERMINAL)) if command else ()
+        names: tuple[str, ...] = ()
+        if command:
+            on_terminal = any(map(os.isatty, range(3)))
+            names = _FORWARDED if on_terminal else (*_FORWARDED, *_FORWARDED_WITHOUT_TERMINAL)
         self._forwarded = set(portable.signals_named(*names)) - self._stop_signals
         # Under nohup, the command must inherit that SIGHUP is ignored.
-        self._ignored = [one for one in self._forwarded if signal.getsignal(one) == signal.SIG_IGN]
+        self._ignored = [number for number in self._forwarded if signal.getsignal(number) == signal.SIG_IGN]
         self._process: subprocess.Popen[bytes] | None = None
         self._started = trio.Event()
         self._exited = trio.Event()
-        self.starting, self.serving, self.draining = (trio.CancelScope() for _ in range(3))
+        self.starting = trio.CancelScope()
+        self.serving = trio.CancelScope()
+        self.draining = trio.CancelScope()
         self._stopping = trio.CancelScope()
 
     @property
@@ -74,7 +79,9 @@ class Supervisor:
         if self._process is None:
             return 0
         status = self._process.returncode
-        return 128 + 9 if status is None else 128 - status if status < 0 else status
+        if status is None:  # ``stop`` has sent SIGKILL, but has not seen the exit
+            return 128 + 9
+        return 128 - status if status < 0 else status
 
     @asynccontextmanager
     async def handle_signals(self) -> AsyncIterator[None]:
@@ -138,19 +145,22 @@ class Supervisor:
             self.draining.cancel()
 
     async def _dispatch(self, signals: AsyncIterator[int]) -> None:
+        """Forward each signal to the command, or let it end the current phase; see the class."""
         async for number in signals:
             if number in self._forwarded:
                 self._send(number)
-            elif number not in self._stop_signals:
+            elif number not in self._stop_signals:  # SIGCHLD
                 await self._reap_orphans()
             elif not self._started.is_set():
                 self.starting.cancel()
             elif not self.serving.cancel_called:
                 self.serving.cancel()
             elif number == signal.SIGINT:
-                (self._stopping if self.draining.cancel_called else self.draining).cancel()
+                current_phase = self._stopping if self.draining.cancel_called else self.draining
+                current_phase.cancel()
 
     async def _reap_orphans(self) -> None:
+        """Reap exited children, except for the command and health checks, whose owners do that."""
         while pid := portable.exited_child():
             process = self._process
             if may_be_check(pid) or (process and process.pid == pid and not self._exited.is_set()):

@@ -81,14 +81,15 @@ class StatusPoller:
         #: Has the latest token instead of the login, so that a new connection does not log in again.
         self._settings = settings._replace(login=None)
         self._members: tuple[rpc.Member, ...] = ()
-        self._last = (0.0, 0)
+        self._last_polled_at = 0.0
+        self._last_revision = 0  # 0: no member responded to the last poll
 
     def poll(self) -> ClusterStatus:
         """Query all members concurrently. Members that time out count as unreachable."""
         list_error: TercetError | None = None
         try:
             response = self._list_members()
-            self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
+            self._members = tuple(sorted(response.members, key=lambda member: (not member.name, member.name)))
         except TercetError as error:
             list_error = error
             # A paused member uses up the whole timeout, so the next poll starts at another endpoint.
@@ -186,11 +187,15 @@ class StatusPoller:
             return client.call(path, request, response_type)
 
     def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
+        """Record this poll, and return the revisions per second since the last one; None if unknown."""
         now = time.monotonic()
         revision = max((state.header.revision for state in states.values()), default=0)
-        before, old = self._last
-        self._last = now, revision
-        return (revision - old) / (now - before) if old and revision >= old else None
+        rate = None
+        if 0 < self._last_revision <= revision:
+            rate = (revision - self._last_revision) / (now - self._last_polled_at)
+        self._last_polled_at = now
+        self._last_revision = revision
+        return rate
 
 
 def _describe(error: TercetError) -> str:
@@ -235,9 +240,9 @@ def render(status: ClusterStatus) -> Group:
     for member in status.members:
         table.add_row(*_row(member, status.states.get(member.ID), health.leader, newest))
     causes = (
-        Text(f"{one.name or format(one.ID, 'x')}: {status.errors[one.ID]}", "red")
-        for one in status.members
-        if one.ID in status.errors
+        Text(f"{member.name or format(member.ID, 'x')}: {status.errors[member.ID]}", "red")
+        for member in status.members
+        if member.ID in status.errors
     )
     return Group(
         Text.assemble((health.summary, f"bold {_color(health)}"), (writes, "dim")), Text(), table, *causes
@@ -269,18 +274,22 @@ def _reports_from_status(states: Mapping[int, rpc.StatusResponse]) -> list[Membe
 
 def _alarms(state: rpc.StatusResponse) -> list[tuple[int, str]]:
     """Return (member ID, alarm name) pairs. Every member reports all alarms."""
-    found = (re.match(r"memberID:(\d+)\s+alarm:(\w+)", error) for error in state.errors)
-    return [(int(one[1]), one[2]) for one in found if one]
+    matches = (re.match(r"memberID:(\d+)\s+alarm:(\w+)", error) for error in state.errors)
+    return [(int(match[1]), match[2]) for match in matches if match]
 
 
 def _row(
     member: rpc.Member, state: rpc.StatusResponse | None, leader: int, newest: int
 ) -> Sequence[str | Text]:
+    """Return a member's cells. ``state`` None: it is unreachable. ``newest``: the highest commit index."""
     name = member.name or f"{member.ID:x}"
     url = next(iter(member.clientURLs), "")
     if state is None:
         return Text(name, "red"), Text("unreachable", "bold red"), "", "", "", "", Text(url, "dim")
-    role = "leader" if leader == member.ID else "learner" if member.isLearner else "follower"
+    if leader == member.ID:
+        role = "leader"
+    else:
+        role = "learner" if member.isLearner else "follower"
     behind = newest - state.raftAppliedIndex
     log = Text(f"{behind:,} behind", "yellow") if behind > 1000 else Text(f"{state.raftAppliedIndex:,}")
     alarms = [name for raised_by, name in _alarms(state) if raised_by == member.ID]

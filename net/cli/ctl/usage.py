@@ -27,41 +27,63 @@ def help_text(program: Program, path: tuple[Command, ...]) -> str:
 def usage_text(program: Program, path: tuple[Command, ...], help_flag: bool = True) -> str:
     """Return the usage line, subcommands and flags of the last command in ``path``."""
     command = path[-1]
-    is_root = len(path) == 1
-    names = [ancestor.name for ancestor in path]
-    if command.children:
-        use = [*names, "[command]"]
-    else:
-        use = [*names[:-1], command.use, *([] if command.plain_usage else ["[flags]"])]
-    width = max([_NAME_WIDTH, *(len(one.name) for one in command.visible())])
-    listed = {one.name: f"  {one.name:{width}} {one.short}\n" for one in command.visible()}
-    sections = {"Usage:": f"  {' '.join(use)}\n"}
-    own_commands = [child for child in command.children if child.is_ours]
-    extensions = "".join(f"  {child.name:{width}} {child.short}\n" for child in own_commands)
-    if is_root and program.groups:
-        sections |= {
-            title: "".join(map(listed.__getitem__, group.split())) for title, group in program.groups
-        }
-        sections["Tercet commands"] = extensions
-    else:
-        shared = () if program.groups else program.flags
-        own = [*command.flags, *command.inherited, *(shared if is_root else ())]
-        if help_flag:
-            own.append(Flag("help", "bool", False, f"help for {command.name}", "h"))
-        above = [*(() if is_root else shared), *(flag for one in path[:-1] for flag in one.inherited)]
-        sections["Available Commands:"] = "".join(listed.values())
-        if is_root:
-            sections["Tercet commands"] = extensions
-        sections |= {"Flags:": flag_lines(own), "Global Flags:": flag_lines(above)}
+    usage_line = _usage_line(path)
+    sections = {"Usage:": f"  {usage_line}\n"}
+    sections |= _command_sections(program, path)
+    if len(path) > 1 or not program.groups:  # etcdctl's top-level help lists no flags
+        sections |= _flag_sections(program, path, help_flag)
     text = "\n".join(f"{title}\n{lines}" for title, lines in sections.items() if lines)
     if command.children:
-        text += f'\nUse "{" ".join(use)} --help" for more information about a command.\n'
+        text += f'\nUse "{usage_line} --help" for more information about a command.\n'
     return text
+
+
+def _usage_line(path: tuple[Command, ...]) -> str:
+    command = path[-1]
+    ancestors = [ancestor.name for ancestor in path[:-1]]
+    if command.children:
+        return " ".join([*ancestors, command.name, "[command]"])
+    line = " ".join([*ancestors, command.use])
+    return line if command.plain_usage else f"{line} [flags]"
+
+
+def _command_sections(program: Program, path: tuple[Command, ...]) -> dict[str, str]:
+    """Return the aligned lists of subcommands, by title. The top level lists Tercet's own separately."""
+    command = path[-1]
+    is_root = len(path) == 1
+    visible = {child.name: child for child in command.visible()}
+    width = max([_NAME_WIDTH, *map(len, visible)])
+
+    def lines(children: Iterable[Command]) -> str:
+        return "".join(f"  {child.name:{width}} {child.short}\n" for child in children)
+
+    if is_root and program.groups:
+        sections = {title: lines(visible[name] for name in names.split()) for title, names in program.groups}
+    else:
+        sections = {"Available Commands:": lines(visible.values())}
+    if is_root:
+        sections["Tercet commands"] = lines(child for child in command.children if child.is_ours)
+    return sections
+
+
+def _flag_sections(program: Program, path: tuple[Command, ...], help_flag: bool) -> dict[str, str]:
+    """Return the lists of the command's own flags and of those that it inherits, by title."""
+    command = path[-1]
+    local_flags = [*command.flags, *command.inherited]
+    inherited_flags = [flag for ancestor in path[:-1] for flag in ancestor.inherited]
+    if not program.groups:  # etcdctl lists its global flags only in ``options``
+        if len(path) == 1:
+            local_flags += program.flags
+        else:
+            inherited_flags = [*program.flags, *inherited_flags]
+    if help_flag:
+        local_flags.append(Flag("help", "bool", False, f"help for {command.name}", "h"))
+    return {"Flags:": flag_lines(local_flags), "Global Flags:": flag_lines(inherited_flags)}
 
 
 def flag_lines(flags: Iterable[Flag]) -> str:
     """Return one aligned line for each visible flag, in alphabetical order."""
-    rows = [_row(flag) for flag in sorted(flags, key=lambda one: one.name) if not flag.hidden]
+    rows = [_row(flag) for flag in sorted(flags, key=lambda flag: flag.name) if not flag.hidden]
     width = max((len(left) for left, _ in rows), default=0) + 3
     return "".join(f"{left:{width}}{right}\n" for left, right in rows)
 

@@ -31,7 +31,7 @@ def _client(context: Context) -> Client:
     return client
 
 
-def _named(context: Context, what: str) -> tuple[Client, str]:
+def _client_and_name(context: Context, what: str) -> tuple[Client, str]:
     """Return the client and the command's single argument."""
     if len(context.arguments) != 1:
         raise plain(f"Please provide a {what}")
@@ -59,8 +59,8 @@ def _path(kind: str, name: str) -> str:
 def _list(context: Context, kind: str) -> None:
     if context.arguments:
         raise plain("No arguments accepted")
-    found = msgspec.json.decode(_request(_client(context), "GET", f"{kind}s").body)
-    write("".join(f"{one[kind]}\n" for one in found[f"{kind}s"] or ()))
+    document = msgspec.json.decode(_request(_client(context), "GET", f"{kind}s").body)
+    write("".join(f"{entry[kind]}\n" for entry in document[f"{kind}s"] or ()))
 
 
 def list_users(context: Context) -> None:
@@ -75,7 +75,7 @@ def list_roles(context: Context) -> None:
 
 def add_user(context: Context) -> None:
     """Run ``user add``. The password follows a colon or is prompted for."""
-    client, word = _named(context, "username")
+    client, word = _client_and_name(context, "username")
     name, password = credentials(word, "New password: ")
     _request(client, "PUT", _path("user", name), {"user": name, "password": password, "roles": None})
     write(f"User {name} created\n")
@@ -83,15 +83,15 @@ def add_user(context: Context) -> None:
 
 def get_user(context: Context) -> None:
     """Run ``user get``: print the user's roles."""
-    client, name = _named(context, "username")
-    found = msgspec.json.decode(_request(client, "GET", _path("user", name)).body)
-    roles = (role if isinstance(role, str) else role["role"] for role in found.get("roles") or ())
-    write(f"User: {found['user']}\nRoles: {' '.join(roles)}\n")
+    client, name = _client_and_name(context, "username")
+    user = msgspec.json.decode(_request(client, "GET", _path("user", name)).body)
+    roles = (role if isinstance(role, str) else role["role"] for role in user.get("roles") or ())
+    write(f"User: {user['user']}\nRoles: {' '.join(roles)}\n")
 
 
 def change_password(context: Context) -> None:
     """``user passwd``."""
-    client, name = _named(context, "username")
+    client, name = _client_and_name(context, "username")
     _request(
         client, "PUT", _path("user", name), {"user": name, "password": prompt_password("New password: ")}
     )
@@ -102,7 +102,7 @@ def _change_user(context: Context, verb: str) -> None:
     roles = context.strings("roles")
     if not roles:
         raise plain("No roles specified; please use `--roles`")
-    client, name = _named(context, "username")
+    client, name = _client_and_name(context, "username")
     _request(client, "PUT", _path("user", name), {"user": name, "roles": None, verb: roles})
     write(f"User {name} updated\n")
 
@@ -118,7 +118,7 @@ def revoke_user(context: Context) -> None:
 
 
 def _remove(context: Context, kind: str, what: str) -> None:
-    client, name = _named(context, what)
+    client, name = _client_and_name(context, what)
     _request(client, "DELETE", _path(kind, name))
     write(f"{kind.capitalize()} {name} removed\n")
 
@@ -134,14 +134,15 @@ def remove_role(context: Context) -> None:
 
 
 def _permissions(client: Client, name: str) -> dict[str, Any]:
-    found = msgspec.json.decode(_request(client, "GET", _path("role", name)).body)
-    permissions: dict[str, Any] = found["permissions"]
+    """Return a role's permissions. Raises ``Failure`` if the role does not exist."""
+    role = msgspec.json.decode(_request(client, "GET", _path("role", name)).body)
+    permissions: dict[str, Any] = role["permissions"]
     return permissions
 
 
 def add_role(context: Context) -> None:
     """Run ``role add``. It fails if the role exists."""
-    client, name = _named(context, "role name")
+    client, name = _client_and_name(context, "role name")
     try:
         _permissions(client, name)
     except Failure:
@@ -153,7 +154,7 @@ def add_role(context: Context) -> None:
 
 def get_role(context: Context) -> None:
     """Run ``role get``: print the paths that the role may read and write."""
-    client, name = _named(context, "role name")
+    client, name = _client_and_name(context, "role name")
     permissions = _permissions(client, name)["kv"]
     write(f"Role: {name}\n")
     for title, kind in (("KV Read", "read"), ("KV Write", "write")):
@@ -161,6 +162,7 @@ def get_role(context: Context) -> None:
 
 
 def _change_role(context: Context, verb: str) -> None:
+    """Grant or revoke, as ``verb`` says, the access to ``--path`` that the flags select."""
     path = context.text("path")
     if not path:
         raise plain("No path specified; please use `--path`")
@@ -170,9 +172,10 @@ def _change_role(context: Context, verb: str) -> None:
     chosen = [name for name in ("read", "write", "readwrite") if context.flag(name)]
     if len(chosen) != 1:
         raise plain("Please specify exactly one of --read, --write or --readwrite")
-    client, name = _named(context, "role name")
-    _permissions(client, name)
-    permissions = {kind: [path] if kind in chosen[0] else None for kind in ("read", "write")}
+    client, name = _client_and_name(context, "role name")
+    _permissions(client, name)  # fails if the role does not exist
+    kinds = ("read", "write") if chosen == ["readwrite"] else chosen
+    permissions = {kind: [path] if kind in kinds else None for kind in ("read", "write")}
     body = {"role": name, "permissions": _NO_PERMISSIONS, verb: {"kv": permissions}}
     _request(client, "PUT", _path("role", name), body)
     write(f"Role {name} updated\n")
@@ -198,8 +201,8 @@ def disable(context: Context) -> None:
     _set_auth(context, "DELETE", "Disabled")
 
 
-def _set_auth(context: Context, method: str, done: str) -> None:
+def _set_auth(context: Context, method: str, new_state: str) -> None:
     if context.arguments:
         raise plain("No arguments accepted")
     _request(_client(context), method, "enable")
-    write(f"Authentication {done}\n")
+    write(f"Authentication {new_state}\n")

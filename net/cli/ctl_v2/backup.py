@@ -41,16 +41,16 @@ def backup(context: Context) -> None:
     target = Path(context.text("backup-dir"), "member")
     log = Path(context.text("wal-dir") or source / "wal")
     log_copy = Path(context.text("backup-wal-dir") or target / "wal")
-    is_ours = (source / "backend").exists()
+    is_tercet = (source / "backend").exists()
     try:
         check_data_format(context.text("data-dir"), str(log))
-        snapshots = [] if is_ours else _files(source / "snap", "*.snap")[-1:]
+        snapshots = [] if is_tercet else _files(source / "snap", "*.snap")[-1:]
         segments = _files(log, "*.wal")
-        for directory in (target if is_ours else target / "snap", log_copy):
+        for directory in (target if is_tercet else target / "snap", log_copy):
             world().disk.make_dirs(str(directory))
             if any(directory.iterdir()):
                 raise plain(f"{directory} is not empty")
-        if is_ours:
+        if is_tercet:
             from .backup_native import back_up_member
 
             back_up_member(log, source, target, log_copy, with_v3=context.flag("with-v3"))
@@ -63,8 +63,8 @@ def backup(context: Context) -> None:
         if context.flag("with-v3"):
             _copy_database(source / "snap" / "db", target / "snap" / "db")
         else:
-            found = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
-            _write_database(target / "snap" / "db", found.hard_state.commit_index)
+            copied_log = read_log((path.name, (log_copy / path.name).read_bytes()) for path in segments)
+            _write_database(target / "snap" / "db", copied_log.hard_state.commit_index)
         _sync_files(target / "snap")
         _sync_files(log_copy)
     except OSError as problem:
@@ -91,6 +91,7 @@ def _files(directory: Path, pattern: str) -> list[Path]:
 
 
 def _copy_database(source: Path, target: Path) -> None:
+    """Copy etcd's database under a shared lock, for which it waits while etcd runs."""
     with open(source, "rb") as database:
         try:
             portable.lock_file(database.fileno(), shared=True)

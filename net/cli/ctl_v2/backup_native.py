@@ -56,43 +56,49 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
         original = str(source / "backend")
         with lmdb.open(original, subdir=False, readonly=True, map_size=map_bytes(original)) as database:
             database.copy(str(copy))
-        found = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
-        if found.tail is None:
+        recovered = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
+        if recovered.tail is None:
             raise plain(f"there is no WAL in {log}: specify its directory with --wal-dir")
         backend = RealBackend(str(copy), DiskThreads(1))
         try:
             meta = decode_meta(backend.get(META_BUCKET, META_KEY) or b"")
-            entries = tuple(entry for entry in found.entries if entry.index > meta.index)
+            entries = tuple(entry for entry in recovered.entries if entry.index > meta.index)
             if entries and entries[0].index > meta.index + 1:
                 raise plain("the member truncated its log during the backup; retry")
             backend.commit_now(_changes(backend, meta, with_v3=with_v3))
         finally:
             backend.close()
         if not with_v3:
-            entries = tuple(replace(one, data=b"") if _is_v3_entry(one) else one for one in entries)
-        identity = replace(found.tail.header.identity, cluster_id=secrets.randbits(63))
-        trio.run(_write_log, target, log_copy, identity, meta, found.hard_state, entries)
+            entries = tuple(replace(entry, data=b"") if _is_v3_entry(entry) else entry for entry in entries)
+        identity = replace(recovered.tail.header.identity, cluster_id=secrets.randbits(63))
+        trio.run(_write_log, target, log_copy, identity, meta, recovered.hard_state, entries)
     except (TercetError, lmdb.Error) as problem:
         raise plain(f"{source} cannot be copied: {problem}") from None
 
 
 def _changes(backend: RealBackend, meta: Meta, *, with_v3: bool) -> Iterator[Change]:
     """Yield changes that set the log base to the applied index and drop v3 keys unless ``with_v3``."""
-    for bucket in () if with_v3 else (DATA_BUCKET, INDEX_BUCKET, GONE_BUCKET):
-        for key, _ in list(backend.scan(bucket)):
-            yield bucket, key, None
+    if not with_v3:
+        for bucket in (DATA_BUCKET, INDEX_BUCKET, GONE_BUCKET):
+            for key, _ in list(backend.scan(bucket)):
+                yield bucket, key, None
     meta = replace(meta, base_index=meta.index, base_term=meta.term, installed=False)
     yield META_BUCKET, META_KEY, encode_meta(meta)
 
 
 def _is_v3_entry(entry: Entry) -> bool:
-    return entry.kind == EntryKind.NORMAL and entry.data[:1] in {bytes([one]) for one in _V3_COMMANDS}
+    return entry.kind == EntryKind.NORMAL and entry.data[:1] in {bytes([command]) for command in _V3_COMMANDS}
 
 
 async def _write_log(
-    target: Path, wal_dir: Path, identity: Identity, meta: Meta, hard_state: HardState,
+    target: Path,
+    wal_dir: Path,
+    identity: Identity,
+    meta: Meta,
+    hard_state: HardState,
     entries: tuple[Entry, ...],
-) -> None:  # fmt: skip
+) -> None:
+    """Create a WAL that begins after the applied index of the copied backend, and append ``entries``."""
     storage, _ = await Storage.open(world(), str(target.parent), identity, directory=str(wal_dir))
     try:
         mark_directory(world().disk, str(target.parent))

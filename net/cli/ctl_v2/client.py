@@ -98,7 +98,7 @@ def key_path(key: str) -> str:
     parts: list[str] = []
     for part in key.split("/"):
         if part == "..":
-            parts[-1:] = []
+            del parts[-1:]  # the last segment, if there is one
         elif part not in ("", "."):
             parts.append(part)
     path = "/v2/keys/" + "/".join(parts) + ("/" if parts and key.endswith("/") else "")
@@ -118,7 +118,7 @@ class Client:
         total_seconds: float,
         debug: bool,
     ) -> None:
-        self.endpoints = [_checked(one) for one in endpoints]
+        self.endpoints = [_checked(endpoint) for endpoint in endpoints]
         random.shuffle(self.endpoints)
         self._tls = tls
         self._login = login
@@ -135,14 +135,14 @@ class Client:
         response = self.send(Request("GET", "/v2/members"))
         if response.status != 200:
             raise ClusterError(f"unexpected status code {response.status}")
-        found = [
+        urls = [
             url for member in msgspec.json.decode(response.body)["members"] for url in member["clientURLs"]
         ]
-        if not found:
+        if not urls:
             raise NoEndpoints("client: no endpoints available")
-        if sorted(found) != sorted(self.endpoints):
-            random.shuffle(found)
-            self.endpoints = found
+        if sorted(urls) != sorted(self.endpoints):
+            random.shuffle(urls)
+            self.endpoints = urls
 
     def send(self, request: Request) -> Response:
         """Return the first response that is not a server error.
@@ -150,31 +150,32 @@ class Client:
         Raises:
             ClusterError: All endpoints failed. A write may still have taken effect.
         """
-        end = time.monotonic() + self._total_seconds
+        deadline = time.monotonic() + self._total_seconds
         problems: list[str] = []
-        unreachable = True
+        are_all_unreachable = True
         for endpoint in list(self.endpoints):
-            seconds = None if request.waits else min(self._request_seconds, end - time.monotonic())
+            seconds = None if request.waits else min(self._request_seconds, deadline - time.monotonic())
             if seconds is not None and seconds <= 0:
                 raise ClusterError("context deadline exceeded")
             try:
                 response = self._send_to(endpoint, request, seconds)
             except (OSError, http.client.HTTPException) as problem:
                 problems.append(self._describe(problem, endpoint))
-                unreachable &= isinstance(problem, OSError) and "protocol scheme" not in problems[-1]
+                if not isinstance(problem, OSError) or "protocol scheme" in problems[-1]:
+                    are_all_unreachable = False
             else:
                 if response.status < 500:
                     self.endpoints.remove(endpoint)  # prefer it from now on
                     self.endpoints.insert(0, endpoint)
                     return response
                 problems.append(_server_problem(response.status, endpoint))
-                unreachable = False
+                are_all_unreachable = False
             if request.once:
                 raise ClusterError(problems[0])
         detail = "".join(f"error #{number}: {text}\n" for number, text in enumerate(problems))
         text = "client: etcd cluster is unavailable or misconfigured"
         text += "".join(f"; error #{number}: {text}\n" for number, text in enumerate(problems))
-        raise (Unreachable if unreachable else ClusterError)(text, detail)
+        raise (Unreachable if are_all_unreachable else ClusterError)(text, detail)
 
     def get(self, url: str, seconds: float) -> Response:
         """Fetch a URL. Raises ``OSError`` or ``HTTPException``."""
@@ -187,6 +188,7 @@ class Client:
         return reason(problem, endpoint)
 
     def _send_to(self, endpoint: str, request: Request, seconds: float | None) -> Response:
+        """Send a request to one endpoint, with the login. With ``--debug``, print it as a curl command."""
         parts = urlsplit(endpoint)
         target = request.target
         body = request.body
@@ -212,6 +214,7 @@ class Client:
         headers: dict[str, str],
         seconds: float | None,
     ) -> Response:
+        """Send a request and follow redirects. ``seconds`` limits each socket operation; None: no limit."""
         for _ in range(REDIRECTS_MAX):
             connection = self._connection(parts, seconds)
             try:
@@ -228,6 +231,7 @@ class Client:
         raise http.client.HTTPException("client: too many redirects")
 
     def _connection(self, parts: SplitResult, seconds: float | None) -> http.client.HTTPConnection:
+        """Return an unopened connection. Raise ``OSError`` for a scheme other than http or https."""
         authority = parts.netloc.replace("%25", "%", 1)  # an IPv6 zone
         if parts.scheme == "http":
             return http.client.HTTPConnection(authority, timeout=seconds)

@@ -35,34 +35,34 @@ class Context:
     """The state of one command invocation."""
 
     def __init__(
-        self, command: Command, general: Parsed, own: Parsed, environment: Mapping[str, str]
+        self, command: Command, global_flags: Parsed, command_flags: Parsed, environment: Mapping[str, str]
     ) -> None:
-        self.arguments = own.arguments
-        self.dash = own.dash
+        self.arguments = command_flags.arguments
+        self.dash = command_flags.dash
         self.environment = environment
-        self._general = _values(ETCDCTL_V2.flags, general)
-        self._own = _values(command.flags, own)
+        self._global_values = _values(ETCDCTL_V2.flags, global_flags)
+        self._command_values = _values(command.flags, command_flags)
 
     def text(self, name: str) -> str:
-        return cast("str", self._own[name])
+        return cast("str", self._command_values[name])
 
     def flag(self, name: str) -> bool:
-        return cast("bool", self._own[name])
+        return cast("bool", self._command_values[name])
 
     def number(self, name: str) -> int:
-        return cast("int", self._own[name])
+        return cast("int", self._command_values[name])
 
     def strings(self, name: str) -> tuple[str, ...]:
-        return cast("tuple[str, ...]", self._own[name])
+        return cast("tuple[str, ...]", self._command_values[name])
 
     @property
     def output(self) -> str:
         """The value of ``--output``, not validated."""
-        return cast("str", self._general["output"])
+        return cast("str", self._global_values["output"])
 
     @property
     def debug(self) -> bool:
-        return cast("bool", self._general["debug"])
+        return cast("bool", self._global_values["debug"])
 
     def key(self) -> str:
         """Return the first argument. Raises ``Failure`` if there is none."""
@@ -74,10 +74,10 @@ class Context:
         """Return the second argument, or else stdin. Raises ``Failure`` if both are missing."""
         if len(self.arguments) > 1:
             return self.arguments[1]
-        found = sys.stdin.buffer.read().decode("utf-8", "surrogateescape") if sys.stdin else ""
-        if not found:
+        text = sys.stdin.buffer.read().decode("utf-8", "surrogateescape") if sys.stdin else ""
+        if not text:
             raise error("value required")
-        return found
+        return text
 
     def client(self, sync: bool = True) -> Client:
         """Return a client. It syncs its endpoints unless ``--no-sync`` is set or ``sync`` is false.
@@ -91,13 +91,13 @@ class Context:
             self._endpoints(),
             self._tls(),
             self._login(),
-            request_seconds=cast("float", self._general["timeout"]),
-            total_seconds=cast("float", self._general["total-timeout"]),
+            request_seconds=cast("float", self._global_values["timeout"]),
+            total_seconds=cast("float", self._global_values["total-timeout"]),
             debug=self.debug,
         )
         if not sync:
             return client
-        if not self._general["no-sync"]:
+        if not self._global_values["no-sync"]:
             self._debug(f"start to sync cluster using endpoints({','.join(client.endpoints)})")
             try:
                 client.sync()
@@ -124,22 +124,26 @@ class Context:
     def _setting(self, flag: str) -> str:
         """Return a global flag's value, falling back to its environment variable."""
         variable = f"{ETCDCTL_V2.prefix}_{flag.upper().replace('-', '_')}"
-        return cast("str", self._general[flag]) or self.environment.get(variable, "")
+        return cast("str", self._global_values[flag]) or self.environment.get(variable, "")
 
     def _endpoints(self) -> list[str]:
-        insecure = self._general["insecure-discovery"] or self.environment.get("ETCDCTL_INSECURE_DISCOVERY")
+        """Return the endpoints from DNS discovery, else from the first flag that is set, or the default."""
+        insecure = self._global_values["insecure-discovery"] or self.environment.get(
+            "ETCDCTL_INSECURE_DISCOVERY"
+        )
         domain = self._setting("discovery-srv")
-        found = list(discover_endpoints(domain, "", bool(insecure))) if domain else []
-        if not found:
+        urls = list(discover_endpoints(domain, "", bool(insecure))) if domain else []
+        if not urls:
             given = (self._setting(name) for name in ("endpoints", "endpoint", "peers"))
-            found = next(filter(None, given), ENDPOINTS).split(",")
-        return found
+            urls = next(filter(None, given), ENDPOINTS).split(",")
+        return urls
 
     def _tls(self) -> ClientTls | None:
-        authority, certificate, key = files = [
-            self._setting(f"{name}-file") for name in ("ca", "cert", "key")
-        ]
-        if not any(files):
+        """Return the validated TLS settings, or None if no file is configured. Raises ``Failure``."""
+        authority = self._setting("ca-file")
+        certificate = self._setting("cert-file")
+        key = self._setting("key-file")
+        if not (authority or certificate or key):
             return None
         from tercet.net.tls.settings import ClientTls, TlsError
 

@@ -15,8 +15,8 @@ __all__ = [
     "get", "ls", "mk", "mkdir", "rm", "rmdir", "set_value", "setdir", "update", "updatedir",
 ]  # fmt: skip
 
-_NEW: Final = {"prevExist": "false"}
-_OLD: Final = {"prevExist": "true"}
+_MUST_BE_NEW: Final = {"prevExist": "false"}
+_MUST_EXIST: Final = {"prevExist": "true"}
 _DIRECTORY: Final = {"dir": "true"}
 
 
@@ -32,14 +32,16 @@ def _form(context: Context, value: str | None = None) -> dict[str, str]:
     """Return the form fields of a write: the value and the TTL, if set."""
     form = {} if value is None else {"value": value}
     seconds = context.number("ttl")
-    return form | ({"ttl": str(seconds)} if seconds > 0 else {})
+    if seconds > 0:
+        form["ttl"] = str(seconds)
+    return form
 
 
 def _put(context: Context, query: Mapping[str, str], method: str = "PUT") -> None:
     client = context.client()
     path = key_path(context.key())
     form = _form(context, context.value())
-    event = _request(client, Request(method, path, query, form, once=query is _NEW))
+    event = _request(client, Request(method, path, query, form, once=query is _MUST_BE_NEW))
     show_event(event, context.output)
 
 
@@ -51,7 +53,13 @@ def set_value(context: Context) -> None:
 
 
 def _conditions(value: str, index: int) -> dict[str, str]:
-    return ({"prevValue": value} if value else {}) | ({"prevIndex": str(index)} if index else {})
+    """Return the query of a compare-and-swap. An empty value or the index 0 is no condition."""
+    query = {}
+    if value:
+        query["prevValue"] = value
+    if index:
+        query["prevIndex"] = str(index)
+    return query
 
 
 def mk(context: Context) -> None:
@@ -59,19 +67,19 @@ def mk(context: Context) -> None:
     if context.flag("in-order"):
         _put(context, {}, "POST")
     else:
-        _put(context, _NEW)
+        _put(context, _MUST_BE_NEW)
 
 
 def update(context: Context) -> None:
     """Run ``update``: change an existing key."""
-    _put(context, _OLD)
+    _put(context, _MUST_EXIST)
 
 
 def _put_directory(context: Context, query: Mapping[str, str]) -> None:
     client = context.client()
     path = key_path(context.key())
     event = _request(
-        client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _NEW)
+        client, Request("PUT", path, {**_DIRECTORY, **query}, _form(context), once=query is _MUST_BE_NEW)
     )
     if context.output != "simple":
         show_event(event, context.output)
@@ -79,7 +87,7 @@ def _put_directory(context: Context, query: Mapping[str, str]) -> None:
 
 def mkdir(context: Context) -> None:
     """Run ``mkdir``: create a directory."""
-    _put_directory(context, _NEW)
+    _put_directory(context, _MUST_BE_NEW)
 
 
 def setdir(context: Context) -> None:
@@ -89,7 +97,7 @@ def setdir(context: Context) -> None:
 
 def updatedir(context: Context) -> None:
     """Run ``updatedir``: change a directory's TTL."""
-    _put_directory(context, _OLD)
+    _put_directory(context, _MUST_EXIST)
 
 
 def _delete(context: Context, query: Mapping[str, str]) -> None:
@@ -134,11 +142,12 @@ def ls(context: Context) -> None:
         show_event(event, context.output)
         return
     names: list[str] = [] if event.node.dir else [event.node.key]
-    _names(event.node, context.flag("p"), names)
+    _append_names(event.node, context.flag("p"), names)
     write("".join(f"{name}\n" for name in names))
 
 
-def _names(directory: Node, mark: bool, names: list[str]) -> None:
+def _append_names(directory: Node, with_slash: bool, names: list[str]) -> None:
+    """Append the keys below a directory, depth first. ``with_slash`` ends those of directories with "/"."""
     for node in directory.nodes or ():
-        names.append(f"{node.key}/" if mark and node.dir else node.key)
-        _names(node, mark, names)
+        names.append(f"{node.key}/" if with_slash and node.dir else node.key)
+        _append_names(node, with_slash, names)

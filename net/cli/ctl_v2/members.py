@@ -79,9 +79,9 @@ def list_members(context: Context) -> None:
         if not member.name:
             write(f"{member.id}[unstarted]: peerURLs={peers}\n")
             continue
-        leads = str(member.id == leader).lower()
+        is_leader = str(member.id == leader).lower()
         urls = ",".join(member.client_urls)
-        write(f"{member.id}: name={member.name} peerURLs={peers} clientURLs={urls} isLeader={leads}\n")
+        write(f"{member.id}: name={member.name} peerURLs={peers} clientURLs={urls} isLeader={is_leader}\n")
 
 
 def add(context: Context) -> None:
@@ -92,15 +92,15 @@ def add(context: Context) -> None:
     client = context.client()
     try:
         body = {"peerURLs": [url]}
-        made = msgspec.json.decode(
+        added = msgspec.json.decode(
             _request(client, Request("POST", "/v2/members", json=body), 201).body, type=Member
         )
-        write(f"Added member named {name} with ID {made.id} to cluster\n")
+        write(f"Added member named {name} with ID {added.id} to cluster\n")
         members = _members(client)
     except ClusterError as problem:
         raise plain(str(problem)) from None
     pairs = [
-        f"{name if member.id == made.id else member.name}={peer}"
+        f"{name if member.id == added.id else member.name}={peer}"
         for member in members
         for peer in member.peer_urls
     ]
@@ -114,26 +114,26 @@ def remove(context: Context) -> None:
     """Run ``member remove``: remove an existing member by ID."""
     if len(context.arguments) != 1:
         raise plain("Provide a single member ID")
-    (wanted,) = context.arguments
+    (member_id,) = context.arguments
     client = context.client()
     try:
         members = _members(client)
     except ClusterError as problem:
         raise plain(f"Error while verifying ID against known members: {problem}") from None
     for member in members:
-        if member.name == wanted:
+        if member.name == member_id:
             write_error(
-                f"Found a member named {wanted}; if this is correct, please use its ID, eg:\n"
+                f"Found a member named {member_id}; if this is correct, please use its ID, eg:\n"
                 f"\tetcdctl member remove {member.id}\n"
                 f"For more details, read the documentation at {GUIDE}\n\n"
             )
-    if wanted not in {member.id for member in members}:
-        raise plain(f"Couldn't find a member in the cluster with an ID of {wanted}.")
+    if member_id not in {member.id for member in members}:
+        raise plain(f"Couldn't find a member in the cluster with an ID of {member_id}.")
     try:
-        _request(client, Request("DELETE", f"/v2/members/{wanted}"), 204)
+        _request(client, Request("DELETE", f"/v2/members/{member_id}"), 204)
     except ClusterError as problem:
-        raise plain(f"Received an error trying to remove member {wanted}: {problem}") from None
-    write(f"Removed member {wanted} from cluster\n")
+        raise plain(f"Received an error trying to remove member {member_id}: {problem}") from None
+    write(f"Removed member {member_id} from cluster\n")
 
 
 def update(context: Context) -> None:
@@ -143,14 +143,14 @@ def update(context: Context) -> None:
             "Provide an ID and a list of comma separated peerURL"
             " (0xabcd http://example.com,http://example1.com)"
         )
-    wanted, urls = context.arguments
+    member_id, urls = context.arguments
     client = context.client()
     try:
         body = {"peerURLs": urls.split(",")}
-        _request(client, Request("PUT", f"/v2/members/{wanted}", json=body), 204)
+        _request(client, Request("PUT", f"/v2/members/{member_id}", json=body), 204)
     except ClusterError as problem:
         raise plain(str(problem)) from None
-    write(f"Updated member with ID {wanted} in cluster\n")
+    write(f"Updated member with ID {member_id} in cluster\n")
 
 
 def cluster_health(context: Context) -> int:

@@ -87,7 +87,7 @@ def show_event(event: Event, output: str) -> None:
         write("\n".join(lines if deleted else [*lines, "", node.value]) + "\n")
     elif output == "json":
         previous_shown = event.previous.to_json() if event.previous else None
-        to_json = {"action": event.action, "node": event.node.to_json(), "prevNode": previous_shown}
-        write(go_json(to_json).decode() + "\n")
+        document = {"action": event.action, "node": event.node.to_json(), "prevNode": previous_shown}
+        write(go_json(document).decode() + "\n")
     else:
         write_error(f"Unsupported output format: {output}\n")

@@ -38,37 +38,38 @@ def run_v2(program: Program, argv: Sequence[str], environment: Mapping[str, str]
 def _run_command(
     program: Program,
     path: tuple[Command, ...],
-    parsed: Parsed,
+    global_flags: Parsed,
     argv: Sequence[str],
     environment: Mapping[str, str],
 ) -> int:
+    """Find the command in ``argv``, parse its flags, and run it or show help. Return the exit status."""
     while path[-1].children and argv:
         word, *argv = argv
         if word in ("help", "h"):
             return _help(program, path, argv)
         if word in ("-h", "--help", "-help"):
             break
-        found = _child(path[-1], word)
-        if found is None:
+        child = _child(path[-1], word)
+        if child is None:
             return _unknown(word)
-        path = (*path, found)
+        path = (*path, child)
     command = path[-1]
     if not command.run:
         write(help_text(program, path))
         return 0
     try:
-        own = parse_flags(by_name(command.flags), argv, Dialect.STDFLAG_MIXED)
+        command_flags = parse_flags(by_name(command.flags), argv, Dialect.STDFLAG_MIXED)
     except FlagError as problem:
         return _wrong_usage(program, path, f"Incorrect Usage: {problem}", str(problem))
-    if own.help:
+    if command_flags.help:
         write(help_text(program, path))
         return 0
     module, _, function = command.run.partition(":")
-    act = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
+    run_command = getattr(import_module(f"tercet.net.cli.ctl_v2.{module}"), function)
     gc.freeze()
     gc.enable()
     try:
-        status = act(Context(command, parsed, own, environment))
+        status = run_command(Context(command, global_flags, command_flags, environment))
     except Failure as failure:
         if failure.text:
             write_error(f"{failure.text}\n")
@@ -80,15 +81,15 @@ def _run_command(
 
 
 def _child(command: Command, word: str) -> Command | None:
-    return next((one for one in command.children if word in (one.name, *one.aliases)), None)
+    return next((child for child in command.children if word in (child.name, *child.aliases)), None)
 
 
 def _help(program: Program, path: tuple[Command, ...], argv: Sequence[str]) -> int:
     if argv:
-        found = _child(path[-1], argv[0])
-        if found is None:
+        child = _child(path[-1], argv[0])
+        if child is None:
             return _unknown(argv[0])
-        path = (*path, found)
+        path = (*path, child)
     write(help_text(program, path))
     return 0
 

@@ -50,7 +50,7 @@ def help_text(program: Program, path: Sequence[Command]) -> str:
 
 
 def _commands(command: Command) -> str:
-    return _padded((", ".join((one.name, *one.aliases)), one.short) for one in command.children)
+    return _padded((", ".join((child.name, *child.aliases)), child.short) for child in command.children)
 
 
 def _options(flags: Iterable[Flag]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
@@ -64,14 +65,16 @@ def exec_watch(context: Context) -> None:
         if event.node.dir:
             write_error(f"Ignored dir {event.node.key} change\n")
             continue
-        running = [one for one in running if one.poll() is None]
+        running = [process for process in running if process.poll() is None]
         try:
             running.append(
                 subprocess.Popen(command, stdin=subprocess.DEVNULL, env=_variables(context, event))
             )
         except OSError as problem:
             why = (
-                "executable file not found in $PATH" if problem.errno == 2 else str(problem.strerror).lower()
+                "executable file not found in $PATH"
+                if problem.errno == errno.ENOENT
+                else str(problem.strerror).lower()
             )
             raise Failure(BAD_ARGS, f"exec: {quoted(command[0])}: {why}") from None
 

@@ -33,7 +33,7 @@ __all__ = [
     "user_list",
 ]
 
-ROLELESS = "etcdserver: root user does not have root role"
+ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
 
 
 def enable(context: Context) -> None:
@@ -45,13 +45,14 @@ def enable(context: Context) -> None:
                 client.call("/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
                 break
             except RpcError as error:
-                if error.message != ROLELESS:
+                if error.message != ROOT_ROLE_MISSING:
                     raise
             _grant_root_role(client)
     write("Authentication Enabled\n")
 
 
 def _grant_root_role(client: BlockingClient) -> None:
+    """Create the root role unless it exists, and grant it to the root user."""
     try:
         client.call(
             "/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"), rpc.AuthRoleAddResponse
@@ -182,7 +183,9 @@ def _parse_range(context: Context, first: int) -> tuple[bytes, bytes]:
         context.require(not from_key, "unexpected endkey argument with --from-key flag")
         return key, context.raw(first + 1)
     context.require(not (prefix and from_key), "--from-key and --prefix flags are mutually exclusive")
-    return key_range(key or b"\0", b"", prefix and bool(key), from_key or (prefix and not key))
+    if not key:  # with either flag, this selects all keys
+        return key_range(b"\0", b"", prefix=False, from_key=from_key or prefix)
+    return key_range(key, b"", prefix, from_key)
 
 
 def grant_permission(context: Context) -> None:
@@ -223,9 +226,9 @@ def _call_auth(context: Context, method: str, **fields: Any) -> Any:
     return call_once(context.settings(), path, request, response_type, long_running=True)
 
 
-def _only_name(context: Context, command: str, wanted: str) -> str:
+def _only_name(context: Context, command: str, subject: str) -> str:
     """Return the command's single name argument."""
-    context.require(len(context.arguments) == 1, f"{command} command requires {wanted} name as its argument")
+    context.require(len(context.arguments) == 1, f"{command} command requires {subject} name as its argument")
     return context.arguments[0]
 
 

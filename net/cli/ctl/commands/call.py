@@ -27,11 +27,18 @@ def call(context: Context) -> None:
     )
     arguments = json.dumps([_argument(word) for word in context.arguments[1:]])
     request = rpc.CallRequest(machine=name, method=method, arguments=arguments)
-    found = call_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
+    result = call_once(settings, "/tercetpb.Machines/Call", request, rpc.CallResponse).result
     if context.text("write-out") == "simple":
-        result = json.loads(found)
-        found = "OK" if result is None else result if isinstance(result, str) else found
-    write(f"{found}\n")
+        result = _plain_text(result)
+    write(f"{result}\n")
+
+
+def _plain_text(result_json: str) -> str:
+    """Return "OK" for null, a string without its quotes, and any other JSON value unchanged."""
+    value = json.loads(result_json)
+    if value is None:
+        return "OK"
+    return value if isinstance(value, str) else result_json
 
 
 def _argument(word: str) -> Any:
@@ -42,11 +49,12 @@ def _argument(word: str) -> Any:
         return word
 
 
-def _listing(found: rpc.ListMachinesResponse) -> str:
-    if not found.machines:
+def _listing(response: rpc.ListMachinesResponse) -> str:
+    """Return a line with the status of each state machine, followed by one for each of its methods."""
+    if not response.machines:
         return "no state machines: start the members with --machine FILE.py:CLASS\n"
     lines = []
-    for machine in found.machines:
+    for machine in response.machines:
         state = f"version {machine.active_version} active" if machine.active_version else "not active yet"
         if not machine.version:
             state += "; this member lacks the class"
@@ -55,11 +63,11 @@ def _listing(found: rpc.ListMachinesResponse) -> str:
             why = machine.problem or ("it forwards all calls" if is_old else "a majority must have it")
             state += f"; this member has version {machine.version}: {why}"
         lines.append(f"{machine.name}  {_first_line(machine.description)}  ({state})")
-        shown = [f"  {machine.name}.{one.name}{one.signature}" for one in machine.methods]
-        width = max(map(len, shown), default=0)
+        signatures = [f"  {machine.name}.{method.name}{method.signature}" for method in machine.methods]
+        width = max(map(len, signatures), default=0)
         lines += [
-            f"{text:{width}}  {_first_line(one.description)}".rstrip()
-            for text, one in zip(shown, machine.methods, strict=True)
+            f"{text:{width}}  {_first_line(method.description)}".rstrip()
+            for text, method in zip(signatures, machine.methods, strict=True)
         ]
     return "\n".join(lines) + "\n"
 

@@ -66,6 +66,7 @@ _SCALE: Final = {
 
 
 def _load(context: Context, loads: dict[tuple[str, str], tuple[int, int]]) -> tuple[int, int]:
+    """Return the entry of ``loads`` that ``--load`` names. Raises ``Failure`` if there is none."""
     wanted = context.text("load")
     for names, load in loads.items():
         if wanted in names:
@@ -77,14 +78,14 @@ def _load(context: Context, loads: dict[tuple[str, str], tuple[int, int]]) -> tu
 class _Report:
     """The latencies and errors of the writes."""
 
-    took: Latencies = field(default_factory=Latencies)
+    latencies: Latencies = field(default_factory=Latencies)
     errors: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
 
     @property
     def rate(self) -> float:
         """Writes per second."""
-        return len(self.took) / self.seconds if self.seconds else 0.0
+        return len(self.latencies) / self.seconds if self.seconds else 0.0
 
 
 async def _clients(stack: AsyncExitStack, settings: Settings, count: int) -> list[RpcClient]:
@@ -109,7 +110,7 @@ async def _put(client: RpcClient, key: bytes, value: bytes, report: _Report) -> 
     except TercetError as error:
         report.errors[error_text(error)] += 1
     else:
-        report.took.record(time.monotonic() - started)
+        report.latencies.record(time.monotonic() - started)
 
 
 async def _keep_showing(bar: ProgressBar, done: Callable[[], int]) -> None:
@@ -147,7 +148,7 @@ def perf(context: Context) -> None:
     started = time.time()
     report = context.run(_perf, context, context.settings(), rate, clients)
     if directory := context.environment.get(LATENCIES_VARIABLE):
-        write_latencies(Path(directory), {"put": report.took}, started)
+        write_latencies(Path(directory), {"put": report.latencies}, started)
     ok = _evaluate(report, rate)
     write("PASS\n" if ok else "FAIL\n")
     if not ok:
@@ -155,42 +156,40 @@ def perf(context: Context) -> None:
 
 
 def _evaluate(report: _Report, rate: int) -> bool:
-    ok = True
+    """Print etcdctl's verdict on each criterion of ``check perf``, and return whether all are met."""
     if report.errors:
-        write("FAIL: too many errors\n")
-        for text, count in sorted(report.errors.items()):
-            write(f"FAIL: ERROR({text}) -> {count}\n")
-        ok = False
-    slowest = report.took.longest
-    deviation = report.took.deviation
-    for good, passed, failed in (
-        (
-            report.rate / rate > 0.9,
-            f"PASS: Throughput is {int(report.rate) + 1} writes/s\n",
-            f"FAIL: Throughput too low: {int(report.rate) + 1} writes/s\n",
-        ),
-        (
-            slowest <= SLOWEST_SECONDS,
-            f"PASS: Slowest request took {slowest:f}s\n",
-            f"Slowest request took too long: {slowest:f}s\n",
-        ),
-        (
-            deviation <= DEVIATION_SECONDS,
-            f"PASS: Stddev is {deviation:f}s\n",
-            f"Stddev too high: {deviation:f}s\n",
-        ),
-    ):
-        write(passed if good else failed)
-        ok = ok and good
-    return ok
+        _print_errors(report)
+
+    is_fast = report.rate / rate > 0.9
+    throughput = f"{int(report.rate) + 1} writes/s"
+    write(f"PASS: Throughput is {throughput}\n" if is_fast else f"FAIL: Throughput too low: {throughput}\n")
+
+    slowest = report.latencies.longest
+    is_prompt = slowest <= SLOWEST_SECONDS
+    if is_prompt:
+        write(f"PASS: Slowest request took {slowest:f}s\n")
+    else:
+        write(f"Slowest request took too long: {slowest:f}s\n")
+
+    deviation = report.latencies.deviation
+    is_steady = deviation <= DEVIATION_SECONDS
+    write(f"PASS: Stddev is {deviation:f}s\n" if is_steady else f"Stddev too high: {deviation:f}s\n")
+    return not report.errors and is_fast and is_prompt and is_steady
 
 
-async def _perf(context: Context, settings: Settings, rate: int, count: int) -> _Report:
+def _print_errors(report: _Report) -> None:
+    write("FAIL: too many errors\n")
+    for text, count in sorted(report.errors.items()):
+        write(f"FAIL: ERROR({text}) -> {count}\n")
+
+
+async def _perf(context: Context, settings: Settings, rate: int, client_count: int) -> _Report:
+    """Write ``rate`` keys per second through ``client_count`` clients for 60 s, and delete them again."""
     prefix = context.text("prefix").encode()
     value = secrets.token_bytes(VALUE_BYTES)
     report = _Report()
     async with AsyncExitStack() as stack:
-        clients = await _clients(stack, settings, count)
+        clients = await _clients(stack, settings, client_count)
         await _check_prefix_unused(clients[0], prefix)
         bar = ProgressBar(PERF_SECONDS)
         started = time.monotonic()
@@ -256,24 +255,24 @@ def datascale(context: Context) -> None:
     report = _Report()
     grown = context.run(_datascale, context, context.settings(), keys, clients, report)
     if report.errors:
-        write("FAIL: too many errors\n")
-        for text, count in sorted(report.errors.items()):
-            write(f"FAIL: ERROR({text}) -> {count}\n")
+        _print_errors(report)
         raise Failure(ERROR, "")
     write(f"PASS: Approximate system memory used : {grown / (1 << 20):.2f} MB.\n")
 
 
-async def _datascale(context: Context, settings: Settings, keys: int, count: int, report: _Report) -> float:
+async def _datascale(
+    context: Context, settings: Settings, keys: int, client_count: int, report: _Report
+) -> float:
     """Write the keys, clean up, and return the member's memory growth in bytes."""
     prefix = context.text("prefix").encode()
     value = secrets.token_bytes(PAIR_BYTES // 2)
     async with AsyncExitStack() as stack:
-        clients = await _clients(stack, settings, count)
+        clients = await _clients(stack, settings, client_count)
         await _check_prefix_unused(clients[0], prefix)
         before = _memory(settings, "before")
         write(
             f"Start data scale check for work load [{keys} key-value pairs, {PAIR_BYTES} bytes per"
-            f" key-value, {count} concurrent clients].\n"
+            f" key-value, {client_count} concurrent clients].\n"
         )
         bar = ProgressBar(keys)
         numbers = iter(range(keys))
@@ -285,7 +284,7 @@ async def _datascale(context: Context, settings: Settings, keys: int, count: int
 
         async with trio.open_nursery() as nursery:
             showing = await nursery.start(
-                _shown_until_cancelled, bar, lambda: len(report.took) + sum(report.errors.values())
+                _shown_until_cancelled, bar, lambda: len(report.latencies) + sum(report.errors.values())
             )
             await _in_workers(work, clients, trio.lowlevel.checkpoint)
             showing.cancel()
@@ -298,7 +297,7 @@ async def _datascale(context: Context, settings: Settings, keys: int, count: int
 def _memory(settings: Settings, when: str) -> float:
     """Return the first endpoint's resident memory from its metrics. Raises ``Failure`` if unavailable."""
     try:
-        return _resident(settings, settings.endpoints[0].strip())
+        return _resident_bytes(settings, settings.endpoints[0].strip())
     except (OSError, ValueError) as error:
         if isinstance(error, urllib.error.HTTPError):
             error.close()
@@ -307,18 +306,21 @@ def _memory(settings: Settings, when: str) -> float:
     raise Failure(ERROR, "")
 
 
-def _resident(settings: Settings, url: str) -> float:
+def _resident_bytes(settings: Settings, url: str) -> float:
+    """Read a member's resident memory from ``/metrics``. Raises ``OSError`` or ``ValueError``."""
     if "://" not in url:
         url = ("https://" if settings.tls else "http://") + url
     # Fixed: it limits silence, not the transfer.
-    with urllib.request.urlopen(url + "/metrics", timeout=10, context=_context(settings, url)) as response:
+    with urllib.request.urlopen(
+        url + "/metrics", timeout=10, context=_tls_context(settings, url)
+    ) as response:
         for line in response.read().decode().splitlines():
             if line.startswith(RESIDENT + " "):
                 return float(line.split()[1])
     raise ValueError(f"could not find: {RESIDENT}")
 
 
-def _context(settings: Settings, url: str) -> ssl.SSLContext | None:
+def _tls_context(settings: Settings, url: str) -> ssl.SSLContext | None:
     if not url.startswith("https://"):
         return None
     from tercet.net.tls.settings import ClientTls
@@ -341,7 +343,7 @@ class ProgressBar:
 
     def show(self) -> None:
         """Draw the current progress."""
-        left = self._left()
+        left = self._time_left()
         self._draw(f" {left}" if left else "")
 
     def finish(self) -> None:
@@ -351,7 +353,8 @@ class ProgressBar:
         self._draw(f" {duration_text(took)}")
         write("\n")
 
-    def _left(self) -> str:
+    def _time_left(self) -> str:
+        """Return the estimated remaining time, such as ``01m30s``; "" if there is none to show."""
         if not 0 < self.done < self._total:
             return ""
         passed = time.monotonic() - self._started
@@ -359,6 +362,7 @@ class ProgressBar:
         return f"{seconds // 60:02d}m{seconds % 60:02d}s" if seconds else ""
 
     def _draw(self, tail: str) -> None:
+        """Redraw the line in etcdctl's style, ending with ``tail``. Omit the bar if it does not fit."""
         head = f" {self.done} / {self._total} "
         percent = f" {100 * self.done / self._total:7.2f}%"
         width = self._width() - len(head) - len(percent) - len(tail) - 3

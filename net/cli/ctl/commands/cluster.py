@@ -31,10 +31,11 @@ def alarm_disarm(context: Context) -> None:
 
 
 def _disarm(settings: Settings) -> rpc.AlarmResponse:
+    """Disarm each active alarm, and return a response that lists the disarmed ones."""
     disarmed = rpc.AlarmResponse()
     with BlockingClient(settings) as client:
-        found = client.call(ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
-        for alarm in found.alarms:
+        active = client.call(ALARM, rpc.AlarmRequest(), rpc.AlarmResponse)
+        for alarm in active.alarms:
             request = rpc.AlarmRequest(
                 action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
             )
@@ -63,11 +64,12 @@ def move_leader(context: Context) -> None:
         target = parse_uint(context.arguments[0], 16)
     except ValueError as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    old, response = _move(context.settings(), target)
-    context.show("move_leader", response, old, target)
+    old_leader, response = _move(context.settings(), target)
+    context.show("move_leader", response, old_leader, target)
 
 
 def _move(settings: Settings, target: int) -> tuple[int, Any]:
+    """Find the leader among the endpoints, and transfer leadership. Return its ID and its response."""
     check_login(settings)
     for endpoint in settings.endpoints:
         with BlockingClient(settings, (endpoint,)) as client:

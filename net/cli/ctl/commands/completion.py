@@ -113,11 +113,11 @@ def complete(context: Context) -> None:
     except UnknownCommand:
         return
     if typed.startswith("-"):
-        found = [
+        candidates = [
             (f"--{flag.name}", flag.text)
-            for flag in sorted(all_flags(context.program, path).values(), key=lambda one: one.name)
+            for flag in sorted(all_flags(context.program, path).values(), key=lambda flag: flag.name)
             if not flag.hidden
         ]
     else:
-        found = [(child.name, child.short) for child in path[-1].visible()]
-    write("".join(f"{name}\t{text}\n" for name, text in found if name.startswith(typed)))
+        candidates = [(child.name, child.short) for child in path[-1].visible()]
+    write("".join(f"{name}\t{text}\n" for name, text in candidates if name.startswith(typed)))

@@ -69,6 +69,7 @@ def health(context: Context) -> None:
 
 
 def _health(settings: Settings, endpoint: str) -> Health:
+    """Check one endpoint with a read and then for alarms. Only the read is timed."""
     try:
         with BlockingClient(settings, (endpoint,)) as client:
             started = time.monotonic()
@@ -81,6 +82,7 @@ def _health(settings: Settings, endpoint: str) -> Health:
 
 
 def _read_error(client: BlockingClient) -> str:
+    """Return the error of a linearizable read, or "". A denied permission also proves a quorum."""
     try:
         client.call("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"health"), rpc.RangeResponse)
     except TercetError as error:
@@ -90,19 +92,22 @@ def _read_error(client: BlockingClient) -> str:
 
 
 def _alarm_error(client: BlockingClient) -> str:
+    """Return a message that names the active alarms, or "" if there are none."""
     try:
         alarms = client.call("/etcdserverpb.Maintenance/Alarm", rpc.AlarmRequest(), rpc.AlarmResponse).alarms
     except TercetError:
         return "Unable to fetch the alarm list"
-    names = "".join(f"{rpc.AlarmType.Name(one.alarm)} " for one in alarms)
-    return names and f"Active Alarm(s): {names}"
+    names = "".join(f"{rpc.AlarmType.Name(alarm.alarm)} " for alarm in alarms)
+    return f"Active Alarm(s): {names}" if names else ""
 
 
 def status(context: Context) -> None:
     """``endpoint status``."""
     request = rpc.StatusRequest()
     path = "/etcdserverpb.Maintenance/Status"
-    responses, error = _each(context, context.settings(), path, request, rpc.StatusResponse, "status")
+    responses, error = _call_each_endpoint(
+        context, context.settings(), path, request, rpc.StatusResponse, "status"
+    )
     context.show("status", responses)
     if error:
         raise Failure(ERROR, "")
@@ -112,26 +117,28 @@ def hashkv(context: Context) -> None:
     """``endpoint hashkv``."""
     request = rpc.HashKVRequest(revision=context.number("rev"))
     path = "/etcdserverpb.Maintenance/HashKV"
-    responses, error = _each(context, context.settings(), path, request, rpc.HashKVResponse, "hash")
+    responses, error = _call_each_endpoint(
+        context, context.settings(), path, request, rpc.HashKVResponse, "hash"
+    )
     context.show("hashkv", responses)
     if error:
         raise Failure(ERROR, error)
 
 
-def _each(
-    context: Context, settings: Settings, path: str, request: Any, response: type[Any], what: str
+def _call_each_endpoint(
+    context: Context, settings: Settings, path: str, request: Any, response_type: type[Any], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
     """Call each endpoint and return the successful responses and the last error."""
     responses: list[tuple[str, Any]] = []
-    last = ""
+    last_error = ""
     for endpoint in _endpoints(context, settings):
         try:
             with BlockingClient(settings, (endpoint,)) as client:
-                responses.append((endpoint, client.call(path, request, response)))
+                responses.append((endpoint, client.call(path, request, response_type)))
         except TercetError as error:
-            last = report_error(error)
-            write_error(f"Failed to get the {what} of endpoint {endpoint} ({last})\n")
-    return responses, last
+            last_error = report_error(error)
+            write_error(f"Failed to get the {what} of endpoint {endpoint} ({last_error})\n")
+    return responses, last_error
 
 
 def defrag(context: Context) -> None:
@@ -140,7 +147,9 @@ def defrag(context: Context) -> None:
         from ..data_dir import defragment
 
         defragment(context.text("data-dir"), context.text("wal-dir"))
-    elif _defrag(context, context.settings()):
+        return
+    failures = _defrag(context, context.settings())
+    if failures:
         raise Failure(ERROR, "")
 
 

@@ -75,7 +75,9 @@ def _histories(database: Database) -> tuple[dict[bytes, list[_Entry]], int]:
     histories: dict[bytes, list[_Entry]] = {}
     newest = 1
     bucket = database.bucket(b"key")
-    for name, value in bucket.items() if bucket is not None else ():
+    if bucket is None:
+        return histories, newest
+    for name, value in bucket.items():
         if not value:  # a revision bump
             newest = int.from_bytes(name[:8], "big")
             continue
@@ -89,7 +91,7 @@ def _hash(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -
     counted: list[_Entry] = []
     kept: list[_Entry] = []  # survived the compaction
     current: list[_Entry] = []  # of those, still current at ``revision``
-    alive = False
+    has_live_key = False
     for history in histories.values():
         before = [entry for entry in history if entry.revision <= compacted]
         recent = [entry for entry in history if compacted < entry.revision <= revision]
@@ -99,9 +101,10 @@ def _hash(histories: dict[bytes, list[_Entry]], compacted: int, revision: int) -
             if not recent:
                 current.append(before[-1])
         seen = before + recent
-        alive = alive or bool(seen and not seen[-1].deleted)
-    counted += current if alive else kept
-    total = google_crc32c.value(b"key")
-    for entry in sorted(counted, key=lambda one: one.sort_key):
-        total = google_crc32c.extend(google_crc32c.extend(total, entry.sort_key), entry.value)
-    return int(total)
+        has_live_key = has_live_key or bool(seen and not seen[-1].deleted)
+    counted += current if has_live_key else kept
+    checksum = google_crc32c.value(b"key")
+    for entry in sorted(counted, key=lambda entry: entry.sort_key):
+        checksum = google_crc32c.extend(checksum, entry.sort_key)
+        checksum = google_crc32c.extend(checksum, entry.value)
+    return int(checksum)

@@ -34,8 +34,10 @@ __all__ = [
 
 _ORDERS: Final = {"": 0, "ASCEND": 1, "DESCEND": 2}
 _TARGETS: Final = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
-_BOTH: Final = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
-_TOO_MANY: Final = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
+_PREFIX_AND_FROM_KEY: Final = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
+_TOO_MANY_ARGUMENTS: Final = (
+    "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
+)
 
 
 def key_range(key: bytes, end: bytes, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
@@ -60,7 +62,7 @@ def _parse_range(context: Context) -> tuple[bytes, bytes]:
     from_key = context.flag("from-key")
     end = b""
     if len(context.arguments) > 1:
-        context.require(not (prefix or from_key), _TOO_MANY)
+        context.require(not (prefix or from_key), _TOO_MANY_ARGUMENTS)
         end = context.raw(1)
     return key_range(context.raw(0), end, prefix, from_key)
 
@@ -86,7 +88,7 @@ def get_request(context: Context) -> rpc.RangeRequest:
     context.require(
         bool(context.arguments), "get command needs one argument as key and an optional argument as range_end"
     )
-    context.require(not (context.flag("prefix") and context.flag("from-key")), _BOTH)
+    context.require(not (context.flag("prefix") and context.flag("from-key")), _PREFIX_AND_FROM_KEY)
     context.require(
         not (context.flag("keys-only") and context.flag("count-only")),
         "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
@@ -101,8 +103,8 @@ def get_request(context: Context) -> rpc.RangeRequest:
         raise Failure(BAD_FEATURE, f"bad sort target {context.text('sort-by')}")
     if order == "ASCEND" and not _TARGETS[target]:
         order = ""  # the natural order, which needs no sorting
-    create = _revision_filter(context, "create")
-    mod = _revision_filter(context, "mod")
+    min_create, max_create = _revision_filter(context, "create")
+    min_mod, max_mod = _revision_filter(context, "mod")
     return rpc.RangeRequest(
         key=key,
         range_end=end,
@@ -113,10 +115,10 @@ def get_request(context: Context) -> rpc.RangeRequest:
         sort_target=rpc.RangeRequest.SortTarget.ValueType(_TARGETS[target]),
         keys_only=context.flag("keys-only"),
         count_only=context.flag("count-only"),
-        min_create_revision=create[0],
-        max_create_revision=create[1],
-        min_mod_revision=mod[0],
-        max_mod_revision=mod[1],
+        min_create_revision=min_create,
+        max_create_revision=max_create,
+        min_mod_revision=min_mod,
+        max_mod_revision=max_mod,
     )
 
 
@@ -147,8 +149,8 @@ def _read(settings: Settings, request: rpc.RangeRequest, stream: bool) -> rpc.Ra
 
 def put_request(context: Context, standard_input: bool = True) -> rpc.PutRequest:
     """Build the request for a ``put`` command line. ``standard_input`` allows a value from stdin."""
-    wrong = "put command needs 1 argument and input from stdin or 2 arguments"
-    context.require(bool(context.arguments), wrong)
+    usage_error = "put command needs 1 argument and input from stdin or 2 arguments"
+    context.require(bool(context.arguments), usage_error)
     value = b""
     if context.flag("ignore-value"):
         context.require(
@@ -158,7 +160,7 @@ def put_request(context: Context, standard_input: bool = True) -> rpc.PutRequest
         value = context.raw(1)
     else:
         value = sys.stdin.buffer.read() if standard_input else b""
-        context.require(bool(value), wrong)
+        context.require(bool(value), usage_error)
     return rpc.PutRequest(
         key=context.raw(0),
         value=value,
@@ -182,7 +184,7 @@ def delete_request(context: Context) -> rpc.DeleteRangeRequest:
         len(context.arguments) in (1, 2),
         "del command needs one argument as key and an optional argument as range_end",
     )
-    context.require(not (context.flag("prefix") and context.flag("from-key")), _BOTH)
+    context.require(not (context.flag("prefix") and context.flag("from-key")), _PREFIX_AND_FROM_KEY)
     key, end = _parse_range(context)
     if len(context.arguments) == 2 and not context.flag("range"):
         write_error(

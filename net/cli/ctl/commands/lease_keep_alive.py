@@ -39,6 +39,7 @@ def keep_alive(context: Context) -> None:
 
 
 async def _keep_alive_once(settings: Settings, lease: int) -> rpc.LeaseKeepAliveResponse:
+    """Renew the lease and return the response. Raise ``Failure`` on a timeout or if the lease is gone."""
     async with connect(settings) as client:
         response = await _renew(client, lease)
     if response is None:

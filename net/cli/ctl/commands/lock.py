@@ -11,6 +11,7 @@ import trio
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
+from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.common import portable
 
 from ..calls import unary_call
@@ -67,19 +68,19 @@ class _Interruption:
     async def until(self, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run ``work`` until it finishes or a signal arrives. Return whether it finished."""
         self.starting = False
-        done = False
+        has_finished = False
         async with trio.open_nursery() as nursery:
 
             async def run() -> None:
-                nonlocal done
+                nonlocal has_finished
                 await work()
-                done = True
+                has_finished = True
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(run)
             await self._received.wait()
             nursery.cancel_scope.cancel()
-        return done
+        return has_finished
 
 
 async def _acquire(contender: Mutex, value: bytes, interruption: _Interruption) -> Mutex:
@@ -91,6 +92,7 @@ async def _acquire(contender: Mutex, value: bytes, interruption: _Interruption) 
 
 
 async def _lock(context: Context, settings: Settings, interruption: _Interruption) -> None:
+    """Acquire the lock. Hold it while the given command runs, or without one, until a signal arrives."""
     async with connect(settings) as client, session(client, context.number("ttl")) as owner:
         contender = await _acquire(Mutex(owner, context.raw(0)), b"", interruption)
         command = context.arguments[1:]
@@ -113,6 +115,7 @@ async def _lock(context: Context, settings: Settings, interruption: _Interruptio
 
 
 async def _show_key(context: Context, client: RpcClient, key: bytes, lost: str) -> None:
+    """Print the contender's key and value. Raise ``Failure`` with the text ``lost`` if it is gone."""
     response = await unary_call(client, RANGE, rpc.RangeRequest(key=key), rpc.RangeResponse)
     if not response.kvs:
         raise Failure(ERROR, lost)
@@ -135,6 +138,7 @@ def elect(context: Context) -> None:
 
 
 async def _campaign(context: Context, settings: Settings, interruption: _Interruption) -> None:
+    """Wait to be elected, print the proposal, and stay the leader until a signal arrives."""
     async with connect(settings) as client, session(client, ELECTION_SECONDS) as owner:
         contender = await _acquire(Mutex(owner, context.raw(0)), context.raw(1), interruption)
         await _show_key(context, client, contender.key, "election lost on init")
@@ -148,41 +152,41 @@ async def _observe(context: Context, settings: Settings, interruption: _Interrup
 
         async def observe() -> None:
             while True:
-                await _one_leader(context, client, context.raw(0) + b"/")
+                await _follow_one_leader(context, client, context.raw(0) + b"/")
 
         await interruption.until(observe)
 
 
-async def _one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
+async def _follow_one_leader(context: Context, client: RpcClient, prefix: bytes) -> None:
     """Wait for a leader, print its proposals, and return when its key is deleted."""
     response = await first_key(client, prefix)
     while not response.kvs:
         create = rpc.WatchCreateRequest(
             key=prefix,
-            range_end=prefix[:-1] + bytes([prefix[-1] + 1]),
+            range_end=prefix_end(prefix),
             start_revision=response.header.revision + 1,
             filters=[rpc.WatchCreateRequest.NODELETE],
         )
-        await _next(client, create)
+        await _wait_for_response(client, create)
         response = await first_key(client, prefix)
     context.show("get", response)
     leader = response.kvs[0]
     create = rpc.WatchCreateRequest(key=leader.key, start_revision=response.header.revision + 1)
-    watched = RawWatch(client, create)
+    watch = RawWatch(client, create)
     try:
         while True:
-            found = await watched.receive()
-            for event in found.events:
+            changes = await watch.receive()
+            for event in changes.events:
                 if event.type == kv_pb2.Event.DELETE:
                     return
-                context.show("get", rpc.RangeResponse(header=found.header, kvs=[event.kv]))
-            if found.canceled:
+                context.show("get", rpc.RangeResponse(header=changes.header, kvs=[event.kv]))
+            if changes.canceled:
                 return
     finally:
-        watched.close()
+        watch.close()
 
 
-async def _next(client: RpcClient, create: rpc.WatchCreateRequest) -> None:
+async def _wait_for_response(client: RpcClient, create: rpc.WatchCreateRequest) -> None:
     watched = RawWatch(client, create)
     try:
         await watched.receive()

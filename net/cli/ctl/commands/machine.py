@@ -23,60 +23,67 @@ def show(context: Context) -> None:
     context.require(
         len(context.arguments) in (1, 2), "machine show needs NAME [FIELD]; 'tercetctl call' lists the names"
     )
-    name, field = [*context.arguments, ""][:2]
-    found = _inspect(context, field=field)
+    field = context.arguments[1] if len(context.arguments) == 2 else ""
+    response = _inspect(context, field=field)
     if not field:
-        totals = {
-            "rows": found.rows,
-            "size": found.size,
-            "timers": found.timer_count,
-            "events": found.event_count,
-        }
-        lines = [
-            f"{name}  (version: {found.version}, size: {size_text(found.size)}, rows: {found.rows}, "
-            f"timers: {found.timer_count}, events: {found.event_count})",
-            *map(_field_line, found.fields),
-            *map(_rewrite_line, found.rewrites),
-            *(
-                f"  subscription {one.name}  (position: {one.position}, lag: {one.lag})"
-                for one in found.subscriptions
-            ),
-        ]
-        subscriptions = [
-            {"name": one.name, "position": one.position, "lag": one.lag} for one in found.subscriptions
-        ]
-        rewrites = [
-            {
-                "name": one.name,
-                "visited": one.visited,
-                "total": one.total,
-                "failed": one.failed,
-                "error": one.error,
-            }
-            for one in found.rewrites
-        ]
-        fields = [_field(one) for one in found.fields]
         _print(
-            context,
-            found,
-            {
-                "version": found.version,
-                **totals,
-                "fields": fields,
-                "subscriptions": subscriptions,
-                "rewrites": rewrites,
-            },
-            lines,
+            context, response, _overview_document(response), _overview_lines(context.arguments[0], response)
         )
-    elif found.fields and not found.fields[0].is_table:
-        _print(context, found, _field(found.fields[0]), [found.fields[0].value])
+    elif response.fields and not response.fields[0].is_table:
+        _print(context, response, _field(response.fields[0]), [response.fields[0].value])
     else:
-        items = [
-            {"key": json.loads(one.key), "value": json.loads(one.value), "is_cut": one.is_cut}
-            for one in found.items
-        ]
-        document = {"name": field, "item_count": sum(one.item_count for one in found.fields), "items": items}
-        _print(context, found, document, [f"{one.key}: {one.value}" for one in found.items])
+        _show_table(context, field, response)
+
+
+def _overview_lines(name: str, response: rpc.InspectResponse) -> list[str]:
+    """Return a line with the machine's totals, and one for each field, rewrite and subscription."""
+    lines = [
+        f"{name}  (version: {response.version}, size: {size_text(response.size)}, rows: {response.rows}, "
+        f"timers: {response.timer_count}, events: {response.event_count})",
+        *map(_field_line, response.fields),
+        *map(_rewrite_line, response.rewrites),
+    ]
+    for subscription in response.subscriptions:
+        progress = f"position: {subscription.position}, lag: {subscription.lag}"
+        lines.append(f"  subscription {subscription.name}  ({progress})")
+    return lines
+
+
+def _overview_document(response: rpc.InspectResponse) -> dict[str, Any]:
+    """Return the content of ``_overview_lines`` for ``-w json``."""
+    return {
+        "version": response.version,
+        "rows": response.rows,
+        "size": response.size,
+        "timers": response.timer_count,
+        "events": response.event_count,
+        "fields": [_field(field) for field in response.fields],
+        "subscriptions": [
+            {"name": subscription.name, "position": subscription.position, "lag": subscription.lag}
+            for subscription in response.subscriptions
+        ],
+        "rewrites": [
+            {
+                "name": rewrite.name,
+                "visited": rewrite.visited,
+                "total": rewrite.total,
+                "failed": rewrite.failed,
+                "error": rewrite.error,
+            }
+            for rewrite in response.rewrites
+        ],
+    }
+
+
+def _show_table(context: Context, name: str, response: rpc.InspectResponse) -> None:
+    """Print one page of the items of the table ``name``."""
+    items = [
+        {"key": json.loads(item.key), "value": json.loads(item.value), "is_cut": item.is_cut}
+        for item in response.items
+    ]
+    item_count = sum(field.item_count for field in response.fields)
+    document = {"name": name, "item_count": item_count, "items": items}
+    _print(context, response, document, [f"{item.key}: {item.value}" for item in response.items])
 
 
 def _field_line(field: rpc.InspectedField) -> str:
@@ -97,23 +104,30 @@ def _field(field: rpc.InspectedField) -> dict[str, Any]:
 
 def timers(context: Context) -> None:
     """Run ``machine timers NAME``."""
-    found = _inspect(context, part=rpc.InspectRequest.TIMERS)
+    response = _inspect(context, part=rpc.InspectRequest.TIMERS)
     listed = []
     lines = []
-    for one in found.timers:
-        listed.append({
-            "name": one.name, "due": one.due_unix_ms / 1000, "method": one.method,
-            "arguments": json.loads(one.arguments), "is_cut": one.is_cut, "failures": one.failures,
-            "error": one.error, "is_suspended": one.is_suspended,
-        })  # fmt: skip
-        due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=one.due_unix_ms)
-        name = json.dumps(one.name, ensure_ascii=False)  # it may contain control characters
-        lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {one.method} {one.arguments}")
-        if one.failures:
-            state = "suspended" if one.is_suspended else "retrying"
-            error = json.dumps(one.error)
-            lines[-1] += f"  {state} (failures: {one.failures}, last: {error})"
-    _print(context, found, {"count": found.timer_count, "timers": listed}, lines)
+    for timer in response.timers:
+        listed.append(
+            {
+                "name": timer.name,
+                "due": timer.due_unix_ms / 1000,
+                "method": timer.method,
+                "arguments": json.loads(timer.arguments),
+                "is_cut": timer.is_cut,
+                "failures": timer.failures,
+                "error": timer.error,
+                "is_suspended": timer.is_suspended,
+            }
+        )
+        due = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=timer.due_unix_ms)
+        name = json.dumps(timer.name, ensure_ascii=False)  # it may contain control characters
+        lines.append(f"{due:%Y-%m-%dT%H:%M:%SZ}  {name}  {timer.method} {timer.arguments}")
+        if timer.failures:
+            state = "suspended" if timer.is_suspended else "retrying"
+            error = json.dumps(timer.error)
+            lines[-1] += f"  {state} (failures: {timer.failures}, last: {error})"
+    _print(context, response, {"count": response.timer_count, "timers": listed}, lines)
 
 
 def retry_timer(context: Context) -> None:
@@ -127,15 +141,17 @@ def cancel_timer(context: Context) -> None:
 
 
 def _change_timers(context: Context, command: str, *, cancel: bool) -> None:
+    """Cancel or retry the timers in the arguments. Raise ``RpcRejected`` if some are unchanged."""
     context.require(
         len(context.arguments) > 1,
         f"machine {command} needs NAME TIMER...; 'machine timers' lists the timers",
     )
     as_json = is_json(context)
-    (machine, *names) = context.arguments
+    machine, *names = context.arguments
     request = rpc.ChangeTimersRequest(machine=machine, names=names, cancel=cancel)
     path = "/tercetpb.Machines/ChangeTimers"
-    if failures := call_once(context.settings(), path, request, rpc.ChangeTimersResponse).failures:
+    failures = call_once(context.settings(), path, request, rpc.ChangeTimersResponse).failures
+    if failures:
         text = f"{len(failures)} of {len(names)} timers are unchanged: {failures[0].message}"
         raise RpcRejected(Status(failures[0].code), text)
     write("{}\n" if as_json else "OK\n")
@@ -143,16 +159,20 @@ def _change_timers(context: Context, command: str, *, cancel: bool) -> None:
 
 def events(context: Context) -> None:
     """Run ``machine events NAME``."""
-    found = _inspect(context, part=rpc.InspectRequest.EVENTS)
-    listed = [{"number": one.number, "type": one.type, "data": json.loads(one.data)} for one in found.events]
-    lines = [f"{one.number}  {one.type} {one.data}" for one in found.events]
-    _print(context, found, {"count": found.event_count, "events": listed}, lines)
+    response = _inspect(context, part=rpc.InspectRequest.EVENTS)
+    listed = [
+        {"number": event.number, "type": event.type, "data": json.loads(event.data)}
+        for event in response.events
+    ]
+    lines = [f"{event.number}  {event.type} {event.data}" for event in response.events]
+    _print(context, response, {"count": response.event_count, "events": listed}, lines)
 
 
 def unsubscribe(context: Context) -> None:
     """Run ``machine unsubscribe NAME SUBSCRIPTION``."""
     context.require(len(context.arguments) == 2, "machine unsubscribe needs NAME SUBSCRIPTION")
-    (machine, name), as_json = context.arguments, is_json(context)
+    machine, name = context.arguments
+    as_json = is_json(context)
     request = rpc.SubscriptionRequest(machine=machine, name=name, action=rpc.SubscriptionRequest.REMOVE)
     call_once(context.settings(), "/tercetpb.Machines/Subscription", request, rpc.SubscriptionResponse)
     write("{}\n" if as_json else "OK\n")
@@ -178,6 +198,7 @@ def is_json(context: Context) -> bool:
 
 
 def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
+    """Request the page that ``--limit`` and ``--after`` select, of the machine in the first argument."""
     limit = context.number("limit")
     after = context.text("after")
     context.require(1 <= limit <= 1000, f"--limit must be 1 to 1000, got {limit}; continue with --after")
@@ -185,10 +206,13 @@ def _inspect(context: Context, **selection: Any) -> rpc.InspectResponse:
     return call_once(context.settings(), "/tercetpb.Machines/Inspect", request, rpc.InspectResponse)
 
 
-def _print(context: Context, found: rpc.InspectResponse, document: dict[str, Any], lines: list[str]) -> None:
+def _print(
+    context: Context, response: rpc.InspectResponse, document: dict[str, Any], lines: list[str]
+) -> None:
+    """Print ``document`` with ``-w json``, and otherwise ``lines``. Both tell how to get the next page."""
     if is_json(context):
-        write(json.dumps({**document, "next": found.next}, separators=(",", ":")) + "\n")
+        write(json.dumps({**document, "next": response.next}, separators=(",", ":")) + "\n")
         return
     write("".join(f"{line}\n" for line in lines))
-    if found.next:
-        write_error(f"There are more results. Continue with --after {found.next}\n")
+    if response.next:
+        write_error(f"There are more results. Continue with --after {response.next}\n")

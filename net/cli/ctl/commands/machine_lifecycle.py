@@ -81,7 +81,7 @@ def export(context: Context) -> None:
     """Run ``machine export NAME FILE``."""
     context.require(len(context.arguments) == 2, "machine export needs NAME and FILE")
     name, path = context.arguments
-    is_json(context)
+    is_json(context)  # rejects an unsupported format before the work begins
     settings = context.settings()
     with _progress_bar() as show:
         rows = context.run(_export, settings, name, path, show)
@@ -89,6 +89,7 @@ def export(context: Context) -> None:
 
 
 async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
+    """Stream the state of ``name`` into a file, which appears only once complete. Return its row count."""
     file = PartFile(path)
     writer = ExportWriter(name)
     try:
@@ -120,7 +121,7 @@ class _Operation:
         self._client = client
         self._show = show
         self._totals: dict[str, int] = {}
-        request.id = secrets.randbits(64) | 1
+        request.id = secrets.randbits(64) | 1  # never 0
 
     def send(self, part: rpc.ManageRequest | None = None) -> rpc.ManageResponse:
         """Send ``request``, with the fields of ``part``, until it gets a response. Raises ``TercetError``."""
@@ -168,8 +169,8 @@ def _operation(
             yield _Operation(client, request, show)
         except TercetError as error:
             text = _message(error)
-            is_open = (request.has_started or _is_transient(error)) and text != SUPERSEDED.message
-            ending = f"\n{advice}" if is_open else ""
+            may_be_unfinished = (request.has_started or _is_transient(error)) and text != SUPERSEDED.message
+            ending = f"\n{advice}" if may_be_unfinished else ""
             raise Failure(ERROR, text + ending) from None
         except KeyboardInterrupt:
             raise Failure(INTERRUPTED, f"interrupted\n{advice}") from None
@@ -183,12 +184,14 @@ def import_(context: Context) -> None:
     """Run ``machine import FILE [NAME]``."""
     context.require(len(context.arguments) in (1, 2), "machine import needs FILE [NAME]")
     path = context.arguments[0]
-    is_json(context)
+    is_json(context)  # rejects an unsupported format before the work begins
     context.settings()  # may ask for a password, which must precede the bar
     try:
         with open(path, "rb") as file, _progress_bar() as show:
             request = _verify(file, path, show)
-            name = request.machine = context.arguments[1] if context.arguments[1:] else request.machine
+            if len(context.arguments) == 2:
+                request.machine = context.arguments[1]
+            name = request.machine
             request.replace = context.flag("replace")
             advice = (
                 f"If the import has started, {name} is unavailable. To finish it, run this command again. "
@@ -215,12 +218,18 @@ def _verify(file: BinaryIO, path: str, show: _Show) -> rpc.ManageRequest:
     except DamagedExport as problem:
         raise Failure(INVALID_INPUT, f"cannot import {path}: {problem}. Nothing was changed") from None
     return rpc.ManageRequest(
-        kind=rpc.ManageRequest.IMPORT, machine=reader.machine, schema=reader.schema, checksum=reader.checksum,
-        row_count=reader.row_count, size=size, time_shift=reader.time_shift,
-    )  # fmt: skip
+        kind=rpc.ManageRequest.IMPORT,
+        machine=reader.machine,
+        schema=reader.schema,
+        checksum=reader.checksum,
+        row_count=reader.row_count,
+        size=size,
+        time_shift=reader.time_shift,
+    )
 
 
 def _send_rows(operation: _Operation, reader: ExportReader, show: _Show) -> rpc.ManageResponse:
+    """Send the rows that the leader has not stored yet, in bounded requests. Return the last response."""
     request = operation.request
     size = 0
     stored = operation.wait(until_done=False).rows_stored
@@ -245,8 +254,8 @@ def rename(context: Context) -> None:
     """Run ``machine rename OLD NEW``."""
     context.require(len(context.arguments) == 2, "machine rename needs the OLD and the NEW name")
     old, new = context.arguments
-    is_json(context)
-    context.settings()
+    is_json(context)  # rejects an unsupported format before the work begins
+    context.settings()  # may ask for a password, which must precede the bar
     request = rpc.ManageRequest(
         kind=rpc.ManageRequest.RENAME, machine=new, source=old, replace=context.flag("replace")
     )
@@ -267,8 +276,8 @@ def delete(context: Context) -> None:
     """Run ``machine delete NAME``."""
     context.require(len(context.arguments) == 1, "machine delete needs NAME")
     name = context.arguments[0]
-    is_json(context)
-    context.settings()
+    is_json(context)  # rejects an unsupported format before the work begins
+    context.settings()  # may ask for a password, which must precede the bar
     if not context.flag("yes"):
         _confirm(name)
     request = rpc.ManageRequest(kind=rpc.ManageRequest.DELETE, machine=name)
@@ -277,7 +286,8 @@ def delete(context: Context) -> None:
         f"Check with: tercetctl machine show {name}"
     )
     with _progress_bar() as show, _operation(context, request, show, advice) as operation:
-        members = [f"{one:x}" for one in operation.wait(until_done=True).members]
+        response = operation.wait(until_done=True)
+    members = [f"{member_id:x}" for member_id in response.members]
     lines = [f"Deleted {name}"]
     if members:
         lines.append(

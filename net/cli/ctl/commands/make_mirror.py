@@ -48,20 +48,21 @@ class _Mirror:
         self._source = source
         self._destination = destination
         self._prefix = context.text("prefix").encode("utf-8", "surrogateescape")
-        self._other = context.text("dest-prefix").encode("utf-8", "surrogateescape")
-        if not self._other and not context.flag("no-dest-prefix"):
-            self._other = self._prefix
+        self._destination_prefix = context.text("dest-prefix").encode("utf-8", "surrogateescape")
+        if not self._destination_prefix and not context.flag("no-dest-prefix"):
+            self._destination_prefix = self._prefix
         self._operations_max = max(1, context.number("max-txn-ops"))
         self.copied = 0
 
-    def _key(self, key: bytes) -> bytes:
-        return key.replace(self._prefix, self._other, 1)
+    def _destination_key(self, key: bytes) -> bytes:
+        return key.replace(self._prefix, self._destination_prefix, 1)
 
     def _range(self) -> tuple[bytes, bytes]:
         return (self._prefix, prefix_end(self._prefix)) if self._prefix else (b"\0", b"\0")
 
     async def copy_all(self) -> int:
         """Copy the current keys and return the revision that was copied."""
+        # Any key will do: only the revision in the header is needed.
         response = await unary_call(
             self._source, "/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"foo"), rpc.RangeResponse
         )
@@ -71,7 +72,7 @@ class _Mirror:
             request = rpc.RangeRequest(key=key, range_end=end, limit=PAGE, revision=revision)
             page = await unary_call(self._source, "/etcdserverpb.KV/Range", request, rpc.RangeResponse)
             for kv in page.kvs:
-                put = rpc.PutRequest(key=self._key(kv.key), value=kv.value)
+                put = rpc.PutRequest(key=self._destination_key(kv.key), value=kv.value)
                 await self._write("Put", put, rpc.PutResponse)
                 self.copied += 1
             if not page.more:
@@ -82,20 +83,20 @@ class _Mirror:
         """Copy every change after ``revision``, one transaction for each revision."""
         key, end = self._range()
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
-        watched = RawWatch(self._source, create)
+        watch = RawWatch(self._source, create)
         while True:
-            response = await watched.receive()
+            response = await watch.receive()
             if response.compact_revision:
                 raise Failure(ERROR, COMPACTED)
             if response.canceled:
                 raise Failure(ERROR, response.cancel_reason or "watch is canceled by the server")
             operations: list[rpc.RequestOp] = []
-            last = 0
+            last_revision = 0
             for event in response.events:
-                if operations and event.kv.mod_revision > last:
+                if operations and event.kv.mod_revision > last_revision:
                     await self._commit(operations)
                     operations = []
-                last = event.kv.mod_revision
+                last_revision = event.kv.mod_revision
                 operations.append(self._operation(event))
                 if len(operations) == self._operations_max:
                     await self._commit(operations)
@@ -104,7 +105,7 @@ class _Mirror:
                 await self._commit(operations)
 
     def _operation(self, event: kv_pb2.Event) -> rpc.RequestOp:
-        key = self._key(event.kv.key)
+        key = self._destination_key(event.kv.key)
         self.copied += 1
         if event.type == kv_pb2.Event.DELETE:
             return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
@@ -127,8 +128,9 @@ class _Mirror:
 
 
 async def _mirror(context: Context, settings: Settings, destination: Settings) -> None:
-    async with connect(settings) as source, connect(destination) as other, trio.open_nursery() as nursery:
-        mirror = _Mirror(context, source, other)
+    """Copy all keys and follow their changes, or with ``--rev``, only the changes from that revision on."""
+    async with connect(settings) as source, connect(destination) as target, trio.open_nursery() as nursery:
+        mirror = _Mirror(context, source, target)
         nursery.start_soon(mirror.report)
         revision = context.number("rev")
         if revision <= 0:

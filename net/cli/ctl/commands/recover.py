@@ -41,6 +41,10 @@ def recover(context: Context) -> None:
 
 
 async def _recover(context: Context, configs: list[MemberConfig], tls: ClientTls) -> None:
+    """Compare the survivors, print what may be lost, and make the newest the only member.
+
+    With ``--dry-run``, stop before the last step. Expected errors become a ``Failure`` with the next step.
+    """
     host = world()
     try:
         for config in configs:

@@ -49,6 +49,7 @@ def register(context: Context) -> None:
 
 
 async def _register(context: Context, settings: Settings) -> None:
+    """Stay registered until a signal arrives or the command exits. Then drain, and stop the command."""
     service, address, *command = context.arguments
 
     def report(status: str) -> None:
@@ -89,7 +90,8 @@ def _monitor(context: Context) -> HealthMonitor | None:
     if not context.texts("check"):
         return None
     headers: dict[str, list[str]] = {}
-    for name, colon, value in (text.partition(":") for text in context.texts("check-header")):
+    for text in context.texts("check-header"):
+        name, colon, value = text.partition(":")
         if not colon:
             raise ValueError("--check-header needs 'NAME: VALUE'")
         headers.setdefault(name.lower(), []).append(value.strip())
@@ -103,13 +105,19 @@ def _monitor(context: Context) -> HealthMonitor | None:
         cert=context.text("check-cert"),
         key=context.text("check-key"),
     )
-    times = context.seconds("interval"), context.seconds("check-timeout")
-    return HealthMonitor(world(), check, *times, context.number("rise"), context.number("fall"))
+    return HealthMonitor(
+        world(),
+        check,
+        interval=context.seconds("interval"),
+        timeout=context.seconds("check-timeout"),
+        rise=context.number("rise"),
+        fall=context.number("fall"),
+    )
 
 
 def _stop_signal(context: Context) -> int:
     name = context.text("stop-signal").upper().removeprefix("SIG")
     names = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-    found = portable.signals_named(name) if name in names else []
-    context.require(bool(found), f"--stop-signal must be one of {', '.join(names)}, got {name!r}")
-    return found[0]
+    numbers = portable.signals_named(name) if name in names else []
+    context.require(bool(numbers), f"--stop-signal must be one of {', '.join(names)}, got {name!r}")
+    return numbers[0]

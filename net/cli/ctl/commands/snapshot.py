@@ -71,6 +71,7 @@ async def _save(settings: Settings, path: str, limit: float, allow_stale: bool) 
 
 
 async def _fetch(settings: Settings, path: str, allow_stale: bool) -> Download:
+    """Download a snapshot to ``path``, which appears only once it is verified. Log each step."""
     from ..connect import connect
     from ..files import PartFile
     from ..snapshot_download import download_snapshot
@@ -104,12 +105,12 @@ def status(context: Context) -> None:
     from ..files import opened
 
     with as_snapshot(context.arguments[0]) as path, opened(path, "stat") as (read, size):
-        found = snapshot_status(read, size)
+        summary = snapshot_status(read, size)
         machines = _machines(Database(read, size))
     if printer.format == "json":
-        printer.show("db_status", found, *machines)
+        printer.show("db_status", summary, *machines)
         return
-    printer.show("db_status", found)
+    printer.show("db_status", summary)
     if machines:
         printer.show("db_machines", machines)
 
@@ -193,8 +194,9 @@ def _removed_on_failure(data_dir: str, wal_dir: str) -> Iterator[None]:
 
 
 async def _restore(path: str, options: RestoreOptions, paths: dict[str, str]) -> None:
+    """Create the data directory from a snapshot file. ``paths`` are the fields of the log lines."""
     from tercet.net.startup.restore import RestoreError
-    from tercet.net.startup.restore import restore as make
+    from tercet.net.startup.restore import restore as restore_data_dir
 
     from ..connect import world
     from ..files import reason
@@ -202,7 +204,7 @@ async def _restore(path: str, options: RestoreOptions, paths: dict[str, str]) ->
     log("info", "restoring snapshot", **paths)
     try:
         with _removed_on_failure(paths["data-dir"], paths["wal-dir"]):
-            await make(world(), path, options)
+            await restore_data_dir(world(), path, options)
     except (RestoreError, UnsupportedFormat, CannotApply) as error:
         raise Failure(ERROR, str(error)) from None
     except DamagedDatabase:

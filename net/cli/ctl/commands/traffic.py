@@ -59,6 +59,7 @@ def render(response: rpc.TopResponse) -> str:
 
 
 def _summary(response: rpc.TopResponse) -> str:
+    """Return a line with the totals, and one for each member whose data is missing or incomplete."""
     total = response.total
     responded = sum(not member.error for member in response.members)
     lines = [
@@ -83,6 +84,7 @@ def _prefix_row(prefix: rpc.TopPrefix, total: rpc.TrafficAmount) -> list[str]:
 
 
 def _call_row(call: rpc.TopCall) -> list[str]:
+    """Return the cells of one request in the tables of the largest and of the slowest requests."""
     return [
         call.method,
         call.key,

@@ -40,7 +40,7 @@ _TARGETS: Final = {
     "ver": "version", "version": "version", "c": "create_revision", "create": "create_revision",
     "m": "mod_revision", "mod": "mod_revision", "val": "value", "value": "value", "lease": "lease",
 }  # fmt: skip
-_NUMBERS: Final = {
+_COMPARE_TARGETS: Final = {
     "version": rpc.Compare.VERSION,
     "create_revision": rpc.Compare.CREATE,
     "mod_revision": rpc.Compare.MOD,
@@ -55,18 +55,23 @@ def txn(context: Context) -> None:
     settings = context.settings()
     interactive = context.flag("interactive")
     request = rpc.TxnRequest()
-    request.compare.extend(_part("compares:", interactive, read_compare))
+    request.compare.extend(_read_section("compares:", interactive, read_compare))
     request.success.extend(
-        _part("success requests (get, put, del):", interactive, lambda line: _operation(context, line))
+        _read_section(
+            "success requests (get, put, del):", interactive, lambda line: _operation(context, line)
+        )
     )
     request.failure.extend(
-        _part("failure requests (get, put, del):", interactive, lambda line: _operation(context, line))
+        _read_section(
+            "failure requests (get, put, del):", interactive, lambda line: _operation(context, line)
+        )
     )
     response = call_once(settings, "/etcdserverpb.KV/Txn", request, rpc.TxnResponse, long_running=True)
     context.show("txn", response)
 
 
-def _part(title: str, interactive: bool, read: Callable[[bytes], Item]) -> list[Item]:
+def _read_section(title: str, interactive: bool, read: Callable[[bytes], Item]) -> list[Item]:
+    """Parse the lines of standard input up to an empty one. Raise ``Failure`` if the input ends first."""
     if interactive:
         write(title + "\n")
     items: list[Item] = []
@@ -87,22 +92,18 @@ def read_compare(line: bytes) -> rpc.Compare:
     if not bracket:
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown}")
     name = os.fsdecode(target)
-    found = _COMPARE.match(rest)
-    if found is None:
-        key = _KEY.match(rest)
-        both = _KEY_AND_SIGN.match(rest)
-        shown_key = quoted(_unquote(key[1])) if key else '""'
-        got = f'{name}({shown_key}) {os.fsdecode(both[2]) if both else ""} ""'
-        raise Failure(INVALID_INPUT, f"malformed comparison: {shown}; got {got}")
+    match = _COMPARE.match(rest)
+    if match is None:
+        raise Failure(INVALID_INPUT, f"malformed comparison: {shown}; got {_parsed_part(name, rest)}")
+    key, sign, operand = match.groups()
     field = _TARGETS.get(name)
     if field is None:
         raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown target {name})")
-    result = _RESULTS.get(found[2])
+    result = _RESULTS.get(sign)
     if result is None:
-        sign = os.fsdecode(found[2])
-        raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown result {sign})")
-    compare = rpc.Compare(result=result, target=_NUMBERS[field], key=_unquote(found[1]))
-    wanted = _unquote(found[3])
+        raise Failure(INVALID_INPUT, f"malformed comparison: {shown} (unknown result {os.fsdecode(sign)})")
+    compare = rpc.Compare(result=result, target=_COMPARE_TARGETS[field], key=_unquote(key))
+    wanted = _unquote(operand)
     if field == "value":
         compare.value = wanted
         return compare
@@ -112,6 +113,15 @@ def read_compare(line: bytes) -> rpc.Compare:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}") from None
     setattr(compare, field, number)
     return compare
+
+
+def _parsed_part(target: str, rest: bytes) -> str:
+    """Show the key and the sign of a malformed comparison, as far as they can be parsed."""
+    key = _KEY.match(rest)
+    key_and_sign = _KEY_AND_SIGN.match(rest)
+    shown_key = quoted(_unquote(key[1])) if key else '""'
+    shown_sign = os.fsdecode(key_and_sign[2]) if key_and_sign else ""
+    return f'{target}({shown_key}) {shown_sign} ""'
 
 
 def _unquote(text: bytes) -> bytes:
@@ -125,8 +135,8 @@ def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     argv = [os.fsdecode(word) for word in split_line(line)]
     if len(argv) < 2:
         raise Failure(INVALID_INPUT, f"invalid txn compare request: {shown}")
-    known = (one for one in context.program.root.children if one.name in ("get", "put", "del"))
-    command = Command("", "", children=tuple(known)).child(argv[0])
+    allowed = (child for child in context.program.root.children if child.name in ("get", "put", "del"))
+    command = Command("", "", children=tuple(allowed)).child(argv[0])
     if command is None:
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}")
     try:
@@ -134,9 +144,9 @@ def _operation(context: Context, line: bytes) -> rpc.RequestOp:
     except FlagError:
         write_error(usage_text(context.program, (Command("", ""), command)) + "\n")
         raise Failure(INVALID_INPUT, f"invalid txn request: {shown}") from None
-    inner = Context(context.program, (context.program.root, command), parsed, {}, argv)
+    line_context = Context(context.program, (context.program.root, command), parsed, {}, argv)
     if command.name == "get":
-        return rpc.RequestOp(request_range=get_request(inner))
+        return rpc.RequestOp(request_range=get_request(line_context))
     if command.name == "put":
-        return rpc.RequestOp(request_put=put_request(inner, standard_input=False))
-    return rpc.RequestOp(request_delete_range=delete_request(inner))
+        return rpc.RequestOp(request_put=put_request(line_context, standard_input=False))
+    return rpc.RequestOp(request_delete_range=delete_request(line_context))

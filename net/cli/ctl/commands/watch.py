@@ -84,19 +84,19 @@ async def _print_all(context: Context, watched: RawWatch, command: tuple[str, ..
 
 
 def _reason(response: rpc.WatchResponse) -> str:
+    """Return etcdctl's text for why the server has canceled a watch."""
     if response.compact_revision:
         return COMPACTED
     reason = response.cancel_reason
     if not reason:
         return FUTURE
-    return (
-        reason
-        if reason.startswith(("etcdserver: ", "rpc error: "))
-        else (f"rpc error: code = FailedPrecondition desc = {reason}")
-    )
+    if reason.startswith(("etcdserver: ", "rpc error: ")):
+        return reason
+    return f"rpc error: code = FailedPrecondition desc = {reason}"
 
 
 async def _execute(command: tuple[str, ...], event: Any, revision: int, context: Context) -> None:
+    """Run ``command`` with the event in its environment. Raise ``Failure`` if it does not succeed."""
     environment = dict(context.environment) | {
         "ETCD_WATCH_REVISION": str(revision),
         "ETCD_WATCH_EVENT_TYPE": quoted("DELETE" if event.type else "PUT"),
@@ -111,6 +111,7 @@ async def _execute(command: tuple[str, ...], event: Any, revision: int, context:
 
 
 async def _interactive(context: Context, settings: Settings) -> None:
+    """Execute ``watch`` and ``progress`` lines from standard input. Its end is an error, as in etcdctl."""
     watches: list[RawWatch] = []
     async with connect(settings) as client, trio.open_nursery() as nursery:
         while True:
@@ -142,11 +143,11 @@ def _start_watch(
     command = context.path[-1]
     try:
         parsed = parse_flags(by_name(command.flags), args[1:])
-        found = parse_watch_args(parsed.arguments, parsed.dash, context.environment)
+        watch_args = parse_watch_args(parsed.arguments, parsed.dash, context.environment)
     except (FlagError, BadWatch) as error:
         raise Failure(BAD_ARGS, str(error)) from None
-    inner = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, args)
-    request = _request(found, inner)
+    line_context = Context(context.program, context.path, Parsed(parsed.given, parsed.arguments), {}, args)
+    request = _request(watch_args, line_context)
     watched = RawWatch(client, request)
     watches.append(watched)
-    nursery.start_soon(_print_all, context, watched, found.command)
+    nursery.start_soon(_print_all, context, watched, watch_args.command)

@@ -38,13 +38,13 @@ class Command(NamedTuple):
 
     def child(self, word: str) -> Command | None:
         """Return the subcommand with this name, or the only visible one with this prefix, or None."""
-        near = [one for one in self.children if one.name == word]
-        near = near or [one for one in self.visible() if one.name.startswith(word)]
-        return near[0] if len(near) == 1 else None
+        matches = [child for child in self.children if child.name == word]
+        matches = matches or [child for child in self.visible() if child.name.startswith(word)]
+        return matches[0] if len(matches) == 1 else None
 
     def visible(self) -> list[Command]:
         """Return the subcommands that help lists, in alphabetical order."""
-        return sorted((one for one in self.children if not one.hidden), key=lambda one: one.name)
+        return sorted((child for child in self.children if not child.hidden), key=lambda child: child.name)
 
 
 def group(use: str, text: str, *children: Command, inherited: tuple[Flag, ...] = ()) -> Command:

@@ -442,17 +442,18 @@ _CALL: Final = Command(
 )
 
 
-def _check_flags(what: str, prefix: str, more: str = "") -> tuple[Flag, ...]:
+def _check_flags(kind: str, prefix: str, load_note: str = "") -> tuple[Flag, ...]:
+    """Return the flags of a ``check`` subcommand. ``prefix`` is the default of ``--prefix``."""
     return (
         bool_flag("auto-compact", "Compact storage with last revision after test is finished."),
         bool_flag("auto-defrag", "Defragment storage after test is finished."),
         text_flag(
             "load",
-            f"The {what} check's workload model."
-            f" Accepted workloads: s(small), m(medium), l(large), xl(xLarge){more}",
+            f"The {kind} check's workload model."
+            f" Accepted workloads: s(small), m(medium), l(large), xl(xLarge){load_note}",
             "s",
         ),
-        text_flag("prefix", f"The prefix for writing the {what} check's keys.", prefix),
+        text_flag("prefix", f"The prefix for writing the {kind} check's keys.", prefix),
     )
 
 

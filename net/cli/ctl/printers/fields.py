@@ -29,7 +29,8 @@ class _Id(NamedTuple):
 
 def _header(response: Any) -> Fields:
     header = response.header
-    yield from (("ClusterID", _Id(header.cluster_id)), ("MemberID", _Id(header.member_id)))
+    yield "ClusterID", _Id(header.cluster_id)
+    yield "MemberID", _Id(header.member_id)
     if header.revision > 0:
         yield "Revision", header.revision
     yield "RaftTerm", header.raft_term
@@ -48,7 +49,8 @@ def _get(response: Any) -> Fields:
     yield from _header(response)
     for kv in response.kvs:
         yield from _key_value(kv)
-    yield from (("More", response.more), ("Count", response.count))
+    yield "More", response.more
+    yield "Count", response.count
 
 
 def _put(response: Any) -> Fields:
@@ -65,17 +67,18 @@ def _delete(response: Any) -> Fields:
 
 
 def _txn(response: Any) -> Fields:
+    """Yield the header and the outcome, and then the fields of each operation's response."""
     yield from _header(response)
     yield "Succeeded", response.succeeded
-    shapes = {
+    formatters = {
         "response_range": _get,
         "response_put": _put,
         "response_delete_range": _delete,
         "response_txn": _txn,
     }
-    for one in response.responses:
-        if kind := one.WhichOneof("response"):
-            yield from shapes[kind](getattr(one, kind))
+    for operation in response.responses:
+        if kind := operation.WhichOneof("response"):
+            yield from formatters[kind](getattr(operation, kind))
 
 
 def _watch(response: Any) -> Fields:
@@ -89,7 +92,8 @@ def _watch(response: Any) -> Fields:
 
 def _lease(response: Any) -> Fields:
     yield from _header(response)
-    yield from (("ID", _Id(response.ID, "016x")), ("TTL", response.TTL))
+    yield "ID", _Id(response.ID, "016x")
+    yield "TTL", response.TTL
 
 
 def _time_to_live(response: Any) -> Fields:
@@ -106,20 +110,26 @@ def _leases(response: Any) -> Fields:
 def _member_list(response: Any) -> Fields:
     yield from _header(response)
     for member in response.members:
-        yield from (("ID", _Id(member.ID)), ("Name", quoted(member.name)))
+        yield "ID", _Id(member.ID)
+        yield "Name", quoted(member.name)
         yield from (("PeerURL", quoted(url)) for url in member.peerURLs)
         yield from (("ClientURL", quoted(url)) for url in member.clientURLs)
-        yield from (("IsLearner", member.isLearner), _BREAK)
+        yield "IsLearner", member.isLearner
+        yield _BREAK
 
 
 def _health(responses: Any) -> Fields:
-    for one in responses:
-        yield from (("Endpoint", quoted(one.endpoint)), ("Health", one.healthy))
-        yield from (("Took", one.took), ("Error", one.error), _BREAK)
+    for health in responses:
+        yield "Endpoint", quoted(health.endpoint)
+        yield "Health", health.healthy
+        yield "Took", health.took
+        yield "Error", health.error
+        yield _BREAK
 
 
 def _status(responses: Any) -> Fields:
-    for where, status in responses:
+    """Yield one block of fields for each pair of an endpoint and its status."""
+    for endpoint, status in responses:
         yield from _header(status)
         yield "Version", quoted(status.version)
         yield "StorageVersion", quoted(status.storageVersion)
@@ -131,34 +141,35 @@ def _status(responses: Any) -> Fields:
         yield "RaftIndex", status.raftIndex
         yield "RaftAppliedIndex", status.raftAppliedIndex
         yield "Errors", f"[{' '.join(status.errors)}]"
-        yield "Endpoint", quoted(where)
+        yield "Endpoint", quoted(endpoint)
         yield "DowngradeTargetVersion", quoted(status.downgradeInfo.targetVersion)
         yield "DowngradeEnabled", status.downgradeInfo.enabled
         yield _BREAK
 
 
 def _hashkv(responses: Any) -> Fields:
-    for where, one in responses:
-        yield from _header(one)
-        yield from (
-            ("Endpoint", quoted(where)),
-            ("Hash", one.hash),
-            ("HashRevision", one.hash_revision),
-            _BREAK,
-        )
+    for endpoint, response in responses:
+        yield from _header(response)
+        yield "Endpoint", quoted(endpoint)
+        yield "Hash", response.hash
+        yield "HashRevision", response.hash_revision
+        yield _BREAK
 
 
 def _alarm(response: Any) -> Fields:
     yield from _header(response)
     for alarm in response.alarms:
-        yield from (("MemberID", _Id(alarm.memberID)), ("AlarmType", _ALARMS[alarm.alarm]), _BREAK)
+        yield "MemberID", _Id(alarm.memberID)
+        yield "AlarmType", _ALARMS[alarm.alarm]
+        yield _BREAK
 
 
 def _role_get(response: Any) -> Fields:
     yield from _header(response)
     for permission in response.perm:
         yield "PermType", " " + _PERMISSIONS[permission.permType]
-        yield from (("Key", quoted(permission.key)), ("RangeEnd", quoted(permission.range_end)))
+        yield "Key", quoted(permission.key)
+        yield "RangeEnd", quoted(permission.range_end)
 
 
 def _role_list(response: Any) -> Fields:
@@ -167,12 +178,13 @@ def _role_list(response: Any) -> Fields:
 
 
 def _named(*names: str) -> Callable[[Any], Fields]:
+    """Return a formatter for a tuple, whose items get these names."""
     return lambda values: zip(names, values, strict=True)
 
 
 def _db_machines(machines: Any) -> Fields:
-    for one in machines:
-        yield from _named("Machine", "MachineVersion", "MachineRows", "MachineSize")(one)
+    for machine in machines:
+        yield from _named("Machine", "MachineVersion", "MachineRows", "MachineSize")(machine)
 
 
 _FORMATTERS: Final[dict[str, Callable[[Any], Fields]]] = {
@@ -197,12 +209,11 @@ class FieldsPrinter:
         self.value_only = False
 
     def show(self, kind: str, response: Any, *more: Any) -> None:
-        shape = _FORMATTERS.get(kind)
-        if shape is None:
+        formatter = _FORMATTERS.get(kind)
+        if formatter is None:
             raise unsupported("fields")
-        write(
-            "".join(f'"{name}" :{self._text(value)}\n' if name else "\n" for name, value in shape(response))
-        )
+        lines = (f'"{name}" :{self._text(value)}\n' if name else "\n" for name, value in formatter(response))
+        write("".join(lines))
 
     def _text(self, value: object) -> str:
         """Format a value, or each value of a list, with a leading space."""

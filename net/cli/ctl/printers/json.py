@@ -25,8 +25,9 @@ _MEMBER_IDS: Final = re.compile(r'([{,]"(?:cluster_id|member_id|ID)":)(\d+)')
 
 
 def _text(value: str) -> str:
+    """Return a JSON string that also escapes the characters that Go escapes for HTML."""
     plain = value.encode("utf-8", "replace").decode()
-    return _ESCAPED.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(plain, ensure_ascii=False))
+    return _ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(plain, ensure_ascii=False))
 
 
 def _bytes(value: bytes) -> str:
@@ -45,7 +46,7 @@ def _value(field: Any, value: Any) -> str:
     return str(value)
 
 
-def _members(message: Any) -> list[str]:
+def _json_fields(message: Any) -> list[str]:
     """Return the fields that are set, as ``"name":value``."""
     parts = []
     for field in message.DESCRIPTOR.fields:
@@ -58,7 +59,7 @@ def _members(message: Any) -> list[str]:
         if field.is_repeated:
             values = getattr(message, field.name)
             if values:
-                parts.append(f'"{field.name}":[{",".join(_value(field, one) for one in values)}]')
+                parts.append(f'"{field.name}":[{",".join(_value(field, item) for item in values)}]')
         elif field.cpp_type == _CPP_MESSAGE:
             if message.HasField(field.name):
                 parts.append(f'"{field.name}":{message_json(getattr(message, field.name))}')
@@ -69,12 +70,12 @@ def _members(message: Any) -> list[str]:
 
 def message_json(message: Any) -> str:
     """Encode a protobuf message as a JSON object."""
-    return "{" + ",".join(_members(message)) + "}"
+    return "{" + ",".join(_json_fields(message)) + "}"
 
 
-def _headed(response: Any, *members: str) -> str:
-    """Return a JSON object with the header's fields inlined next to ``members``."""
-    return "{" + ",".join([*_members(response.header), *members]) + "}"
+def _with_header(response: Any, *fields: str) -> str:
+    """Return a JSON object with the header's fields inlined next to ``fields``."""
+    return "{" + ",".join([*_json_fields(response.header), *fields]) + "}"
 
 
 def _watch(response: Any, *_: Any) -> str:
@@ -91,18 +92,18 @@ def _bool_text(value: bool) -> str:
 
 
 def _grant(response: Any, *_: Any) -> str:
-    return _headed(
+    return _with_header(
         response, f'"ID":{response.ID}', f'"TTL":{response.TTL}', f'"Error":{_text(response.error)}'
     )
 
 
 def _keep_alive(response: Any, *_: Any) -> str:
-    return _headed(response, f'"ID":{response.ID}', f'"TTL":{response.TTL}')
+    return _with_header(response, f'"ID":{response.ID}', f'"TTL":{response.TTL}')
 
 
 def _time_to_live(response: Any, *_: Any) -> str:
     keys = f"[{','.join(_bytes(key) for key in response.keys)}]" if response.keys else "null"
-    return _headed(
+    return _with_header(
         response,
         f'"id":{response.ID}',
         f'"ttl":{response.TTL}',
@@ -113,33 +114,41 @@ def _time_to_live(response: Any, *_: Any) -> str:
 
 def _leases(response: Any, *_: Any) -> str:
     leases = ",".join(f'{{"id":{lease.ID}}}' for lease in response.leases)
-    return _headed(response, f'"leases":[{leases}]')
+    return _with_header(response, f'"leases":[{leases}]')
 
 
 def _per_endpoint(name: str) -> Callable[..., str]:
-    def shown(responses: Any, *_: Any) -> str:
-        parts = (f'{{"Endpoint":{_text(where)},"{name}":{message_json(one)}}}' for where, one in responses)
+    """Return a formatter for pairs of an endpoint and a response, which it puts under ``name``."""
+
+    def format_responses(responses: Any, *_: Any) -> str:
+        parts = (
+            f'{{"Endpoint":{_text(endpoint)},"{name}":{message_json(response)}}}'
+            for endpoint, response in responses
+        )
         return f"[{','.join(parts)}]" if responses else "null"
 
-    return shown
+    return format_responses
 
 
 def _health(responses: Any, *_: Any) -> str:
     parts = []
-    for one in responses:
-        error = f',"error":{_text(one.error)}' if one.error else ""
-        parts.append(
-            f'{{"endpoint":{_text(one.endpoint)},"health":{_bool_text(one.healthy)},"took":"{one.took}"{error}}}'
-        )
+    for health in responses:
+        fields = [f'"endpoint":{_text(health.endpoint)}', f'"health":{_bool_text(health.healthy)}']
+        fields.append(f'"took":"{health.took}"')
+        if health.error:
+            fields.append(f'"error":{_text(health.error)}')
+        parts.append("{" + ",".join(fields) + "}")
     return f"[{','.join(parts)}]" if responses else "null"
 
 
 def _db_status(response: Any, *machines: Any) -> str:
+    """Format ``snapshot status``. The field ``machines`` appears only if there are any."""
     listed = ",".join(
-        f'{{"name":{_text(one.name)},"version":{one.version},"rows":{one.rows},"size":{one.size}}}'
-        for one in machines
+        f'{{"name":{_text(machine.name)},"version":{machine.version},'
+        f'"rows":{machine.rows},"size":{machine.size}}}'
+        for machine in machines
     )
-    more = listed and f',"machines":[{listed}]'
+    more = f',"machines":[{listed}]' if listed else ""
     return (
         f'{{"hash":{response.hash},"revision":{response.revision},"totalKey":{response.total_key},'
         f'"totalSize":{response.total_size},"version":{_text(response.version)}{more}}}'
@@ -176,8 +185,8 @@ class JsonPrinter:
         if kind == "db_status":
             write(_db_status(response, *more) + "\n")
             return
-        shape = _FORMATTERS.get(kind)
-        text = shape(response) if shape else message_json(response)
+        formatter = _FORMATTERS.get(kind)
+        text = formatter(response) if formatter else message_json(response)
         if self._hex and kind.startswith("member_"):
-            text = _MEMBER_IDS.sub(lambda found: f'{found[1]}"{int(found[2]):x}"', text)
+            text = _MEMBER_IDS.sub(lambda match: f'{match[1]}"{int(match[2]):x}"', text)
         write(text + "\n")

@@ -42,9 +42,10 @@ def printer_for(name: str, hexadecimal: bool) -> Printer | None:
     """Return the printer for a format, or None if the format is unknown."""
     if name not in _MODULES:
         return None
-    module, kind = _MODULES[name]
-    made: Printer = getattr(import_module(f"tercet.net.cli.ctl.{module}"), kind)(hexadecimal)
-    return made
+    module, class_name = _MODULES[name]
+    printer_class = getattr(import_module(f"tercet.net.cli.ctl.{module}"), class_name)
+    printer: Printer = printer_class(hexadecimal)
+    return printer
 
 
 def unsupported(name: str) -> Failure:

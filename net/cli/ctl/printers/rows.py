@@ -11,6 +11,7 @@ __all__ = ["HEADERS", "ROWS"]
 
 
 def _member_list(response: Any) -> list[list[str]]:
+    """Return one row per member. A member has no name until it has started."""
     return [
         [
             f"{member.ID:x}",
@@ -25,19 +26,20 @@ def _member_list(response: Any) -> list[list[str]]:
 
 
 def _health(responses: Any) -> list[list[str]]:
-    return [[one.endpoint, _bool_text(one.healthy), one.took, one.error] for one in responses]
+    return [[health.endpoint, _bool_text(health.healthy), health.took, health.error] for health in responses]
 
 
 def _status(responses: Any) -> list[list[str]]:
+    """Return one row for each pair of an endpoint and its status; see ``HEADERS`` for the columns."""
     return [
         [
-            where,
+            endpoint,
             f"{status.header.member_id:x}",
             status.version,
             status.storageVersion,
             size_text(status.dbSize),
             size_text(status.dbSizeInUse),
-            f"{100 - status.dbSizeInUse * 100 // status.dbSize if status.dbSize else 0}%",
+            f"{_percent_not_in_use(status)}%",
             size_text(status.dbSizeQuota),
             _bool_text(status.leader == status.header.member_id),
             _bool_text(status.isLearner),
@@ -48,12 +50,16 @@ def _status(responses: Any) -> list[list[str]]:
             status.downgradeInfo.targetVersion,
             _bool_text(status.downgradeInfo.enabled),
         ]
-        for where, status in responses
+        for endpoint, status in responses
     ]
 
 
+def _percent_not_in_use(status: Any) -> int:
+    return 100 - status.dbSizeInUse * 100 // status.dbSize if status.dbSize else 0
+
+
 def _hashkv(responses: Any) -> list[list[str]]:
-    return [[where, str(one.hash), str(one.hash_revision)] for where, one in responses]
+    return [[endpoint, str(response.hash), str(response.hash_revision)] for endpoint, response in responses]
 
 
 def _db_status(response: Any) -> list[list[str]]:
@@ -69,7 +75,10 @@ def _db_status(response: Any) -> list[list[str]]:
 
 
 def _db_machines(machines: Any) -> list[list[str]]:
-    return [[one.name, str(one.version), str(one.rows), size_text(one.size)] for one in machines]
+    return [
+        [machine.name, str(machine.version), str(machine.rows), size_text(machine.size)]
+        for machine in machines
+    ]
 
 
 def _bool_text(value: bool) -> str:

@@ -16,15 +16,19 @@ __all__ = ["SimplePrinter"]
 
 _ALARMS: Final = ("NONE", "NOSPACE", "CORRUPT")
 _OPEN_END: Final = b"\0"
+_READ, _WRITE, _READWRITE = range(3)  # the values of ``Permission.permType``
 
 
 def _permissions(response: Any, role: str) -> str:
+    """List the ranges that a role may read and write. The root role covers all keys without a grant."""
     lines = [f"Role {role}\n"]
-    for title, other in (("Read", 0), ("Write", 1)):
+    for title, kind in (("Read", _READ), ("Write", _WRITE)):
         lines.append(f"KV {title}:\n")
         if role == "root" and not response.perm:
             lines.append(_range(b"", _OPEN_END))
-        lines += [_range(one.key, one.range_end) for one in response.perm if one.permType in (other, 2)]
+        for permission in response.perm:
+            if permission.permType in (kind, _READWRITE):
+                lines.append(_range(permission.key, permission.range_end))
     return "".join(lines)
 
 
@@ -68,10 +72,15 @@ def _leases(response: Any) -> str:
 
 
 def _alarm(response: Any) -> str:
+    """Return one line for each alarm, with its member and its type."""
     lines = []
-    for one in response.alarms:
-        member = f"memberID:{one.memberID} " if one.memberID else ""
-        lines.append((member + (f"alarm:{_ALARMS[one.alarm]}" if one.alarm else "")).strip() + "\n")
+    for alarm in response.alarms:
+        fields = []  # as in protobuf's text format, without those that are 0
+        if alarm.memberID:
+            fields.append(f"memberID:{alarm.memberID}")
+        if alarm.alarm:
+            fields.append(f"alarm:{_ALARMS[alarm.alarm]}")
+        lines.append(" ".join(fields) + "\n")
     return "".join(lines)
 
 
@@ -83,11 +92,12 @@ def _member(what: str) -> Callable[..., str]:
 
 
 def _member_add(response: Any, name: str, urls: str) -> str:
+    """Return the confirmation, and the environment variables for starting the new member."""
     member = response.member
     cluster = ",".join(
-        f"{name if one.ID == member.ID else one.name}={url}"
-        for one in response.members
-        for url in one.peerURLs
+        f"{name if listed.ID == member.ID else listed.name}={url}"
+        for listed in response.members
+        for url in listed.peerURLs
     )
     role = " as learner" if member.isLearner else ""
     return (
@@ -104,7 +114,7 @@ def _user_get(response: Any, user: str) -> str:
 
 
 def _lines(field: str) -> Callable[..., str]:
-    return lambda response: "".join(f"{one}\n" for one in getattr(response, field))
+    return lambda response: "".join(f"{item}\n" for item in getattr(response, field))
 
 
 def _auth_status(response: Any) -> str:
@@ -159,6 +169,7 @@ class SimplePrinter:
         }
 
     def show(self, kind: str, response: Any, *more: Any) -> None:
+        """See ``Printer``. Keys and values are written as raw bytes, or escaped with ``--hex``."""
         if kind in self._bytes_kinds:
             write_bytes(self._bytes_kinds[kind](response))
         elif kind == "health":
@@ -190,16 +201,17 @@ class SimplePrinter:
         return b"%d\n" % response.deleted + b"".join(self._pair(kv) for kv in response.prev_kvs)
 
     def _txn(self, response: Any) -> bytes:
+        """Return SUCCESS or FAILURE, and then each operation's response after an empty line."""
         parts = [b"SUCCESS\n" if response.succeeded else b"FAILURE\n"]
-        shapes = {
+        formatters = {
             "response_range": self._get,
             "response_put": self._put,
             "response_delete_range": self._delete,
             "response_txn": self._txn,
         }
-        for one in response.responses:
-            kind = one.WhichOneof("response")
-            parts.append(b"\n" + (shapes[kind](getattr(one, kind)) if kind else b""))
+        for operation in response.responses:
+            kind = operation.WhichOneof("response")
+            parts.append(b"\n" + (formatters[kind](getattr(operation, kind)) if kind else b""))
         return b"".join(parts)
 
     def _watch(self, response: Any) -> bytes:
@@ -213,8 +225,8 @@ class SimplePrinter:
 
 
 def _print_health(responses: Any) -> None:
-    for one in responses:
-        if one.healthy:
-            write(f"{one.endpoint} is healthy: successfully committed proposal: took = {one.took}\n")
+    for health in responses:
+        if health.healthy:
+            write(f"{health.endpoint} is healthy: successfully committed proposal: took = {health.took}\n")
         else:
-            write_error(f"{one.endpoint} is unhealthy: failed to commit proposal: {one.error}\n")
+            write_error(f"{health.endpoint} is unhealthy: failed to commit proposal: {health.error}\n")

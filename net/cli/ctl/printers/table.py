@@ -23,8 +23,12 @@ def framed(headers: tuple[str, ...], rows: list[list[str]]) -> str:
     def line(cells: Sequence[str], align: str) -> str:
         return "".join(f"│ {cell:{align}{width}} " for cell, width in zip(cells, widths, strict=True)) + "│\n"
 
-    body = rule(*"├┼┤") + "".join(line(row, ">") for row in rows) if rows else ""
-    return rule(*"┌┬┐") + line([head.upper() for head in headers], "^") + body + rule(*"└┴┘")
+    lines = [rule("┌", "┬", "┐"), line([header.upper() for header in headers], "^")]
+    if rows:
+        lines.append(rule("├", "┼", "┤"))
+        lines += [line(row, ">") for row in rows]
+    lines.append(rule("└", "┴", "┘"))
+    return "".join(lines)
 
 
 class TablePrinter:

@@ -75,6 +75,7 @@ async def run_revert(client: RpcClient, plan: Plan, options: Options, operator: 
 
 class _Procedure:
     def __init__(self, client: RpcClient, plan: Plan, options: Options, operator: Operator) -> None:
+        """Prepare one run. The writer is created only after the confirmation."""
         self._client = client
         self._plan = plan
         self._options = options
@@ -95,6 +96,7 @@ class _Procedure:
             raise self._failure(error) from None
 
     async def _run(self) -> None:
+        """Read the target and the current keys. If they differ, show the preview, confirm and write."""
         # Without retries, so that a wrong endpoint fails as quickly as in other commands.
         first_read = await self._client.get(self._reader.start, count_only=True)
         if self._baseline:
@@ -122,6 +124,7 @@ class _Procedure:
     # Reading.
 
     async def _check_revision(self, revision: int, current: int, flag: str) -> None:
+        """Raise ``Failure`` if the ``revision`` of ``flag`` is in the future or has been compacted."""
         if revision > current:
             raise Failure(
                 ERROR, f"{flag} {revision} is a future revision: the cluster is at revision {current}"
@@ -169,6 +172,7 @@ class _Procedure:
     # Messages.
 
     def _show_preview(self) -> None:
+        """Print each key with its planned action, and then the totals."""
         show = self._operator.show
         for group, action in _ACTIONS.items():
             for key, _ in self._plan.keys(group):
@@ -199,6 +203,7 @@ class _Procedure:
         ]
 
     def _show_result(self, revision: int) -> None:
+        """Print what was written and left as of ``revision``. Raise ``Failure`` if any key was left."""
         show = self._operator.show
         self._list_left_keys()
         self._list_uncertain_keys()
@@ -224,6 +229,7 @@ class _Procedure:
             )
 
     def _written(self) -> str:
+        """Return the number of written keys as text, which is a range if some outcomes are unknown."""
         assert self._writer is not None
         at_least = self._writer.written
         at_most = min(at_least + self._writer.in_doubt, self._planned)
@@ -244,6 +250,7 @@ class _Procedure:
         return Failure(ERROR, f"{self._cause(error)}. {outcome}; to continue, {next_step}")
 
     def _cause(self, error: TercetError) -> str:
+        """Describe an error in terms of this command, with advice where there is any."""
         if error == rpc_errors.PERMISSION_DENIED:
             return f"{error}: the user needs read and write permission for {self._subject}"
         if error == rpc_errors.NO_SPACE:

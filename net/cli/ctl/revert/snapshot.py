@@ -59,6 +59,7 @@ def load_snapshot(
 
 
 def _verify_checksum(read: Read, size: int, progress: Callable[[str], None]) -> None:
+    """Raise ``Failure`` unless the file ends with the SHA-256 hash of its content."""
     if not has_hash(size):
         raise Failure(
             ERROR, "the snapshot has no checksum: it is truncated, or `snapshot save` did not write it"

@@ -37,6 +37,7 @@ class Tracker:
     def __init__(
         self, client: RpcClient, reader: Reader, plan: Plan, *, baseline: int, preview_revision: int
     ) -> None:
+        """Prepare a watch from the revision after ``baseline``. ``run`` opens it."""
         self._client = client
         self._reader = reader
         self._plan = plan

@@ -84,7 +84,11 @@ class Writer:
                 self._keys_max = len(changes) // 2
             elif is_too_large(error):
                 self._reduce_size(changes)
-            elif error != rpc_errors.LEASE_NOT_FOUND or not await self._mark_lost_leases(changes):
+            elif error == rpc_errors.LEASE_NOT_FOUND:
+                has_lost_leases = await self._mark_lost_leases(changes)
+                if not has_lost_leases:  # the same transaction would be sent again
+                    raise
+            else:
                 raise
             return None
         if not result.succeeded:
@@ -97,6 +101,7 @@ class Writer:
         return any(self._plan.first_change(change.key) for change in changes)
 
     def _reduce_size(self, changes: list[Change]) -> None:
+        """After a transaction was too large: halve the limit, or give up on a single key."""
         if len(changes) == 1:
             self._plan.mark_too_large(changes[0].key)
         else:
