@@ -197,8 +197,8 @@ def persisted(state: RaftState, event: Persisted, out: EffectsBuilder) -> RaftSt
     index = event.index
     # While a slow disk writes entry 4 of term 1, the leader of term 2 replaces it, so the report is for
     # another entry. If the leader of term 3 restores the first entry, index and term match again, but the
-    # queued write of term 2 will still overwrite it on disk. Only ``under`` reveals that case.
-    replaced = state.log.term_at(index) != event.term or 0 < event.under < state.conflict_term
+    # queued write of term 2 will still overwrite it on disk. ``issued_in_term`` reveals that case.
+    replaced = state.log.term_at(index) != event.term or 0 < event.issued_in_term < state.conflict_term
     if replaced or state.installing is not None:
         out.reject("persisted/replaced", f"entry {index} of term {event.term}")
         return state

@@ -317,14 +317,14 @@ class Persisted(_Event, frozen=True, array_like=True, tag="Persisted"):
     """All effects up to the entry at ``index`` are durable.
 
     ``(index, term)`` identifies the last entry written, so the core can ignore a report for entries that have
-    since been replaced. ``under`` is the core's currentTerm when the newest of these effects was produced (0
-    if not set). The same entry can be written, replaced and written again, and only this term distinguishes
-    the two writes.
+    since been replaced. ``issued_in_term`` is the core's currentTerm when the newest of these effects was
+    produced (0 if not set). The same entry can be written, replaced and written again, and only this term
+    distinguishes the two writes.
     """
 
     index: int
     term: int
-    under: int = 0
+    issued_in_term: int = 0
 
 
 class Applied(_Event, frozen=True, array_like=True, tag="Applied"):

@@ -156,10 +156,9 @@ class Run:
             # Finding no violation is not a pass if the linearizability checker has given up.
             require_decided(self._timeline.verdict)
             return
-        # ``guarantee`` is a sentence that describes the first violated property.
-        _, guarantee = explain_verdict("invalid", violations)
+        _headline, broken_guarantee = explain_verdict("invalid", violations)
         timeline = replace(self._timeline, run_violations=violations)
-        details = [guarantee, *map(str, violations), self._describe(timeline)]
+        details = [broken_guarantee, *map(str, violations), self._describe(timeline)]
         raise PropertyViolation(violations[0].property, "\n".join(details))
 
     def _history_violations(self) -> list[Violation]:

@@ -4,7 +4,7 @@ This avoids one task wake-up per request and lets requests that arrive together 
 queue work for the Raft task. Peer connections are urgent: they have a separate poller, so that a heartbeat
 does not wait behind thousands of clients.
 
-The polling task runs in a nursery that one of the callers of ``receive_each``, the *host*, opens. When it
+The polling task runs in a nursery that one of the callers of ``receive_each``, the *runner*, opens. When it
 returns, the longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
 
 While a member runs, its Raft task borrows both pollers and the polling tasks rest (``net.real.io_waker``).
@@ -73,7 +73,7 @@ class Poller:
         self._epoll = portable.new_epoll()
         self._ready: deque[tuple[int, int]] = deque()  # epoll events that were not served yet
         self._readers: dict[int, _Reader] = {}
-        self._host: _Reader | None = None
+        self._runner: _Reader | None = None
         self._returned = Waker()  # where the polling task waits while the poller is lent
 
     def fileno(self) -> int:
@@ -127,23 +127,23 @@ class Poller:
     async def receive_each(self, sock: socket.socket, on_data: ReceiveCallback) -> None:
         """Pass the data of ``sock`` to ``on_data``, as in ``Connection.receive_each``.
 
-        The caller only waits, but it runs the polling task for all sockets while it is the host.
+        The caller only waits, but it runs the polling task for all sockets while it is the runner.
         """
         descriptor = sock.fileno()
         reader = _Reader(sock, on_data)
         if descriptor in self._readers:
             raise trio.BusyResourceError("another task is receiving on this connection")
-        if self._host is None:
-            self._host = reader
+        if self._runner is None:
+            self._runner = reader
         try:
             try:
                 self._epoll.register(descriptor, portable.EPOLLIN)
             except OSError as problem:  # the kernel is out of resources
                 raise trio.BrokenResourceError(str(problem)) from problem
             self._readers[descriptor] = reader
-            if self._host is not reader:
+            if self._runner is not reader:
                 await self._wait(descriptor, reader)
-            if reader.result is None:  # the call is not over, so this reader is the host
+            if reader.result is None:  # the call is not over, so this reader is the runner
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._poll)
                     await self._wait(descriptor, reader)
@@ -151,7 +151,7 @@ class Poller:
         finally:
             if self._readers.get(descriptor) is reader:
                 self._unregister(descriptor)
-            if self._host is reader:
+            if self._runner is reader:
                 self._hand_over()
         assert reader.result is not None
         try:
@@ -160,7 +160,7 @@ class Poller:
             reader.result = None  # the traceback of an error refers to ``reader``, which would be a cycle
 
     async def _wait(self, descriptor: int, reader: _Reader) -> None:
-        """Wait until the call is over or becomes the host. Cancellation stops the callbacks immediately."""
+        """Wait until the call is over or becomes the runner. Cancellation stops the callbacks immediately."""
 
         def abort(_: Any) -> trio.lowlevel.Abort:
             reader.task = None
@@ -171,14 +171,14 @@ class Poller:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def _hand_over(self) -> None:
-        """Make the longest-waiting reader the host, or close the epoll set if there is none."""
-        self._host = next(iter(self._readers.values()), None)
-        if self._host is not None:
-            self._host.wake()
+        """Make the longest-waiting reader the runner, or close the epoll set if there is none."""
+        self._runner = next(iter(self._readers.values()), None)
+        if self._runner is not None:
+            self._runner.wake()
         self._close_if_unused()
 
     def _close_if_unused(self) -> None:
-        if self._host is None and not self.is_lent:
+        if self._runner is None and not self.is_lent:
             self.closed = True
             trio.lowlevel.notify_closing(self._epoll.fileno())
             self._epoll.close()

@@ -58,27 +58,25 @@ class StoredModels(msgspec.Struct):
     Recording a read is cheap. The values are decoded a second time only after a validator has objected.
     """
 
-    reads: list[tuple[Callable[[Any], Any], bytes | str]] = []  # decoders with their data, not yet indexed
-    index: set[Hashable] | None = None  # the ``_equality_key`` of each model; None: no lookup has needed it
+    undecoded_reads: list[tuple[Callable[[Any], Any], bytes | str]] = []  # decoders with their data
+    model_keys: set[Hashable] | None = None  # from ``_equality_key``; None until the first lookup
 
     def record_read(self, decode: Callable[[Any], Any], data: bytes | str) -> None:
         """Record that the call has read the value ``decode(data)``."""
-        self.reads.append((decode, data))
+        self.undecoded_reads.append((decode, data))
 
     def __bool__(self) -> bool:
         """Return whether any read was recorded. If not, no model is exempt from validation."""
-        return bool(self.reads or self.index)
+        return bool(self.undecoded_reads or self.model_keys)
 
     def __contains__(self, model: object) -> bool:
         """Return whether a stored value that the call has read contains a model equal to ``model``."""
-        if self.index is None:
-            self.index = set()
-        # ``reads`` holds the encoded values that were read since the last lookup. Decode them only now, and
-        # add a hashable key for each of their Pydantic models to ``index``.
-        while self.reads:
-            decode, data = self.reads.pop()
-            self.index |= _keys_of_models_in(decode(data))
-        return _equality_key(model) in self.index
+        if self.model_keys is None:
+            self.model_keys = set()
+        while self.undecoded_reads:
+            decode, data = self.undecoded_reads.pop()
+            self.model_keys |= _keys_of_models_in(decode(data))
+        return _equality_key(model) in self.model_keys
 
 
 def _keys_of_models_in(value: Any) -> set[Hashable]:

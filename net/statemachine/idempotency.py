@@ -58,17 +58,17 @@ _COUNTER_LIMIT: Final = 1 << 62
 
 
 class _Usage(msgspec.Struct, array_like=True):
-    """The keys of one user, which have the numbers from ``first`` to ``end - 1``."""
+    """The keys of one user, which have the numbers from ``oldest`` to ``end - 1``."""
 
-    first: int = 0
-    first_outcome: int = 0  # keys with lower numbers have no outcome
+    oldest: int = 0
+    oldest_with_outcome: int = 0  # keys with lower numbers have no outcome
     end: int = 0
     outcome_bytes: int = 0  # the total size of their outcomes
 
     @property
     def key_count(self) -> int:
         """The number of keys that the user has."""
-        return self.end - self.first
+        return self.end - self.oldest
 
 
 class _Record(msgspec.Struct, array_like=True):
@@ -173,7 +173,7 @@ class IdempotencyKeys:
         """Return whether the oldest key of a user has expired."""
         if usage.key_count <= 0:
             return False
-        oldest = self._load_record(_record_key(user_hash, usage.first))
+        oldest = self._load_record(_record_key(user_hash, usage.oldest))
         return oldest.time + RETENTION_SECONDS <= now
 
     def _load_usage(self, user_hash: bytes) -> _Usage:
@@ -196,15 +196,13 @@ class IdempotencyKeys:
 
     def _delete_oldest_key(self, user_hash: bytes, usage: _Usage) -> int:
         """Delete the oldest key of a user, update ``usage``, and return the size of the key's outcome."""
-        record_key = _record_key(user_hash, usage.first)
+        record_key = _record_key(user_hash, usage.oldest)
         record = self._load_record(record_key)
         self._rows.write(self._records_group, record_key, None)
         self._rows.write(self._index_group, record.index, None)
         size = 0 if record.outcome is None else outcome_size(record.outcome)
-        usage.first += 1  # a user's keys are numbered by age, and this is the number of the oldest
-        # ``first_outcome`` is the number of the oldest key that may still have an outcome. That cannot be a
-        # deleted key.
-        usage.first_outcome = max(usage.first_outcome, usage.first)
+        usage.oldest += 1
+        usage.oldest_with_outcome = max(usage.oldest_with_outcome, usage.oldest)
         usage.outcome_bytes -= size
         return size
 
@@ -218,9 +216,9 @@ class IdempotencyKeys:
         for _ in range(_STEP_KEYS):
             if usage.outcome_bytes <= OUTCOME_BYTES_MAX:
                 break
-            oldest_with_outcome = _record_key(user_hash, usage.first_outcome)
-            written_bytes += self._drop_outcome(oldest_with_outcome, usage)
-            usage.first_outcome += 1
+            record_key = _record_key(user_hash, usage.oldest_with_outcome)
+            written_bytes += self._drop_outcome(record_key, usage)
+            usage.oldest_with_outcome += 1
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
             written_bytes += self._drop_outcome(new_record_key, usage)
         return written_bytes
@@ -248,7 +246,7 @@ def check_imported_key_row(group_suffix: str, key: bytes, value: bytes) -> None:
     """
     if group_suffix == _USERS:
         usage = msgspec.msgpack.decode(value, type=_Usage)
-        has_valid_numbers = 0 <= usage.first <= usage.first_outcome <= usage.end < _COUNTER_LIMIT
+        has_valid_numbers = 0 <= usage.oldest <= usage.oldest_with_outcome <= usage.end < _COUNTER_LIMIT
         has_valid_totals = usage.key_count <= KEYS_MAX and 0 <= usage.outcome_bytes < _COUNTER_LIMIT
         if not (has_valid_numbers and has_valid_totals):
             raise ValueError("its counters are out of range")

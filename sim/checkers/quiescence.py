@@ -243,8 +243,8 @@ class QuiescenceChecker:
 
     def _connections_of(self, name: str) -> list[Endpoint]:
         process = self._cluster.sim.hosts[name].process
-        sockets = () if process is None else process.sockets.values()
-        return [socket for socket in sockets if isinstance(socket, Endpoint)]
+        resources = () if process is None else process.resources.values()
+        return [resource for resource in resources if isinstance(resource, Endpoint)]
 
     def _inspect(self, host: str) -> Iterator[tuple[_Item, object]]:
         """Yield each item of a member that is not at rest, with its value for the report."""

@@ -182,11 +182,11 @@ def _check_durability(step: _Step) -> None:
             waits = after.installing is before.installing and after.log is before.log
             _require(waits and not _acknowledged(step), "snapshot (7)", "an installation completes first")
     elif after.persisted_index > before.persisted_index:
-        # ``under`` is the term that ordered the write. A truncation in a later term makes it stale.
+        # A truncation in a later term than that of the write makes the report stale.
         written = (
             type(event) is Persisted
             and (event.index, event.term) == (after.persisted_index, after.log.term_at(event.index))
-            and not 0 < event.under < before.conflict_term
+            and not 0 < event.issued_in_term < before.conflict_term
         )
         _require(written, rule, "an entry becomes durable only when its own write completes")
 

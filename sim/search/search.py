@@ -247,7 +247,6 @@ class Search:
             return failure if failure.has_drawn else self._shrink(failure)
 
         accepted_runs = self._summary.runs - runs_before  # the summary does not count discarded runs
-        # ``_baseline`` is the run without faults, which was made before this search.
         if self._baseline.is_rejected and accepted_runs == 0:
             _reject_unchecked_test()
         return None

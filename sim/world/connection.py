@@ -441,7 +441,7 @@ class Endpoint:
         self._in: Pipe
         self._out: Pipe
         self._handle = process.next_handle()
-        process.sockets[self._handle] = self
+        process.resources[self._handle] = self
 
     @property
     def remote(self) -> str:
@@ -744,7 +744,7 @@ class Endpoint:
         self._stop_keepalive()
         self._out.kill()
         self.process.host.engine.note(_NOTE_FAILURE, self.process.host.index, code)
-        self.process.sockets.pop(self._handle, None)
+        self.process.resources.pop(self._handle, None)
         woke = self._in.reader.fire()
         return self._out.writer.fire() or woke
 
@@ -771,7 +771,7 @@ class Endpoint:
         self._closed = True
         self.gone = True
         self._stop_keepalive()
-        self.process.sockets.pop(self._handle, None)
+        self.process.resources.pop(self._handle, None)
         self._in.buffer.clear()
         self._in.buffered = 0
         self._in.reader.fire()

@@ -56,7 +56,8 @@ class SimDatagramSocket:
         self.waiter: DeferredWakeup = self._waiter  # fires when a datagram or an error arrives
         self._closed = False
         self._handle = process.next_handle()
-        process.sockets[self._handle] = network.udp_sockets[self._key] = self
+        process.resources[self._handle] = self
+        network.udp_sockets[self._key] = self
 
     async def receive(self) -> tuple[bytes, tuple[Any, ...]]:
         await trio.lowlevel.checkpoint_if_cancelled()  # a burst is received without yielding
@@ -153,5 +154,5 @@ class SimDatagramSocket:
         """Release the port. UDP notifies no peer."""
         self._closed = True
         del self._network.udp_sockets[self._key]
-        self._process.sockets.pop(self._handle, None)
+        self._process.resources.pop(self._handle, None)
         self.waiter.fire()

@@ -36,8 +36,8 @@ __all__ = [
     "Mortal",
     "Process",
     "ProcessDied",
+    "Resource",
     "ServiceManager",
-    "Socket",
     "Waiter",
 ]
 
@@ -78,11 +78,11 @@ class Mortal(Protocol):
     def die(self) -> None: ...
 
 
-class Socket(Protocol):
-    """A kernel socket that must be cleaned up when its process exits."""
+class Resource(Protocol):
+    """Something that must be closed when its process ends, such as a socket or a memory map."""
 
     def cut(self, *, reset: bool, silent: bool = False) -> None:
-        """Close the socket permanently. ``reset`` and ``silent`` determine what the peer observes."""
+        """Close it permanently. For a socket, ``reset`` and ``silent`` determine what the peer observes."""
 
 
 class ServiceManager(Protocol):
@@ -267,8 +267,8 @@ class Process:
         self.done = trio.Event()
         self.error: BaseException | None = None  # the exception it exited with, unless it was killed
         self.ended: int | None = None  # time of the kill in virtual ns; later operations are rolled back
-        #: Open handles with a ``cut(reset)`` method, by increasing number (a set would be unordered).
-        self.sockets: dict[int, Socket] = {}
+        #: By increasing handle, because a set would be unordered.
+        self.resources: dict[int, Resource] = {}
         self.locks: dict[str, object] = {}
         #: Active waiters. All of them must be woken when the process dies, even in shielded scopes.
         self.waiting: dict[Mortal, None] = {}
@@ -295,8 +295,8 @@ class Process:
     def take_socket(self, previous: Process, handle: int) -> int:
         """Take over a socket of another process of the host, and return its new handle."""
         new_handle = self.next_handle()
-        if handle in previous.sockets:
-            self.sockets[new_handle] = previous.sockets.pop(handle)
+        if handle in previous.resources:
+            self.resources[new_handle] = previous.resources.pop(handle)
         return new_handle
 
     def check(self) -> None:

@@ -148,13 +148,14 @@ class SimNetwork:
             if key not in self._listeners and key not in self.udp_sockets:
                 return host.next_port
 
-    def _sockets_of(self, host: LinkEnd) -> list[object]:
-        return [socket for process in self.hosts[host.name].processes for socket in process.sockets.values()]
+    def _resources_of(self, host: LinkEnd) -> list[object]:
+        processes = self.hosts[host.name].processes
+        return [resource for process in processes for resource in process.resources.values()]
 
     def reset_between(self, host: LinkEnd, other: LinkEnd) -> int:
         """Reset both ends of every connection between two hosts, and return the number of connections."""
         count = 0
-        for socket in self._sockets_of(host):
+        for socket in self._resources_of(host):
             if isinstance(socket, Endpoint) and socket.other_end.process.host is other:
                 socket.other_end.fail(errno.ECONNRESET)
                 socket.fail(errno.ECONNRESET)
@@ -164,7 +165,7 @@ class SimNetwork:
     def half_open_between(self, host: LinkEnd, other: LinkEnd) -> int:
         """Drop ``host``'s end of its connections to ``other``, leaving them half-open. Return how many."""
         count = 0
-        for socket in self._sockets_of(host):
+        for socket in self._resources_of(host):
             if isinstance(socket, Endpoint) and socket.other_end.process.host is other:
                 socket.fail(errno.ECONNRESET)
                 count += 1
@@ -190,7 +191,7 @@ class SimListener:
         self._closed = False
         self._accepting = False
         self._handle = process.next_handle()
-        process.sockets[self._handle] = self
+        process.resources[self._handle] = self
 
     @property
     def address(self) -> str:
@@ -250,7 +251,7 @@ class SimListener:
         """Stop listening and reset the connections that have not been accepted."""
         self._closed = True
         self._network.unbind(self)
-        self.process.sockets.pop(self._handle, None)
+        self.process.resources.pop(self._handle, None)
         while self._queue:
             self._queue.popleft().cut(reset=reset, silent=silent)
         self.waiter.fire()

@@ -258,7 +258,7 @@ class SimWorld:
             process.fatal_signal = fatal_signal
             process.host.children.remove(process)
             self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | _CHILD_ENDED)
-            self._cut_sockets(process, silent=False)
+            self._close_resources(process, silent=False)
             process.die()
             process.scope.cancel()
 
@@ -281,7 +281,7 @@ class SimWorld:
         finally:
             if process.alive:
                 process.alive = False
-                self._cut_sockets(process, silent=False)
+                self._close_resources(process, silent=False)
             process.done.set()
         if process.restarts and process.error is not None:
             self.restart(host.name)
@@ -345,7 +345,7 @@ class SimWorld:
                 host.stalled_until = 0  # no longer ahead of virtual time
             process.alive = False
         for process in processes:
-            self._cut_sockets(process, silent=cuts_power)
+            self._close_resources(process, silent=cuts_power)
         if main is not None and main.ended is not None:
             host.disk.die_at(main.ended)
         if cuts_power:
@@ -369,11 +369,11 @@ class SimWorld:
         self._end(host, cuts_power=False, died_at=died_at)
         self.engine.at(died_at + _RESTART_NS, lambda name: bool(self.restart(name)), host.name)
 
-    def _cut_sockets(self, process: Process, *, silent: bool) -> None:
-        """Close a process's sockets and release its locks. With ``silent``, its peers get no FIN."""
-        for socket in list(process.sockets.values()):
-            socket.cut(reset=False, silent=silent)
-        process.sockets.clear()
+    def _close_resources(self, process: Process, *, silent: bool) -> None:
+        """Close a process's resources and release its locks. With ``silent``, its peers get no FIN."""
+        for resource in list(process.resources.values()):
+            resource.cut(reset=False, silent=silent)
+        process.resources.clear()
         process.locks.clear()
 
     def _crash_point(self, host: Host, operation: str) -> None:

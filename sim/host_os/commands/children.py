@@ -260,7 +260,6 @@ def reporting_errors(is_failure_expected: bool = False) -> Iterator[None]:
         leaf = only_leaf(error)  # unwraps exception groups that have a single member
         is_ordinary_error = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
         is_left_to_parent = is_failure_expected and is_ordinary_error
-        # ``is_exit_explained_by_disk_fault`` is true if an injected disk fault has caused the error.
         if is_left_to_parent or kernel.is_exit_explained_by_disk_fault(process, leaf):
             log_event(f"{process.name} ends with {type(leaf).__name__}")
         else:

@@ -154,11 +154,11 @@ def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
 
 def _fail_test_on_worker_error(worker_class: Any) -> None:
     """Make an exception in a worker's loop fail the test. gunicorn would only log it."""
-    real_init_process = worker_class.init_process  # despite its name, it runs the worker's whole loop
+    run_worker_loop = worker_class.init_process
 
     def init_process(worker: Any) -> None:
         with reporting_errors():
-            real_init_process(worker)
+            run_worker_loop(worker)
 
     worker_class.init_process = init_process
 

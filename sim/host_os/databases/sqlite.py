@@ -165,10 +165,9 @@ class _Session:
         self._creator: _Creator | None = None
         if checks_thread:
             self._creator = _Creator(current_kernel().running_thread, threading.get_ident())
-        # The connection must end with its process. Despite its name, ``sockets`` holds any such resource:
-        # when the process ends, it calls ``cut`` of each entry, which here closes the connection without I/O.
+        # When the process ends, ``cut`` closes the connection without I/O.
         self._handle = process.next_handle()
-        process.sockets[self._handle] = self
+        process.resources[self._handle] = self
         # If the process exits normally, an exit handler closes its connections in the usual way before that.
         _register_exit_handler()
 
@@ -245,7 +244,7 @@ class _Session:
 
     def unregister(self) -> None:
         """Unregister from the process, whose end need not close a connection that the program has closed."""
-        self.process.sockets.pop(self._handle, None)
+        self.process.resources.pop(self._handle, None)
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
         """Close the connection without I/O, because the process that has opened it is ending.
@@ -292,8 +291,7 @@ def _close_at_exit() -> None:
     has_daemon_thread = len(current_kernel().state().threads) > 1
     if has_daemon_thread:  # it may still use the connections
         return
-    # Despite its name, ``sockets`` holds every resource that ends with the process.
-    for resource in list(current_process().sockets.values()):
+    for resource in list(current_process().resources.values()):
         if isinstance(resource, _Session):
             resource.call(resource.close)
 

@@ -105,10 +105,8 @@ class _Mirror:
 
         # Observe the inode. From now on, it calls ``changed``, ``resized``, ``reload`` and ``flush``.
         inode.mirrors += (self,)
-        # The mirror must end with its process. Despite its name, ``sockets`` holds any such resource: when
-        # the process ends, it calls ``cut`` of each entry.
         self._handle = self.process.next_handle()
-        self.process.sockets[self._handle] = self
+        self.process.resources[self._handle] = self
         self.kernel.cleanups.append(self.real_file.close)  # in case the process outlasts the run
 
     def is_attached(self) -> bool:
@@ -238,7 +236,7 @@ class _Mirror:
         if self.is_attached():
             self.flush(0, self.inode.size)
             self.inode.mirrors = tuple(mirror for mirror in self.inode.mirrors if mirror is not self)
-            self.process.sockets.pop(self._handle, None)
+            self.process.resources.pop(self._handle, None)
             self.real_file.close()
 
 
