@@ -143,8 +143,9 @@ def _add_to_window(mask: int, start: int, number: int) -> tuple[int, int]:
 class _Searcher:
     """The state of one search: the linked list and the configuration cache.
 
-    Completed operations and indeterminate writes are numbered separately, in the order of invocation. An
-    *entry* of the list is a call or a return of a completed operation. Entries are numbered in time order.
+    Completed operations and indeterminate writes are numbered separately, in the order of invocation. The
+    list has an entry for the call and one for the return of each completed operation. Entries are numbered in
+    time order.
     """
 
     def __init__(self, operations: Sequence[Operation], table: Transitions, budget: Budget) -> None:

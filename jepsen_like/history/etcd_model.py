@@ -1,8 +1,8 @@
 """A reference model of etcd's key-value API: apply a request and verify its entire recorded response.
 
 It follows etcd's API rules and shares no code with the server. The store is a dict from key to ``KeyState``.
-A request's *effects* are returned as values (key and new state, None for a deletion), so that a replay can
-undo them. Range semantics are in ``etcd_ranges``.
+A request's changes are returned as values (key and new state, None for a deletion), so that a replay can undo
+them. Range semantics are in ``etcd_ranges``.
 """
 
 from __future__ import annotations

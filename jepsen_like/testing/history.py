@@ -4,10 +4,10 @@ Invocations and returns are numbered in the order in which they happen. A simula
 at a time, so that order is the real-time order. This module adapts calls to ``checkers.linearizable`` for a
 built-in model, and to ``checkers.greedy`` for an ordinary Python class.
 
-A history is *linearizable* if the calls can be put in one sequential order that respects real time and in
-which the model returns every recorded result. As in Jepsen, the outcome of a call is "ok" if it returned,
-"fail" if it certainly had no effect, and "info" if that is unknown. The checkers take each call as an
-``Operation``, in which ``f`` is its name and ``invoke`` and ``returned`` are the numbers of its two ends.
+The check looks for one sequential order of the calls that respects real time and in which the model returns
+every recorded result. As in Jepsen, the outcome of a call is "ok" if it returned, "fail" if it certainly had
+no effect, and "info" if that is unknown. The checkers take each call as an ``Operation``, in which ``f`` is
+its name and ``invoke`` and ``returned`` are the numbers of its two ends.
 """
 
 from __future__ import annotations

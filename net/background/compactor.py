@@ -1,10 +1,10 @@
 """Auto compaction with etcd's semantics: the leader compacts history by age or by revision count.
 
-*periodic*: sample the revision 10 times per period (per hour if the period is longer) and compact to the
+"periodic": sample the revision 10 times per period (per hour if the period is longer) and compact to the
 revision of one period ago. The first compaction follows a full period; later ones run every period, and at
 least hourly.
 
-*revision*: every 5 minutes, compact all but the configured number of most recent revisions.
+"revision": every 5 minutes, compact all but the configured number of most recent revisions.
 
 Unlike in etcd, a restart does not reset these timers: every member stores its samples in the file
 ``member/revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the

@@ -1,10 +1,10 @@
 """Decide how a member starts: from its WAL, by bootstrapping a new cluster, or by joining one.
 
 If a WAL exists, it determines the member's identity and, as in etcd, the bootstrap flags are ignored. The one
-exception is a request for a *new* cluster with a different token, which is rejected as a mistake. Without a
+exception is a request for a "new" cluster with a different token, which is rejected as a mistake. Without a
 WAL, ``--initial-cluster-state`` decides.
 
-*new*: The member and cluster IDs are derived from ``--initial-cluster``. The log starts with one committed
+"new": The member and cluster IDs are derived from ``--initial-cluster``. The log starts with one committed
 entry per initial member, identical on all members. A member that lost its data directory must not start this
 way: it has forgotten its votes and acknowledged entries but would count toward quorums under its old ID.
 Before binding or writing anything, it therefore fetches ``/members`` from its peers; a member listed with
@@ -12,7 +12,7 @@ client URLs has started before. The check is best effort: unreachable or slow pe
 cluster could bootstrap), and a peer that just restarted may not have replayed the entry yet. Once the check
 has failed, ``net.startup.exclusion`` keeps the member from starting without a peer's help.
 
-*existing*: The member was added with a random ID. It fetches ``/members`` from its peers, verifies that the
+"existing": The member was added with a random ID. It fetches ``/members`` from its peers, verifies that the
 flags list the same peer URLs, and finds its ID by its own URLs. It starts with an empty log and waits for the
 leader.
 """

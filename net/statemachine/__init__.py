@@ -10,13 +10,17 @@ into rows.
 This package needs no node. The router, the leader, the rollout of versions and queries belong in
 ``server.machines``.
 
-Terms used throughout the package:
+``docs/reference/glossary.md`` defines group, migration, shape, stamp and suspect. Further terms:
 
-- A *group* is a named, ordered set of rows (``layout``).
-- A *shape* describes the structure of a type without referring to any class (``shape``).
-- The *active schema* is the stored description of the class that may serve a state machine (``schema``).
-- *Plain data* is a value that was decoded without its type: a record is a dict, a set or tuple is a list.
-- A *step* is what one deployment does to older values. The *stamp* of a value tells which steps it has had.
+- The *active schema* is the stored description of the class that may serve a state machine (``schema``). To
+  *activate* a class is to make it that class.
+- A *model* is a Pydantic model. Its validators run on new values, but not on stored ones (``models``).
+- A *record* is a value with attributes, such as a dataclass, a Struct or a model. A *tag* is the attribute
+  that tells the records of a union apart.
+- *Plain data* is a value that was decoded without its type: a record is a dict, or a list if it is stored as
+  an array, and a set or tuple is a list.
+- A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
+- A *rewrite* applies the migrations to all stored values in the background (``rewrite``).
 - A *hidden* field or attribute is stored, but the active class lacks it, as after a rollback.
-- A *suspect* is a call that may have stopped an earlier leader, so its attempts are counted (``attempts``).
+- An *attempt* is a replicated row which records that a leader is about to run a suspect (``attempts``).
 """

@@ -1,13 +1,8 @@
 """Make a class the active one. This changes metadata: ``rewrite`` converts the stored values afterward.
 
-Terms:
-
-- The *active schema* has the types that the class declares, and in ``stored`` how each field is stored.
-- A *step* is what one deployment does to older values: it runs conversions and adds defaults. A *rewrite*
-  applies the steps to all stored values in the background.
-- The ``Plan`` tells what becomes of each stored field. ``before`` and ``after`` describe how it is stored. A
-  *moved* field changes between a dict and a table. An *unreadable* one was removed or does not fit its new
-  type, so only ``upgrade`` can carry its data over.
+The ``Plan`` tells what becomes of each stored field. ``before`` and ``after`` describe how it is stored. A
+*moved* field changes between a dict and a table. An *unreadable* one was removed or does not fit its new
+type, so only ``upgrade`` can carry its data over.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ from .codec import Codec, encode
 from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
 from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
-from .schema import Contents, Plan, Schema, Step, Stored
+from .schema import Contents, Migration, Plan, Schema, Stored
 from .shape import TABLE, Shape, as_plain
 from .table_keys import decode_key
 from .transaction import Outcome, Transaction
@@ -145,8 +140,8 @@ class Activation(Transaction):
     def _carry_over_changed_fields(self, fields: dict[str, Any], plan: Plan) -> None:
         """Add to an instance's ``fields`` the old values that the new class cannot load from their rows."""
         # A field that changes between a dict and a table needs other rows, so read all of its items now.
-        for name, steps in plan.moved.items():
-            fields[name] = self._read_moved_field(name, plan.before[name], steps)
+        for name, migrations in plan.moved.items():
+            fields[name] = self._read_moved_field(name, plan.before[name], migrations)
         # A field whose new type does not fit its stored value starts with that value as plain dicts and
         # lists. The user's ``upgrade`` must replace it with a value of the new type, or the activation fails.
         for name in plan.unreadable:
@@ -188,12 +183,12 @@ class Activation(Transaction):
                     f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
                 )
 
-    def _read_moved_field(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
+    def _read_moved_field(self, name: str, stored: Stored, migrations: Sequence[Migration]) -> Any:
         """Return the items of a field that changes between a dict and a table, as a dict of the new types.
 
         Args:
             stored: How the field is stored so far.
-            steps: The conversions that its items may need.
+            migrations: The conversions that its items may need.
 
         Raises:
             ValueError: A table is too large for a dict, which each command must be able to write whole.
@@ -210,7 +205,7 @@ class Activation(Transaction):
         table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
         if table_rows.size > raised_limit:
             raise ValueError(too_large)
-        data = encode(self._read_plain(stored, steps))
+        data = encode(self._read_plain(stored, migrations))
         becomes_dict = name not in definition.tables
         if becomes_dict and len(data) > normal_limit:
             raise ValueError(too_large)
@@ -230,18 +225,18 @@ class Activation(Transaction):
         # suspect a forgotten rename.
         self.read_fields += (name,)
         stored = self.plan.before[name]
-        # Apply only the pending conversions of earlier deployments (``stored.steps``), and none of the new
-        # class. The value then has the form that the previous class saw.
-        return self._read_plain(stored, stored.steps)
+        # Apply only the pending migrations of earlier deployments, and none of the new class. The value then
+        # has the form that the previous class saw.
+        return self._read_plain(stored, stored.migrations)
 
-    def _read_plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
-        """Return a stored field as plain data, with ``steps`` applied. A table becomes a dict."""
+    def _read_plain(self, stored: Stored, migrations: Sequence[Migration]) -> Any:
+        """Return a stored field as plain data, with ``migrations`` applied. A table becomes a dict."""
         machine = self.scope.definition.name
         rows = self.scope.rows
-        converter = Converter(steps, self.scope.definition.conversions)
+        converter = Converter(migrations, self.scope.definition.conversions)
 
         def convert_row(row: bytes) -> Any:
-            # The stamp at the start of a row tells which of the steps it has already had.
+            # The stamp at the start of a row tells which of the migrations it has already had.
             stamp, data = split_stamp(row)
             return converter.apply(stamp, as_plain(data))
 
@@ -260,7 +255,7 @@ def _is_same_rewrite(before: Stored | None, after: Stored | None) -> bool:
     """
     if before is None or after is None:
         return False
-    return before.row == after.row and before.steps == after.steps
+    return before.row == after.row and before.migrations == after.migrations
 
 
 def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
@@ -291,21 +286,22 @@ def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> d
     retained_events = {name: shape for name, shape in new.events.items() if name in contents.events}
     entries = {}
     for target, shapes in ((EVENTS, retained_events), (TIMERS, new.commands)):
-        steps = _steps_after_activation(old, target, shapes, new.version)
-        if steps:
-            # ``steps`` has the conversions, with their own shapes. So ``shape`` is only a placeholder here.
-            # Each event and timer records the version that wrote it, so the version serves as the stamp.
-            entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, steps=steps)
+        migrations = _migrations_after_activation(old, target, shapes, new.version)
+        if migrations:
+            # ``migrations`` has the conversions, with their own shapes. So ``shape`` is only a placeholder
+            # here. Each event and timer records the version that wrote it, so the version serves as the
+            # stamp.
+            entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, migrations=migrations)
     return entries
 
 
-def _steps_after_activation(
+def _migrations_after_activation(
     old: Schema, target: str, shapes: Mapping[str, Shape], version: int
-) -> tuple[Step, ...]:
-    """Return the conversion steps that the stored events or timers need once a new class is active.
+) -> tuple[Migration, ...]:
+    """Return the migrations that the stored events or timers need once a new class is active.
 
-    A step holds the conversions of one deployment, and remains until the leader has applied it to all older
-    values. The result has the remaining steps, plus a new one if the new class has further conversions.
+    A migration remains until the leader has applied it to all older values. The result has the remaining
+    migrations, plus a new one if the new class has further conversions.
 
     Args:
         old: The schema that is active so far.
@@ -313,15 +309,15 @@ def _steps_after_activation(
         shapes: The new shape of each class of event, or of the arguments of each command.
         version: The version of the new class.
     """
-    unfinished_steps = old.stored[target].steps if target in old.stored else ()
+    unfinished_migrations = old.stored[target].migrations if target in old.stored else ()
     shapes_to_convert = {}
     for name, shape in shapes.items():
         has_new_conversion = any(to_version > old.version for to_version in shape.conversion_versions())
         if has_new_conversion:
             shapes_to_convert[name] = shape.with_conversions_after(old.version)
     if not shapes_to_convert:
-        return unfinished_steps
-    # The step applies to the events or timers that a version below ``stamp`` has written. Its "record" only
-    # serves as a container, with one part for each class of event or each command.
-    new_step = Step(stamp=version, shape=Shape("record", parts=shapes_to_convert))
-    return (*unfinished_steps, new_step)
+        return unfinished_migrations
+    # The migration applies to the events or timers that a version below ``stamp`` has written. Its "record"
+    # only serves as a container, with one part for each class of event or each command.
+    new_migration = Migration(stamp=version, shape=Shape("record", parts=shapes_to_convert))
+    return (*unfinished_migrations, new_migration)

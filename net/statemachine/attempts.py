@@ -1,7 +1,7 @@
 """Count the attempts of calls that may have blocked or stopped an earlier leader (safety rule 9).
 
-A *suspect* is a call that a client retries, a timer that was due when the leader changed, an upgrade, or
-one of a leader's first batches of a rewrite. The leader runs one only after an entry with an ``Attempt`` has
+The suspects are the calls that a client retries, the timers that were due when the leader changed, upgrades,
+and a leader's first batches of a rewrite. The leader runs one only after an entry with an ``Attempt`` has
 taken effect. The entry with the outcome deletes that row. A leader that finds the row therefore knows of an
 attempt without an outcome.
 
@@ -110,8 +110,7 @@ def identify_suspect(
 ) -> CrashSuspect:
     """Return the identity of a suspect: user code that may have crashed an earlier leader.
 
-    A suspect is a call, a timer, an upgrade or a batch of conversions. The leader counts its attempts in a
-    replicated row, and rejects it after too many crashes.
+    The leader counts a suspect's attempts in a replicated row, and rejects it after too many crashes.
 
     Args:
         machine: The name of the state machine.
@@ -157,8 +156,6 @@ class Attempts:
 
     def __init__(self, rows: PendingRows, member: int) -> None:
         """Track the attempts in the leader's ``rows``. ``member`` is the ID of this leader."""
-        # An attempt is a replicated row that says that a member is about to run a call. A token is a hash
-        # that names one attempt.
         #: The token of the attempt that this leader has written, until its entry has taken effect; else "".
         self.replicating_token = ""
         #: For each attempt that the leader has yet to ask about, the ID of the member that made it.
@@ -184,9 +181,9 @@ class Attempts:
     def decide(self, suspect: CrashSuspect, now: float) -> Decision:
         """Return whether a call that may have crashed an earlier leader may run, must wait, or is given up.
 
-        Before it runs such a call, the leader replicates an *attempt*: a row from which the next leader
-        learns that the call was started. So the first invocation usually writes an attempt and returns
-        ``AWAIT_ENTRY``. The leader asks again, and gets ``RUN`` once that log entry has taken effect.
+        Before it runs such a call, the leader replicates an attempt. So the first invocation usually writes
+        an attempt and returns ``AWAIT_ENTRY``. The leader asks again, and gets ``RUN`` once that log entry
+        has taken effect.
         """
         row = (suspect.group, suspect.key)
         is_recorded_by_this_leader = row in self._own_rows and self.is_recorded(suspect)
@@ -289,9 +286,8 @@ class Attempts:
     def take_written(self) -> bool:
         """Return whether ``decide`` has written an attempt since the last call, and reset that flag.
 
-        An attempt is a row which records that this leader is about to run a call that may crash it. The call
-        may run only once that row is replicated. So the leader calls this method for each log entry that it
-        proposes, to learn whether the entry contains such a row.
+        A suspect may run only once its attempt is replicated. So the leader calls this method for each log
+        entry that it proposes, to learn whether the entry contains an attempt.
         """
         has_written = self._has_written
         self._has_written = False

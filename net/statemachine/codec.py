@@ -4,7 +4,6 @@ msgspec converts silently: a tuple under ``Any`` becomes a list, an instance of 
 NaN becomes ``null`` in JSON. Comparing the decoded value with the original, types included, finds all of
 these. An ``int`` where a ``float`` is declared is allowed, as in Python's typing rules.
 
-A *record* is an instance of a dataclass, a Struct, an attrs class or a Pydantic model (*model* for short).
 The *parts* of a value are the elements of a collection or the field values of a record.
 """
 

@@ -9,13 +9,11 @@ while some are stored, so a class of event or a command can change freely once t
 Terms:
 
 - ``schema`` describes the class that is being deployed, and ``active`` the class that it would replace.
-- A *shape* is the structure of a type, without any reference to a Python class.
 - ``Schema.commands`` and ``Schema.events`` have the shapes that a class itself declares. ``stored_commands``
   and ``stored_events`` also cover what earlier classes have left in timers and events.
 - ``contents`` summarizes the rows: which classes of event are retained, and which commands have timers.
-- A *conversion* is a user's function that turns a stored value into the form of a later version.
 - To *merge* a stored shape with a declared one is to check that the class can read the stored values. The
-  result is the declared shape plus the stored attributes that the class lacks, which are marked as *hidden*.
+  result is the declared shape plus the stored attributes that the class lacks, which are marked as hidden.
 """
 
 from __future__ import annotations
@@ -213,11 +211,11 @@ def _has_original_name(field: str, active: Schema) -> bool:
 def _pending_conversions(stored: Stored) -> set[tuple[int, str]]:
     """Return the version and the name of each conversion that some stored values of a field may still need.
 
-    ``stored.steps`` has one element for each deployment whose older values are not all rewritten yet.
+    ``stored.migrations`` has one element for each deployment whose older values are not all rewritten yet.
     """
     needed: set[tuple[int, str]] = set()
-    for step in stored.steps:
-        for part in step.shape.nested():
+    for migration in stored.migrations:
+        for part in migration.shape.nested():
             needed.update(part.conversions.items())
     return needed
 
@@ -351,9 +349,8 @@ def _is_event_being_converted(name: str, active: Schema) -> bool:
     """Return whether stored events of the class ``name`` may still need an earlier release's conversion."""
     if EVENTS not in active.stored:
         return False
-    # A *step* holds the conversions of one deployment, and remains until all stored events have been
-    # rewritten. The keys of ``step.shape.parts`` are the names of the event classes that it converts.
-    return any(name in step.shape.parts for step in active.stored[EVENTS].steps)
+    # The keys of ``migration.shape.parts`` are the names of the event classes that it converts.
+    return any(name in migration.shape.parts for migration in active.stored[EVENTS].migrations)
 
 
 def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:

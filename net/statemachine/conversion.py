@@ -1,18 +1,10 @@
 """Read values that an earlier class wrote, and keep the attributes that the active class does not have.
 
-Each value of a field starts with a stamp, which tells which of the field's steps (``schema.Step``) it still
-needs. The stamp 0 takes no bytes, so a field whose type has never changed is plain msgpack.
+Each value of a field starts with its stamp. The stamp 0 takes no bytes, so a field whose type has never
+changed is plain msgpack.
 
-Terms:
-
-- A *step* is what one deployment does to older values: it runs the user's conversions, and then adds the
-  defaults of new attributes. A value needs each step whose stamp is above its own.
-- *Plain data* is a value that was decoded without its type: a record (a dataclass, a Struct and so on) is a
-  dict or a list, and a set or a tuple is a list.
-- A *shape* is the structure of a type (``shape``). Functions that walk plain data along a shape pass on
-  ``enclosing``, the shapes of the enclosing records, which ``resolve_shape`` needs for a recursive type.
-- A *hidden* attribute is stored, but the active class lacks it, as after a rollback.
-- A *tag* is the extra attribute that tells the records of a union apart.
+A value needs each migration whose stamp is above its own. Functions that walk plain data along a shape pass
+on ``enclosing``, the shapes of the enclosing records, which ``resolve_shape`` needs for a recursive type.
 """
 
 from __future__ import annotations
@@ -23,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from .codec import Codec, StoredModels, encode, to_json
-from .schema import Step, Stored
+from .schema import Migration, Stored
 from .shape import EnclosingRecords, Shape, as_plain, children_to_visit, resolve_shape
 
 __all__ = [
@@ -68,7 +60,7 @@ def stamp_prefix(stamp: int) -> bytes:
 def split_stamp(data: bytes) -> tuple[int, bytes]:
     """Split a stored value into its stamp and its msgpack.
 
-    The stamp counts the conversion steps that the value has had. A stamp of 0 is not stored.
+    The stamp counts the migrations that the value has had. A stamp of 0 is not stored.
     """
     if not data.startswith(_STAMP_MARKER):
         return 0, data
@@ -77,37 +69,41 @@ def split_stamp(data: bytes) -> tuple[int, bytes]:
 
 
 class Converter:
-    """Applies steps to plain data.
+    """Applies migrations to plain data.
 
     Args:
         is_json: The values are stored as JSON, not as msgpack.
     """
 
-    def __init__(self, steps: Sequence[Step], functions: ConversionsByName, *, is_json: bool = False) -> None:
+    def __init__(
+        self, migrations: Sequence[Migration], functions: ConversionsByName, *, is_json: bool = False
+    ) -> None:
         self._functions = functions
         self._encode = to_json if is_json else encode
         self._decode: Callable[[bytes], Any] = msgspec.json.decode if is_json else as_plain
-        #: Each step (the work of one deployment), with the versions to which it converts in ascending order.
-        #: A step can have several, because a deployment may skip versions.
-        self._steps_with_versions = [(step, step.shape.conversion_versions()) for step in steps]
+        #: Each migration, with the versions to which it converts in ascending order. A migration can have
+        #: several, because a deployment may skip versions.
+        self._migrations_with_versions = [
+            (migration, migration.shape.conversion_versions()) for migration in migrations
+        ]
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
         """Bring the stored value ``data`` up to date with all later deployments, and return it.
 
-        Each deployment that affects old values has a step, and the steps have increasing stamps. The value
-        has had those up to ``stamp``. A step runs its conversions, and then adds the defaults that the class
-        had in that deployment. So the result is the same even if a later class has other defaults.
+        The migrations have increasing stamps, and the value has had those up to ``stamp``. A migration runs
+        its conversions, and then adds the defaults that the class had in that deployment. So the result is
+        the same even if a later class has other defaults.
 
         ``data`` may be changed in place. Raises ``TypeError`` if a conversion fails.
         """
-        for step, versions in self._steps_with_versions:
-            if stamp >= step.stamp:
+        for migration, versions in self._migrations_with_versions:
+            if stamp >= migration.stamp:
                 continue
             for version in versions:
-                data = self._convert(step.shape, data, version, enclosing=_TOP_LEVEL)
-            if not self._is_json:  # the steps of events and timers, which are JSON, have no defaults
-                _normalize_records(step.shape, data, enclosing=_TOP_LEVEL)
+                data = self._convert(migration.shape, data, version, enclosing=_TOP_LEVEL)
+            if not self._is_json:  # the migrations of events and timers, which are JSON, have no defaults
+                _normalize_records(migration.shape, data, enclosing=_TOP_LEVEL)
         return data
 
     def _convert(self, shape: Shape, data: Any, version: int, enclosing: EnclosingRecords) -> Any:
@@ -279,38 +275,42 @@ def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
         record.append(as_plain(part.default))
 
 
-def needs_conversion(steps: Sequence[Step], name: str, version: int) -> bool:
-    """Return whether a stored event or timer still needs one of ``steps``.
+def needs_conversion(migrations: Sequence[Migration], name: str, version: int) -> bool:
+    """Return whether a stored event or timer still needs one of ``migrations``.
 
     Args:
-        steps: The conversions that deployments have added, one step per deployment.
+        migrations: Those of all events or of all timers.
         name: The name of the event's class, or of the timer's command.
         version: The version of the state machine that wrote the event or the timer.
     """
-    for step in steps:
-        deployed_version = step.stamp
-        converted_names = step.shape.parts  # the event classes or commands that this step converts
+    for migration in migrations:
+        deployed_version = migration.stamp
+        converted_names = migration.shape.parts  # of event classes or commands
         if version < deployed_version and name in converted_names:
             return True
     return False
 
 
 def convert_json(
-    steps: Sequence[Step], functions: ConversionsByName, name: str, version: int, text: str
+    migrations: Sequence[Migration], functions: ConversionsByName, name: str, version: int, text: str
 ) -> str:
     """Return the JSON of an event, or of the arguments of a timer, in the form of the active class.
 
     Args:
-        steps: The conversions of each deployment, for all events or for all timers. ``step.stamp`` is the
-            deployed version, and ``step.shape.parts`` has an entry for each name that the step converts.
+        migrations: Those of all events or of all timers. The stamp of each is the deployed version, and its
+            ``shape.parts`` has an entry for each name that it converts.
         name: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``. Only the steps of later versions are applied.
+        version: The version of the class that wrote ``text``. Only later migrations are applied.
 
     Raises:
         TypeError: A conversion has failed.
     """
-    own_steps = [Step(step.stamp, step.shape.parts[name]) for step in steps if name in step.shape.parts]
-    converter = Converter(own_steps, functions, is_json=True)
+    migrations_of_name = [
+        Migration(migration.stamp, migration.shape.parts[name])
+        for migration in migrations
+        if name in migration.shape.parts
+    ]
+    converter = Converter(migrations_of_name, functions, is_json=True)
     old = msgspec.json.decode(text or "[]")  # an empty text means that there are no arguments
     new = converter.apply(stamp=version, data=old)
     return to_json(new).decode()
@@ -332,7 +332,7 @@ class StampedCodec(Codec):
 
         Args:
             base: The codec of the type that the class declares.
-            stored: The field's stored type, and the conversion steps that its old values may need.
+            stored: The field's stored type, and the migrations that its old values may need.
             functions: The user's conversions, by name.
             stored_forms: Remembers the data from which the running call has decoded each record, so that
                 attributes which this class lacks (hidden ones) are written back. All fields share it, because
@@ -347,13 +347,13 @@ class StampedCodec(Codec):
         self._base = base  # the codec of the declared type
         self._shape = stored.shape.row_shape
         self._has_hidden_attributes = any(part.is_hidden for part in self._shape.nested())
-        #: A row starts with its stamp, which counts the steps that it has had. This prefix means all of them.
+        #: The start of a row that has had all migrations.
         self._stamp_prefix = stamp_prefix(stored.stamp)
-        self._converter = Converter(stored.steps, functions)
+        self._converter = Converter(stored.migrations, functions)
         self._stored_forms = stored_forms
 
     def is_current(self, data: bytes) -> bool:
-        """Return whether a stored value needs no step."""
+        """Return whether a stored value needs no migration."""
         return data.startswith(self._stamp_prefix)
 
     def _to_current_plain_data(self, data: bytes) -> Any:
@@ -374,8 +374,7 @@ class StampedCodec(Codec):
     def _decode_with_hidden_attributes(self, data: bytes) -> Any:
         """Return a stored value as the declared type, and remember its hidden attributes for ``encode``.
 
-        A hidden attribute is one that the stored value has, but the active class lacks. It must survive when
-        the call writes the value back.
+        A hidden attribute must survive when the call writes the value back.
         """
         with_hidden = self._to_current_plain_data(data)
         # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
@@ -392,9 +391,6 @@ class StampedCodec(Codec):
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value with the current stamp, and with the hidden attributes that its records had.
-
-        The *stamp* is a prefix that tells later readers which conversions the value needs. A *hidden*
-        attribute is stored, but the active class lacks it, as after a rollback.
 
         Args:
             previous: The stored row that the value replaces; None if there is none. A record that the call
@@ -422,8 +418,8 @@ class StampedCodec(Codec):
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
         # The base codec does the check, but it knows only the declared type, and ``data`` has two additions.
-        # The stamp is a prefix, which can be cut off. Hidden attributes, which are stored although the class
-        # lacks them, are inside the records. To remove those, the value must be encoded again.
+        # The stamp is a prefix, which can be cut off. Hidden attributes are inside the records. To remove
+        # those, the value must be encoded again.
         if self._has_hidden_attributes:
             base_encoding = self._base.encode(value)
         else:
@@ -456,8 +452,8 @@ class StampedCodec(Codec):
     ) -> None:
         """Add the hidden attributes to each record in a value that is about to be stored.
 
-        A *hidden* attribute is stored, but the active class lacks it, as after a rollback. A record that the
-        call has read gets its own back. A new record inherits those of the stored record that it replaces.
+        A record that the call has read gets its own hidden attributes back. A new record inherits those of
+        the stored record that it replaces.
 
         Args:
             data: The value as plain data, which is changed in place.
@@ -483,9 +479,9 @@ class StampedCodec(Codec):
     def _earlier_form(self, shape: Shape, data: Any, value: Any, replaced: Any) -> Any:
         """Return the stored data from which a value inherits hidden attributes; None if there is none.
 
-        A *hidden* attribute is stored, but the active class lacks it, as after a rollback. A write must keep
-        it. A record that the call has read keeps its own hidden attributes, even if the call has moved it.
-        Any other value inherits those of the value that it overwrites.
+        A write must keep the hidden attributes. A record that the call has read keeps its own hidden
+        attributes, even if the call has moved it. Any other value inherits those of the value that it
+        overwrites.
 
         Args:
             data: The value to write, as plain dicts and lists.

@@ -1,11 +1,6 @@
 """Introspect a state machine class: the types of its fields and the calling convention of its methods.
 
-Terms:
-
-- A *scalar*, or ordinary field, is stored whole in one row. A *table* has a row for each item.
-- A *shape* is the structure of a type, without any reference to a Python class (``shape``).
-- A *model* is a Pydantic model. Its validators run on new values, but not on stored ones (``models``).
-- A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
+A *scalar*, or ordinary field, is stored whole in one row. A *table* has a row for each item.
 """
 
 from __future__ import annotations
@@ -513,9 +508,8 @@ class Definition:
 
     def _codec_for_stored_values(self, codec: Codec, stored: Stored) -> Codec:
         """Return the codec of a field, wrapped if other classes have stored the field with another type."""
-        # The stamp counts the deployments that have required a conversion or a new default for older values.
         may_have_old_values = stored.stamp > 0
-        # A hidden attribute is stored, but this class lacks it. It must survive when a value is written.
+        # A hidden attribute must survive when a value is written.
         has_hidden_attributes = any(part.is_hidden for part in stored.shape.nested())
         if may_have_old_values or has_hidden_attributes:
             return StampedCodec(codec, stored, self.conversions, self.stored_forms)

@@ -7,8 +7,6 @@
 ``value`` shows the stored msgpack as JSON (``preview``). Where encoding that JSON would not give the same
 bytes, the line also has ``raw``, in base64, which an import prefers. Likewise, ``raw_key`` accompanies a
 ``key`` that is not a plain string or integer. The checksum covers all bytes before its line.
-
-A *stamp* is an optional prefix of a stored value, which tells which conversions it has had (``conversion``).
 """
 
 from __future__ import annotations
@@ -52,10 +50,7 @@ class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     stamp: int = 0  # see ``conversion``
 
     def to_stored_bytes(self) -> bytes:
-        """Return the bytes that a member stores for this value: the prefix for its stamp, then msgpack.
-
-        The stamp is a number that tells which conversions the value has already had.
-        """
+        """Return the bytes that a member stores for this value: the prefix for its stamp, then msgpack."""
         if self.raw is UNSET:
             data = msgpack.encode(json.decode(self.value))
         else:  # the export includes the msgpack itself, because the JSON does not determine it
@@ -85,8 +80,8 @@ class _Header(msgspec.Struct):
 def _value_fields(stored: bytes) -> dict[str, Any]:
     """Return the ``value``, ``stamp`` and ``raw`` that represent the bytes of a row in its line of the file.
 
-    The *stamp* is a number at the start of the row that tells which conversions its value needs. ``value`` is
-    the rest as JSON. ``raw`` is included only if an import could not reproduce the bytes from ``value``.
+    ``value`` is the JSON of what follows the stamp. ``raw`` is included only if an import could not reproduce
+    the bytes from ``value``.
     """
     stamp, data = split_stamp(stored)
     if stamp_prefix(stamp) + data != stored:

@@ -3,8 +3,8 @@
 A page token names the last element of a page, not an offset, so concurrent commands do not make a reader skip
 or repeat an element that they do not move.
 
-A *step* is the work between two yields to the event loop. ``Pace.add`` counts work, and returns True when the
-current step has done enough.
+The work runs in steps, between which it yields to the event loop. ``Pace.add`` counts work, and returns True
+when the current step has done enough.
 """
 
 from __future__ import annotations
@@ -224,7 +224,6 @@ def _describe_field(groups: _Groups, machine: str, schema: Schema, name: str) ->
     """Describe a table by its number of items, and an ordinary field by a preview of its value."""
     group, row_key = locate_values(machine, schema, name)
     rows = groups.get(group, _NO_ROWS)
-    # A hidden field is stored, but the active class lacks it, as after a rollback.
     is_hidden = name not in schema.fields
     if row_key is None:  # a table has the whole group, and not a single row
         return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
@@ -244,7 +243,7 @@ def _describe_rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterato
     A rewrite converts, in the background, the values that an earlier class has stored.
     """
     for name, stored in sorted(schema.stored.items()):
-        if not stored.steps:
+        if not stored.migrations:
             # No stored value needs a conversion.
             continue
         group, row_key = locate_values(machine, schema, name)

@@ -5,9 +5,8 @@ entries between them delete, move or add rows. All progress is in the rows, so a
 without the class. The leader drives renaming and deleting by itself. An import advances as the client sends
 rows. A client repeats its request until the operation is done, and its ID makes that safe.
 
-Rows are stored in *groups*, which are named, ordered sets (``layout``). The groups of a state machine all
-start with its name. Its *active schema* describes the class that may serve it, so it is unavailable without
-one. An operation first deletes the rows that its name already has (``Operation.is_deleting``).
+The groups of a state machine all start with its name. A state machine is unavailable without an active
+schema. An operation first deletes the rows that its name already has (``Operation.is_deleting``).
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ same reason, they do not reject a stored model that a call passes on unchanged (
 
 This module never imports Pydantic. A program that has not imported it has no models.
 
-A *record* is a model, a dataclass or a Struct. A *discriminator*, or *tag*, is a field with a single allowed
-value, which tells the models of a union apart.
+The tag of a union of models is their *discriminator*: a field with a single allowed value.
 """
 
 from __future__ import annotations

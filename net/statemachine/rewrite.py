@@ -2,16 +2,13 @@
 
 A batch is user code, like a call, and its entry also holds the position after it. The next leader continues
 there. A value is never converted twice, because its new stamp is in the same row. When a pass has left no old
-value, the steps are removed from the active schema, and a class may then drop their conversions.
+value, the migrations are removed from the active schema, and a class may then drop their conversions.
 
 Terms:
 
 - A *target* is what is being rewritten: one field, the events or the timers. It is a key of
   ``Schema.stored``. A *pass* visits all rows of a target once.
-- A *step* is what one deployment does to older values: it runs conversions and adds defaults. The *stamp* of
-  a value tells which steps it has had. A value is *current* if it needs none.
-- A *suspect* is a batch that may have crashed or blocked an earlier leader. The log records its attempts, so
-  that it can be given up (``attempts``).
+- A value is *current* if it needs no migration.
 """
 
 from __future__ import annotations
@@ -42,7 +39,7 @@ from .layout import (
     Write,
     is_field,
 )
-from .schema import Schema, Step
+from .schema import Migration, Schema
 from .shape import TABLE
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_decoders
@@ -123,11 +120,13 @@ def deliverable_events(
     before the first event that is still to be converted, and the subscriber waits. If that conversion has
     already failed, waiting would not help, so the event is returned with an error.
     """
-    active_version, pending_steps = _pending_event_steps(groups, machine)
+    active_version, pending_migrations = _pending_event_migrations(groups, machine)
     position = rewrite_position(groups, machine, EVENTS)
     deliverable = []
     for event in events:
-        is_unconverted = pending_steps and needs_conversion(pending_steps, event.type, event.version)
+        is_unconverted = pending_migrations and needs_conversion(
+            pending_migrations, event.type, event.version
+        )
         if not is_unconverted:
             deliverable.append((event, ""))
         elif position.has_first_pass_ended:
@@ -138,27 +137,27 @@ def deliverable_events(
     return deliverable
 
 
-class _EventSteps(NamedTuple):
-    """The active version of a state machine, and the steps that its older events may need."""
+class _EventMigrations(NamedTuple):
+    """The active version of a state machine, and the migrations that its older events may need."""
 
     version: int
-    steps: tuple[Step, ...]
+    migrations: tuple[Migration, ...]
 
 
-def _pending_event_steps(groups: Mapping[str, Group], machine: str) -> _EventSteps:
-    """Return the active version, and the conversion steps that are not yet applied to all events."""
+def _pending_event_migrations(groups: Mapping[str, Group], machine: str) -> _EventMigrations:
+    """Return the active version, and the migrations that are not yet applied to all events."""
     schemas = groups.get(SCHEMAS) or Group()
     schema_row = schemas.get(machine.encode())
     if schema_row is None:  # the state machine is not active
-        return _EventSteps(version=0, steps=())
-    return _decode_event_steps(schema_row)
+        return _EventMigrations(version=0, migrations=())
+    return _decode_event_migrations(schema_row)
 
 
 @lru_cache(64)
-def _decode_event_steps(schema_row: bytes) -> _EventSteps:
+def _decode_event_migrations(schema_row: bytes) -> _EventMigrations:
     schema = msgspec.msgpack.decode(schema_row, type=Schema)
-    steps = schema.stored[EVENTS].steps if EVENTS in schema.stored else ()
-    return _EventSteps(schema.version, steps)
+    migrations = schema.stored[EVENTS].migrations if EVENTS in schema.stored else ()
+    return _EventMigrations(schema.version, migrations)
 
 
 class Rewriter:
@@ -175,19 +174,18 @@ class Rewriter:
         self._schemas = schemas
         self._batch_size = _FIRST_BATCH_VALUES  # how many values the next batch may convert
         self.paused_until = 0.0  # no batch is due before this time
-        # The previous leader may have crashed in one of the next batches. These are *suspects*: the log
-        # records each attempt to run one, so that a batch which keeps crashing leaders can be given up.
+        # The previous leader may have crashed in one of the next batches. So these are suspects.
         self._suspect_batches_left = _COUNTED_BATCHES
         self._last_suspect: CrashSuspect | None = None  # identifies the previous batch, if that was a suspect
-        #: When the next batch is due for each *target*: a field, the events or the timers. All are due now,
-        #: even those that have failed before, because a new leader may have a corrected conversion.
+        #: When the next batch is due for each target. All are due now, even those that have failed before,
+        #: because a new leader may have a corrected conversion.
         self._due_by_target: dict[str, float] = {}
         # Among targets that are due at the same time, the first in ``_due_by_target`` runs first. Subscribers
         # wait for the events to be converted, and sorting puts "/events" before all other targets.
         for target, stored in sorted(definition.active.stored.items()):
             # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
-            may_have_old_values = bool(stored.steps)
+            may_have_old_values = bool(stored.migrations)
             if may_have_old_values and not is_hidden:
                 self._due_by_target[target] = 0.0
 
@@ -201,7 +199,7 @@ class Rewriter:
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
         """Return the next batch of stored values to convert, and a ``CrashSuspect`` or None.
 
-        A batch is a *suspect* if its conversions may have crashed an earlier leader. The log must then record
+        A batch is a suspect if its conversions may have crashed an earlier leader. The log must then record
         each attempt before the batch runs, so that the cluster can give it up after repeated crashes.
         """
         target = min(self._due_by_target, key=lambda target: self._due_by_target[target])
@@ -271,7 +269,6 @@ class Rewriter:
     def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
         """Store the position after a batch that took ``seconds``, and schedule the next batch.
 
-        A *pass* is a series of batches that visits each row of the batch's target, such as a field, once.
         Return an error to log if the batch ends a pass that could not convert all values; otherwise "".
         """
         started_at = batch.scope.time.elapsed
@@ -309,14 +306,15 @@ class Rewriter:
     def _finish_target(self, target: str) -> None:
         """End the rewrite of ``target`` (a field, the events or the timers), whose values are all converted.
 
-        Its *steps*, the conversions that older values needed, are removed from the active schema.
+        Its migrations are removed from the active schema.
         """
         del self._due_by_target[target]
         schema = self._schemas[self._machine]
         stored = dict(schema.stored)
-        # A field always has an entry in ``stored``. Events and timers have one only while they have steps.
+        # A field always has an entry in ``stored``. Events and timers have one only while they have
+        # migrations.
         if is_field(target):
-            stored[target] = replace(stored[target], steps=())
+            stored[target] = replace(stored[target], migrations=())
         else:
             del stored[target]
         schema = replace(schema, stored=stored)
@@ -440,16 +438,15 @@ class RewriteBatch(Transaction):
 
     def _is_current(self, data: bytes) -> bool:
         """Return whether a row of ``target`` (a field, the events or the timers) needs no conversion."""
-        if is_field(self.target):  # its row starts with a number that tells which conversions it has had
+        if is_field(self.target):  # its row starts with a stamp
             return self._field_codec().is_current(data)
-        # An event or a timer instead has the version of the class that wrote it. ``steps`` has the
-        # conversions of the deployments that stored values may still need.
-        steps = self.scope.definition.active.stored[self.target].steps
+        # An event or a timer instead has the version of the class that wrote it.
+        migrations = self.scope.definition.active.stored[self.target].migrations
         if self.target == EVENTS:
             event = _decode_event(data)
-            return not needs_conversion(steps, event.type, event.version)
+            return not needs_conversion(migrations, event.type, event.version)
         timer = _decode_timer(data)
-        return not needs_conversion(steps, timer.method, timer.version)
+        return not needs_conversion(migrations, timer.method, timer.version)
 
     def _converter(self) -> Callable[[bytes], bytes | None]:
         """Return the function that converts a row of the target, or returns None for an up-to-date row."""
@@ -465,8 +462,8 @@ class RewriteBatch(Transaction):
             return None
         definition = self.scope.definition
         event = _decode_event(data)
-        steps = definition.active.stored[EVENTS].steps
-        text = convert_json(steps, definition.conversions, event.type, event.version, event.data)
+        migrations = definition.active.stored[EVENTS].migrations
+        text = convert_json(migrations, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
         # Check that the class can read the result, because the old form is about to be overwritten. The class
@@ -547,10 +544,10 @@ def _convert_field_value(codec: StampedCodec, data: bytes) -> bytes | None:
 
 def _converted_arguments(definition: Definition, timer: Timer) -> str:
     """Return the arguments of a timer as JSON in the form of the active class."""
-    steps = definition.active.stored[TIMERS].steps
-    if not needs_conversion(steps, timer.method, timer.version):
+    migrations = definition.active.stored[TIMERS].migrations
+    if not needs_conversion(migrations, timer.method, timer.version):
         return timer.arguments
-    return convert_json(steps, definition.conversions, timer.method, timer.version, timer.arguments)
+    return convert_json(migrations, definition.conversions, timer.method, timer.version, timer.arguments)
 
 
 _decode_event: Final = msgspec.msgpack.Decoder(Event).decode

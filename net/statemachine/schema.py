@@ -3,13 +3,8 @@
 A class can read a value if it has the value's attributes with the same types, or a conversion for it. A class
 of the same version may also lack fields and attributes, as after a rollback. They stay stored, but hidden.
 
-Terms:
-
-- A *shape* is the structure of a type. Its ``kind`` is a name such as "int" or "record", and its ``parts``
-  are its attributes, elements or alternatives (``shape``).
-- A *conversion* is a user's function that turns a stored value into the form of a later version.
-- A *step* is what one deployment does to older values. Each stored value has a *stamp*, a number that tells
-  which steps it has had.
+A shape's ``kind`` is a name such as "int" or "record", and its ``parts`` are its attributes, elements or
+alternatives (``shape``).
 """
 
 from __future__ import annotations
@@ -25,7 +20,7 @@ from tercet.core.machine_rows import Group
 from .layout import EVENTS, SCHEMAS, TIMERS, is_field
 from .shape import INT_KEY, TABLE, UNION, Shape
 
-__all__ = ["Contents", "Merger", "Mismatch", "Plan", "Schema", "Step", "Stored", "stored_schemas"]
+__all__ = ["Contents", "Merger", "Migration", "Mismatch", "Plan", "Schema", "Stored", "stored_schemas"]
 
 #: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)
@@ -34,10 +29,10 @@ _STAMP_MAX: Final = 2**32 - 1
 _DEPTH_MAX: Final = 150
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class Migration(msgspec.Struct, frozen=True, array_like=True):
     """What one deployment does to older values: the conversions in ``shape``, and then its defaults."""
 
-    stamp: int  # a value with a lower stamp needs this step
+    stamp: int  # a value with a lower stamp needs this migration
     shape: Shape  # of a value; for events and timers, it has a part for each class or command
 
 
@@ -47,7 +42,7 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
     row: str  # the name under which the field is stored; a rename does not change it
     shape: Shape  # with the defaults and the hidden attributes
     stamp: int = 0  # the stamp of the values that are written now
-    steps: tuple[Step, ...] = ()  # those that a stored value may still need, oldest first
+    migrations: tuple[Migration, ...] = ()  # those that a stored value may still need, oldest first
 
 
 class Contents(msgspec.Struct, array_like=True):
@@ -116,13 +111,13 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         return depth
 
     def _top_level_shapes(self) -> Iterator[Shape]:
-        """Yield the shapes of all fields, events, commands and steps, both declared and stored."""
+        """Yield the shapes of all fields, events, commands and migrations, both declared and stored."""
         for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
             yield from shapes.values()
         for stored in self.stored.values():
             yield stored.shape
-            for step in stored.steps:
-                yield step.shape
+            for migration in stored.migrations:
+                yield migration.shape
 
 
 def _is_valid_stored_entry(name: str, stored: Stored) -> bool:
@@ -131,9 +126,9 @@ def _is_valid_stored_entry(name: str, stored: Stored) -> bool:
         return False
     if not is_field(name) and name not in (EVENTS, TIMERS):  # only these two other entries exist
         return False
-    # A step is the conversion of one deployment, and the stamp is a version number that starts at 0. Each
-    # step raises the stamp, so an entry with steps cannot have the stamp 0.
-    lowest_stamp = 1 if stored.steps else 0
+    # The stamp starts at 0. Each migration raises the stamp, so an entry with migrations cannot have the
+    # stamp 0.
+    lowest_stamp = 1 if stored.migrations else 0
     if not lowest_stamp <= stored.stamp <= _STAMP_MAX:
         return False
     # The shape of a table must describe its values.
@@ -162,8 +157,8 @@ class Plan:
         self.after: dict[str, Stored] = {}
         #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
         self.unreadable: dict[str, str] = {}
-        #: The dicts that become tables and the reverse, with the steps that each stored row needs.
-        self.moved: dict[str, tuple[Step, ...]] = {}
+        #: The dicts that become tables and the reverse, with the migrations that each stored row needs.
+        self.moved: dict[str, tuple[Migration, ...]] = {}
 
         if active is not None:
             self._plan_stored_fields(schema, active)
@@ -229,16 +224,16 @@ class Plan:
         must_update_old_values = merger.has_new_attribute or shape.conversion_versions()
         if not must_update_old_values:
             return replace(stored, shape=shape)
-        # A ``Step`` records the update: the conversions, and the defaults of new attributes. Values that are
-        # written from now on carry the next stamp. A value with a lower one gets the update when it is read.
-        step = Step(stamp=stored.stamp + 1, shape=shape.row_shape)
-        return Stored(stored.row, shape, stamp=step.stamp, steps=(*stored.steps, step))
+        # Values that are written from now on carry the next stamp. A value with a lower one is migrated when
+        # it is read.
+        migration = Migration(stamp=stored.stamp + 1, shape=shape.row_shape)
+        return Stored(stored.row, shape, stamp=migration.stamp, migrations=(*stored.migrations, migration))
 
     def _plan_move(self, name: str, stored: Stored, new: Shape) -> Stored:
         """Plan the change of a field from a dict to a table, or the reverse. Return how it will be stored.
 
         The items are moved later, when the new class is activated. This only records in ``moved`` the
-        conversion steps that each old row needs then. Raises ``Mismatch`` if the class cannot read the items.
+        migrations that each old row needs then. Raises ``Mismatch`` if the class cannot read the items.
         """
         old_as_dict = _with_tables_as_dicts(stored.shape)
         new_as_dict = _with_tables_as_dicts(new)
@@ -249,10 +244,10 @@ class Plan:
 
         # A row of a table holds the value of one item. The row of a dict holds the whole dict.
         old_row_shape = merged.parts["value"] if stored.shape.kind == TABLE else merged
-        # A row needs each step whose stamp is above its own. No row has more than ``stored.stamp``.
-        step_for_all_rows = Step(stamp=stored.stamp + 1, shape=old_row_shape)
-        self.moved[name] = (*stored.steps, step_for_all_rows)
-        return Stored(stored.row, new)  # the move converts all items, so no steps remain
+        # A row needs each migration whose stamp is above its own. No row has more than ``stored.stamp``.
+        migration_for_all_rows = Migration(stamp=stored.stamp + 1, shape=old_row_shape)
+        self.moved[name] = (*stored.migrations, migration_for_all_rows)
+        return Stored(stored.row, new)  # the move converts all items, so no migrations remain
 
 
 def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
@@ -325,9 +320,8 @@ class Merger:
     def _merge_each_alternative(self, path: str, old_union: Shape, new: Shape, can_hide: bool) -> Shape:
         """Check that the declared shape ``new`` can read every alternative of a stored union.
 
-        Return ``new``, plus the attributes that only the alternatives have. Those are *hidden*: they stay
-        stored, but the class does not see them. Raises ``Mismatch`` if an alternative is unreadable, or has
-        such an attribute although ``can_hide`` is false.
+        Return ``new``, plus the attributes that only the alternatives have. Those become hidden. Raises
+        ``Mismatch`` if an alternative is unreadable, or has such an attribute although ``can_hide`` is false.
         """
         merged = new
         for alternative in old_union.parts.values():

@@ -1,11 +1,8 @@
 """The structure of a type, and traversal of stored values as plain data along that structure.
 
-A shape contains nothing that depends on the Python version. Plain data is what msgspec decodes without a
-type: a record is a dict, and a set or a tuple is a list.
+A shape contains nothing that depends on the Python version.
 
-A *record* is a class with attributes, such as a dataclass. If it is stored as an array, the keys of its
-``parts`` have the form "POSITION:NAME". A *tag* is the extra attribute that tells the records of a union
-apart. A *conversion* is a user's function that turns a stored value into the form of a later version.
+If a record is stored as an array, the keys of its ``parts`` have the form "POSITION:NAME".
 """
 
 from __future__ import annotations
@@ -250,7 +247,7 @@ class _ShapeBuilder(msgspec.Struct):
                     )
 
     def _record_shape(self, info: Any, records: tuple[object, ...]) -> Shape:
-        """Return the shape of a *record*: a class with attributes, such as a dataclass or a NamedTuple.
+        """Return the shape of a record, which may also be a NamedTuple.
 
         Args:
             info: The class, as ``msgspec.inspect`` describes it.
@@ -429,7 +426,7 @@ def _resolve_union(union: Shape, data: Any, enclosing: EnclosingRecords) -> tupl
 def _matches_alternative(shape: Shape, data: Any) -> bool:
     """Return whether plain ``data`` belongs to the alternative ``shape`` of a union.
 
-    Except for enums and records, it suffices to compare the *form*: "dict", "list", "number", "bool", "none",
+    Except for enums and records, it suffices to compare the form: "dict", "list", "number", "bool", "none",
     or "text" for anything else. msgspec allows only one such alternative per form.
     """
     kind, _, _constraints = shape.kind.partition("(")  # as in "int(ge=0)"

@@ -93,8 +93,6 @@ def change_subscription(
 ) -> int | Failure:
     """Open, acknowledge or remove a subscription. Return its position, or the failure of the request.
 
-    The position is the number of the last event that the consumer has acknowledged.
-
     Args:
         held: The lock of the consumer, which the caller has checked. Only a removal comes without one.
     """

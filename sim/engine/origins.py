@@ -24,7 +24,7 @@ __all__ = [
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-# The *origin* of a module says whose code it is. These are plain integers, because an enum would be slower.
+# The origins are plain integers, because an enum would be slower.
 TESTED: Final = 0  # the code under test, including third-party packages
 LIBRARY: Final = 1  # the standard library, Trio, and Tercet outside the simulator
 SIMULATOR: Final = 2

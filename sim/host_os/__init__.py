@@ -13,6 +13,16 @@ The code above those runs unchanged, including asyncio's event loop, ``pathlib``
 subpackage lists its own share. Other calls that would reach the real system raise ``Escape``. Tercet's
 members do not use this package: they reach their host through ``World``.
 
+``docs/reference/glossary.md`` defines command, origin, preemption, site, stand-in and turn. Further terms:
+
+- A *program* is a function or a command that a host runs: a first process, and its descendants.
+- The *original* is the real function or class that a stand-in replaces.
+- A *real* file is one of the machine on which the test runs. A real node shows such a file.
+- A change is *durable* once it would survive a power cut.
+- A *description* is an open file, pipe or socket: what a descriptor and its duplicates refer to, as in POSIX.
+- To *hurry* a preempted thread is to end its wait early, such as to make it release a lock.
+- The *barrier* is a seccomp filter, which keeps a thread from changing the real system and cannot be removed.
+
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
     patches

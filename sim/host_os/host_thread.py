@@ -1,15 +1,12 @@
 """Simulated threads, which take turns with the simulation.
 
-A simulated thread is a real thread, but only one thread has the *turn* at a time: the simulation's Trio
-thread, or a simulated thread. Each simulated thread has a Trio task, which lends it the turn and gets it back
-at the thread's next blocking call or preemption. The task then waits on behalf of the thread. So the seed
-orders threads as it orders tasks, pauses and crashes apply to both, and no state of the simulation needs a
-lock.
+A simulated thread is a real thread, but only one thread has the turn at a time: the simulation's Trio thread,
+or a simulated thread. Each simulated thread has a Trio task, which lends it the turn and gets it back at the
+thread's next blocking call or preemption. The task then waits on behalf of the thread. So the seed orders
+threads as it orders tasks, pauses and crashes apply to both, and no state of the simulation needs a lock.
 
 Python cannot kill a thread. Instead, every system call of a dead process raises ``ProcessDied``. A thread
 that does not end even then is *frozen*: it is blocked forever.
-
-A thread is *hurried* when its preemption is cut short.
 """
 
 from __future__ import annotations
@@ -91,8 +88,8 @@ class ThreadTable:
 class HostThread:
     """A simulated thread: a real thread, and the Trio task that lets it run and performs its waits.
 
-    The two alternate, and the one that runs has the *turn*. To wait, the thread stores a request
-    (an async function) and blocks. The task awaits the request, stores its result, and resumes the thread.
+    The two alternate, and the one that runs has the turn. To wait, the thread stores a request (an async
+    function) and blocks. The task awaits the request, stores its result, and resumes the thread.
 
     Creating an instance starts ``thread``.
 
@@ -331,8 +328,7 @@ class HostThread:
         """Let the real thread run, and block Trio's thread until it waits again or ends.
 
         Returns:
-            Whether the thread will never run again, because it has returned or is *frozen*. Python cannot
-            kill a thread, so ``freeze`` blocks one forever if it does not stop.
+            Whether the thread will never run again, because it has returned or is frozen.
         """
         kernel = self.kernel
         # From here on, simulated system calls treat this thread as their caller.

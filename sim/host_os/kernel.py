@@ -1,11 +1,10 @@
 """The state that all system calls share, and the steps with which a simulated call begins, waits and ends.
 
-Only one thread has the *turn* at a time: a simulated thread (see ``host_thread``), or the simulation's Trio
-thread, which also runs a program's own Trio tasks. So ``Kernel.running_thread`` is None exactly when the
-caller of a system call is a Trio task or the simulator, and such a caller cannot block.
+The turn is with a simulated thread (see ``host_thread``), or with the simulation's Trio thread, which also
+runs a program's own Trio tasks. So ``Kernel.running_thread`` is None exactly when the caller of a system call
+is a Trio task or the simulator, and such a caller cannot block.
 
-Terms: a *program* is a function or a *command* (a command line, which gets its own copy of the modules) that
-a host runs. ``Escape`` is the error for an action that the simulation cannot model. ``Process.check`` raises
+``Escape`` is the error for an action that the simulation cannot model. ``Process.check`` raises
 ``ProcessDied`` if the process is dead.
 """
 
@@ -253,7 +252,7 @@ class Kernel(ThreadTable):
         """Return whether an unhandled error of a process is excused by a fault, and does not fail the test.
 
         Many services exit if their database is unreachable, and rely on being restarted. So an ordinary error
-        of a command (a program that was started with a command line) is excused once any fault has happened.
+        of a command is excused once any fault has happened.
         """
         if not self.state(process).runs_command:
             return False
@@ -268,7 +267,7 @@ class Kernel(ThreadTable):
         """Return whether any fault has taken effect so far."""
         if self.fired_faults:
             return True
-        # A stall is a preemption of up to many seconds. It acts like a pause, but is not in ``fired_faults``.
+        # A stall acts like a pause, but is not in ``fired_faults``.
         return any(preemption.is_stall for preemption in self.preemptor.fired)
 
     def singleton(self, kind: Callable[[], T]) -> T:
@@ -295,8 +294,8 @@ class Kernel(ThreadTable):
     def install_descriptor(self, descriptor: int, description: Description) -> None:
         """Make an unused descriptor number refer to ``description``.
 
-        A *description* is an open file, pipe or socket. Normally only ``description.process`` can use it, and
-        gets the descriptor. Once a child has inherited it, several processes can, so the caller gets it.
+        Normally only ``description.process`` can use the description, and gets the descriptor. Once a child
+        has inherited it, several processes can, so the caller gets it.
         """
         self.descriptors[descriptor] = description
         is_inherited = bool(description.sharers)

@@ -3,9 +3,8 @@
 The real file system lies below the simulated one. The first lookup of a real name copies its metadata into a
 node, and the first ``open`` copies its contents. No code writes to the real file system.
 
-A node is *real* while it shows a file of the real machine. A change is *durable* once it would survive a
-power cut. Code that reads the real file system does so in ``harness()``, which suspends the simulator's guard
-against such access.
+Code that reads the real file system does so in ``harness()``, which suspends the simulator's guard against
+such access.
 """
 
 from __future__ import annotations

@@ -3,11 +3,9 @@
 A replaced function calls its stand-in only in the thread that has the turn. Other threads, and references
 that outlive the run, get the real behavior. ``sim.engine.escape_guard`` rejects the remaining system calls.
 
-Terms: a *stand-in* is the simulated version of a function or class, and the *original* is the real one. A
-*replacement* is what is installed under the original's name; it chooses between the two at each call. A *test
-double* is a mock that the test itself has installed. A *command* is a program that was started with a command
-line, and has its own copy of the modules. The thread with the *turn* is the one simulated thread that may
-run. In the body of ``harness()``, all calls reach the real system.
+A *replacement* is what is installed under the original's name; it chooses between the stand-in and the
+original at each call. A *test double* is a mock that the test itself has installed. In the body of
+``harness()``, all calls reach the real system.
 """
 
 from __future__ import annotations
@@ -97,7 +95,7 @@ def _load_module(spec: Any) -> object:
 def _adapt_private_copy(name: str, module: Any) -> None:
     """Make a private copy of the module ``name`` use the simulated operating system.
 
-    A *command* is a Python program that a simulated host runs. It imports its own copies of modules.
+    Each command imports its own copies of modules.
     """
     adapt = ADAPTERS.get(name)  # a few modules, such as those of gunicorn, need special changes
     if adapt is not None:

@@ -1,8 +1,8 @@
 """Preempt threads at calls that need not block, and inside the code under test.
 
-A *site* is a line of the code under test, with what happens there: a call of a lock, queue, file or socket,
-the start of a function, the return from a built-in function, or the end of a loop's iteration. The last three
-are close to where CPython can release the GIL. The GIL prevents races on other lines.
+A site can be a call of a lock, queue, file or socket, the start of a function, the return from a built-in
+function, or the end of a loop's iteration. The last three are close to where CPython can release the GIL. The
+GIL prevents races on other lines.
 
 The seed preempts the n-th visit of a site with a probability of about rate / n. So the length of a run need
 not be known, and a hot loop does not use up the preemptions. Each site has its own random sequence, so a
@@ -11,9 +11,9 @@ cache that is warm in one process and cold in another does not shift the decisio
 A *stall* is a preemption that lasts up to many seconds, as after SIGSTOP or during swapping. It holds back
 one thread or all threads of one process, while the other processes of the host go on. It counts as a pause.
 
-Terms: a *visit* is one execution of a site. A *schedule* is a list of faults that a run must inject, as in a
-replay; otherwise the seed chooses. A preempted thread either sleeps for some virtual time, or sits out
-*rounds*, in each of which all other runnable threads and tasks run until they wait.
+A *visit* is one execution of a site. A schedule can prescribe the preemptions, as in a replay; otherwise the
+seed chooses. A preempted thread either sleeps for some virtual time, or sits out *rounds*, in each of which
+all other runnable threads and tasks run until they wait.
 
 Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent programs", OSDI 2008.
 """
@@ -242,7 +242,7 @@ class Preemptor:
             visit_number = fault.count  # which of the thread's visits of that place in the code is preempted
             self._scheduled[host, fault.thread, fault.site, visit_number] = fault
         if Preempt.STALLS in mode:
-            # A stall is a preemption that can last seconds. Only some preemptions become one, so make many.
+            # Only some preemptions become a stall, so make many.
             self._rate = max(_RATES)
         else:
             # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
@@ -304,7 +304,7 @@ class Preemptor:
     ) -> None:
         """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
 
-        A preemption is planned for the n-th *visit* of a source line by a thread. This call counts as a visit
+        A preemption is planned for the n-th visit of a source line by a thread. This call counts as a visit
         of the innermost line of the code under test on the stack.
 
         Args:

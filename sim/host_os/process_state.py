@@ -1,8 +1,4 @@
-"""What the operating system records about each process: its relatives, threads, signals and exit handlers.
-
-A *program* is a function or a *command* (a command line, which gets its own copy of the modules) that a host
-runs. It consists of a first process and that process's descendants.
-"""
+"""What the operating system records about each process: its relatives, threads, signals and exit handlers."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """The table of the functions, classes and variables that a run replaces. ``patches`` installs it.
 
-A *stand-in* is the simulated version of a function or class, and the *original* is the real one. A *command*
-is a program that was started with a command line, and has its own copy of the modules. In the body of
-``harness()``, all calls reach the real system. CONTRIBUTING.md says how to add an entry.
+In the body of ``harness()``, all calls reach the real system. CONTRIBUTING.md says how to add an entry.
 """
 
 from __future__ import annotations

@@ -6,4 +6,17 @@
 
 A run happens in a world of ``sim.testbed``, on the operating system of ``sim.host_os``. This package has no
 stand-ins. It uses private parts of pytest in ``fixtures``, and of Hypothesis mainly in ``hypothesis_calls``.
+
+``docs/reference/glossary.md`` defines command, plan, preemption and run. Further terms:
+
+- A *search* makes many runs. A *replay* runs only the plan that ``--tercet-replay`` gives.
+- The *baseline* is the test's run without faults, whose operations show where to put faults.
+- A *fault point* is the moment before or after a program's write or sync, or the moment of a send. An
+  *attempt* is a run with a fault at a point.
+- A fault with a *trigger* starts at an operation instead of at a time: ``lag`` ms after the ``count``-th
+  ``event`` on ``host``, counted from the time ``at``. A fault has *fired* if it has taken effect.
+- A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
+- A *shard* is one of several processes that divide a search.
+- The *fork server* is a second pytest process that forks a child for each run.
+- *PCT* (probabilistic concurrency testing) schedules tasks by random priorities.
 """

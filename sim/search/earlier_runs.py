@@ -1,8 +1,7 @@
 """Find out whether a failure depends on state that an earlier run has left in a module.
 
-All runs of a simulated test share one interpreter. A *plan* is the seed and the fault schedule that should
-determine a run. If a plan fails here but passes in a new interpreter, an earlier run is the probable cause,
-and the command to replay the plan would not reproduce the failure.
+All runs of a simulated test share one interpreter. If a plan fails here but passes in a new interpreter, an
+earlier run is the probable cause, and the command to replay the plan would not reproduce the failure.
 """
 
 from __future__ import annotations

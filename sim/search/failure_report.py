@@ -1,8 +1,7 @@
 """The failure report of a simulated test.
 
 The report lists the faults of the failing run and the errors of its programs, and then tells its story
-(``sim.story``). A *preemption* is a fault that delays one thread at a line of code.
-A *plan* is the seed and the fault schedule that determine a run.
+(``sim.story``).
 """
 
 from __future__ import annotations

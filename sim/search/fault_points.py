@@ -1,12 +1,11 @@
 """List the fault points of a run, so that a search can inject a fault at each one.
 
-A *fault point* is the moment before or after a write or a sync, or the moment of a send. Between two such
-moments, nothing that outlives the process changes. The points come from a run's recorded operations, and a
-``Fault`` finds each one again by its number. An *attempt* is a run with a fault at a point.
+Between two fault points, nothing that outlives the process changes. The points come from a run's recorded
+operations, and a ``Fault`` finds each one again by its number.
 
-The *baseline* is the test's run without faults. A *kill* ends a host's processes, and a *power cut* also
-loses writes that the host has not synced. Each operation is a ``HostIo``. Its ``event`` is "write", "sync",
-"send" or "receive", and its ``site`` identifies the call stack of a write or sync and is None for a message.
+A *kill* ends a host's processes, and a *power cut* also loses writes that the host has not synced. Each
+operation is a ``HostIo``. Its ``event`` is "write", "sync", "send" or "receive", and its ``site`` identifies
+the call stack of a write or sync and is None for a message.
 
 Sources: Pillai et al., "All File Systems Are Not Created Equal" (ALICE), OSDI 2014; Mohan et al., "Finding
 Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI 2018.
@@ -178,7 +177,7 @@ class PointSeeds:
     def choose_for_lagged_fault(self, kind: str) -> int:
         """Return the seed for a run in which a fault starts a few ms after a fault point.
 
-        The point comes from the baseline, the run without faults. Another seed may not reach it.
+        The point comes from the baseline. Another seed may not reach it.
         """
         # A power cut is worth that risk, because the seed also decides which unsynced writes it loses.
         if kind in POWER_CUTS:

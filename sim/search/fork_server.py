@@ -6,9 +6,6 @@ which has set up the test's fixtures and calls ``serve``.
 
 The server has a session of its own, so Ctrl-C does not reach it. It exits when its connection closes, however
 the user's process has ended. It then kills the run in progress and removes its directory.
-
-A *command* is a Python program that the test starts as a simulated process, with its own copies of the
-modules that it imports. A *plan* is the seed and the fault schedule of one run.
 """
 
 from __future__ import annotations

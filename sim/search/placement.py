@@ -1,9 +1,9 @@
 """Generate the fault schedules of a simulated test from what its programs did in a run without faults.
 
 Uniformly random faults mostly hit idle hosts and unused links. This generator starts each fault at one of the
-programs' own operations instead. It classifies the operations of the baseline (the run without faults) by
-role, such as "a send in the middle of a broadcast" or "a reply that follows a write", and pairs each role
-with the kinds of fault that suit it. Three more rules raise the yield:
+programs' own operations instead. It classifies the operations of the baseline by role, such as "a send in the
+middle of a broadcast" or "a reply that follows a write", and pairs each role with the kinds of fault that
+suit it. Three more rules raise the yield:
 
 - It picks a host before one of its operations, so that heartbeats do not crowd out the rest.
 - A fault often starts during or just after the previous one, because many bugs need faults that overlap.
@@ -18,13 +18,10 @@ These terms describe a ``Fault``:
   each kind. A "pair" of targets is the source and the destination of a link.
 - Its *amount* is its strength in a unit that depends on the kind, such as the ms by which it delays a
   message.
-- A *trigger* makes it start at an operation instead of at a time: at the ``count``-th ``event`` on ``host``,
-  counted from the time ``at``.
 - An *armed* fault waits for ``amount`` more operations by itself, and takes effect only then.
 - ``CALL_FAULTS`` are the kinds that make one file call fail.
 
-A *scenario* is a group of kinds and roles that aim at one class of bugs. *Members* are the servers of a
-Tercet cluster in the test, as opposed to the hosts of the test's own programs.
+A *scenario* is a group of kinds and roles that aim at one class of bugs.
 """
 
 from __future__ import annotations
@@ -612,7 +609,7 @@ class FaultPlacer:
     def _place_fault(
         self, rng: random.Random, rule: _ApplicableRule, previous: _PlacedFault | None
     ) -> _PlacedFault:
-        """Return a fault that starts at a random I/O operation of the baseline, the run without faults.
+        """Return a fault that starts at a random I/O operation of the baseline.
 
         Most faults get a trigger, which waits for that operation during the run and then starts the fault.
 
@@ -649,7 +646,7 @@ class FaultPlacer:
     ) -> Fault:
         """Return a fault of the rule's kind, of random length, that affects the host of the operation ``io``.
 
-        The fault starts at ``at`` seconds. The caller may add a *trigger*, which awaits an operation instead.
+        The fault starts at ``at`` seconds. The caller may add a trigger instead.
         """
         targets = self._choose_targets(rng, rule.kind, io)
         fault = Fault(at=int(at * 1000), kind=rule.kind, targets=targets)

@@ -9,10 +9,9 @@ that line for the third time. ``stall-thread:`` and ``stall-process:`` have the 
 
 With ``7,posix``, a power cut may lose everything that POSIX allows, and not only what ext4 or XFS can lose.
 
-A *preemption* is stored as a ``Fault`` and reuses its fields. ``amount`` is the delay in µs, and ``count``
-says at which visit of the line it happens. ``duration`` is not a time but a number of *rounds*: how many more
-times the other threads run before the preempted one continues. ``+2`` after the thread's number means two
-rounds.
+A preemption is stored as a ``Fault`` and reuses its fields. ``amount`` is the delay in µs, and ``count`` says
+at which visit of the line it happens. ``duration`` is the number of rounds that the thread sits out
+(``host_os.preemption``). ``+2`` after the thread's number means two rounds.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Count which faults a search has planned and injected at the fault points, and report what it has left out.
 
-The points are those of the *baseline*, the test's run without faults. An *attempt* is a run with a fault at a
-point. No fault can start after the test has called
-``wait_until_healed``, so the points that follow have no attempts.
+The points are those of the baseline. No fault can start after the test has called ``wait_until_healed``, so
+the points that follow have no attempts.
 """
 
 from __future__ import annotations

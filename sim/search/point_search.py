@@ -1,13 +1,6 @@
 """The systematic part of a search: inject each kind of fault at each file call and each distinct request.
 
-This module uses these terms:
-
-- The *baseline* is the test's run without faults. ``fault_points`` lists its points.
-- An *attempt* is a run with a fault at a point.
-- A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
-- ``budget.spent`` goes from 0 to 1 over the whole search. An *allowance* is a fraction of the budget.
-- A *shard* is one of several processes that divide a search.
-- A fault has *fired* if it has taken effect.
+An *allowance* is a fraction of the budget.
 """
 
 from __future__ import annotations

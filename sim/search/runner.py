@@ -1,16 +1,14 @@
 """Make the runs of one test, in this process or in the children of its ``fork_server``.
 
-A *run* executes the test once in a new simulated world, and a *plan* (a seed and a fault schedule) determines
-it. Runs happen in the user's pytest process, unless the test has one of these:
+Runs happen in the user's pytest process, unless the test has one of these:
 
-- A *command*: a Python program that runs as a simulated process with its own copies of modules. Those cannot
-  be unloaded.
-- A *real server*, such as PostgreSQL.
+- A command, whose copies of modules cannot be unloaded.
+- A real server, such as PostgreSQL.
 - A *set-up*: a function that runs once, and whose files and server data each run starts from.
 
-Under pytest, such a test gets a *fork server*: a second pytest process that forks a child for each run. Both
-processes have a ``Runner``. In the methods that make runs, ``trace`` receives the binary trace of the
-cluster's members, and ``records_calls`` adds the programs' file, lock and SQL calls to the result.
+Under pytest, such a test gets a fork server. It and the user's process both have a ``Runner``. In the methods
+that make runs, ``trace`` receives the binary trace of the cluster's members, and ``records_calls`` adds the
+programs' file, lock and SQL calls to the result.
 """
 
 from __future__ import annotations
@@ -173,8 +171,8 @@ class Runner:
         self.progress = progress
         #: The real ``time.monotonic()`` after which runs are stopped. With None, each may take 10 minutes.
         self.stop_at: float | None = None
-        # The fork server is a helper process that forks a child for each run. A test needs it if it has a
-        # set-up or real servers. A test that starts a command needs it too, but that shows only in a run.
+        # A test needs the fork server if it has a set-up or real servers. A test that starts a command needs
+        # it too, but that shows only in a run.
         if session is not None and (set_up_function is not None or world_config.servers):
             session.fork_server.is_needed = True
         #: The result of the set-up, in the process that makes or forks the runs.

@@ -1,8 +1,6 @@
 """Run a test once in a simulated world and collect the result.
 
-A *plan* is the seed and the fault schedule that determine a run. A *preemption* delays one thread at a line
-of code, so that others run first. A run is *rejected* if ``hypothesis.assume`` discards it, which is neither
-a pass nor a failure.
+A run is *rejected* if ``hypothesis.assume`` discards it, which is neither a pass nor a failure.
 """
 
 from __future__ import annotations

@@ -5,16 +5,7 @@ operations. The search then goes through its ``stages``. In each, ``point_search
 programs' file calls and distinct requests. After that, ``placement`` generates random schedules, whose
 choices come from Hypothesis or from a given list of seeds. ``shrinking`` simplifies a failing plan.
 
-This module uses these terms:
-
-- A *plan* is the seed and the fault schedule that determine a run.
-- A *fault point* is the moment just before or after a write, sync or send of a program.
-- A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
-  ``budget.spent`` goes from 0 to 1 over the whole search, and limits within it are values on that scale.
-- A *shard* is one of several processes that divide a search.
-- A *preemption* delays one thread at a line of code. *PCT* (probabilistic concurrency testing) schedules
-  tasks by random priorities.
-- *Members* are the servers of a Tercet cluster in the test, as opposed to the test's own programs.
+``budget.spent`` goes from 0 to 1 over the whole search, and limits within it are values on that scale.
 """
 
 from __future__ import annotations

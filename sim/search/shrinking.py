@@ -5,13 +5,6 @@ that another seed may need fewer of them.
 
 A variant is adopted only if its run is no larger by ``_size``. The time limit only decides where the sequence
 of variants ends, so more time never gives a larger result.
-
-This module uses these terms:
-
-- A *plan* is the seed and the fault schedule that determine a run.
-- A fault with a *trigger* starts at the ``count``-th ``event`` of a host, ``lag`` ms later, instead of at a
-  fixed time. The events are counted from the time ``at``. A fault has *fired* if it has taken effect.
-- A *preemption* delays one thread at a line of code.
 """
 
 from __future__ import annotations

@@ -3,11 +3,8 @@
 The decorated test is a synchronous function, so it does not interact with pytest-trio, pytest-asyncio or
 anyio's plugin. The pytest plugin passes the replay option and the trace directory through ``DecoratedTest``.
 
-A *run* executes the test once, and a *plan* (a seed and a fault schedule) determines it. A *search* makes
-many runs, and a *replay* runs only the plan that ``--tercet-replay`` gives. A *shard* is one of several
-processes that divide a search. If the test also has Hypothesis's ``@given``, it is called once for each
-*example* (a set of generated arguments), and each call makes a small search. Some tests make their runs in
-the children of a second pytest process, the *fork server*.
+If the test also has Hypothesis's ``@given``, it is called once for each *example* (a set of generated
+arguments), and each call makes a small search.
 """
 
 from __future__ import annotations
@@ -378,8 +375,8 @@ class DecoratedTest:
                 directory=directory,
                 progress=self._progress_line(),
             )
-            # The fork server is a second pytest process that executes the same test, so it gets here too.
-            # Only that process has a connection. It does not search, but makes the runs that are requested.
+            # The fork server executes the same test, so it gets here too. Only that process has a connection.
+            # It does not search, but makes the runs that are requested.
             if self.session is not None and self.session.connection is not None:
                 runner.serve(self.session.connection)
                 # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
@@ -434,8 +431,8 @@ class DecoratedTest:
 
         It provides None if this process does not start such servers.
         """
-        # Under pytest, the test has a session. Its directory is None except in the fork server, the helper
-        # process that forks the runs, because only that process starts such servers.
+        # Under pytest, the test has a session. Its directory is None except in the fork server, because only
+        # that process starts such servers.
         if self.session is not None:
             return nullcontext(self.session.directory)
         if self.world_config.servers:
@@ -665,7 +662,6 @@ class DecoratedTest:
         """
         if self.replay_plan_text is not None:
             return self._replay_plan(runner, read_plan(self.replay_plan_text), summary)
-        # A search begins with a *baseline*: a run without faults, whose operations show where to put faults.
         baseline = _run_baseline(runner)
         if baseline.error is not None:
             early.add_failure(baseline)

@@ -59,7 +59,7 @@ def stages_for(
 ) -> list[Stage]:
     """Return the stages that can affect the test, given its run without faults. There is at least one.
 
-    A stage is a part of the search with its own kinds of fault. Its share of the runs follows its weight.
+    A stage's share of the runs follows its weight.
 
     Args:
         baseline: The run without injected faults.

@@ -1,6 +1,6 @@
 """Report what a passing search has covered, so that the user knows what the pass means.
 
-A fault has *fired* if it has taken effect. ``point_coverage`` counts the faults at requests and file calls.
+``point_coverage`` counts the faults at requests and file calls.
 """
 
 from __future__ import annotations

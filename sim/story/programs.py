@@ -5,7 +5,7 @@ A failed assertion names no objects. So a line's score is the product of:
 - the weight of its kind: a change counts more than a read, and a read more than an idle poll;
 - its closeness to an *anchor*: the start or the end of a fault, an error, a lost response, or the end of the
   test. The distance counts only the lines of one host or thread, so a busy one displaces no stalled one;
-- whether it shares an object with the *subjects*, which are those of the anchors and of the test's error;
+- whether it shares an object with the subjects, which are those of the anchors and of the test's error;
 - a factor for each better line with the same pattern, so the life of a job displaces periodic heartbeats.
 """
 

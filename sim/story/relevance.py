@@ -1,4 +1,4 @@
-"""How closely each event concerns the *subjects* of a story: the objects that it is about.
+"""How closely each event concerns the subjects of a story.
 
 A relevance lies between 0 and 1. It is 1 for an event that touches a subject, and lower for one that touches
 a related object, such as the lease of a key.

@@ -8,12 +8,8 @@ An evaluation is a job for ``World.user_code``: its generators yield each ``Tran
 outcome. The job may run in another thread while the member goes on, so it touches only the evaluator and its
 ``Batch``. It is never interrupted: it is suspended while user code runs.
 
-Terms:
-
-- An *entry* is the Raft log entry with the writes of one ``Batch``. A *closed* batch takes no further call.
-- A request consists of *groups*, each of which has consecutive calls of one method (``Calls``).
-- To *activate* a class is to make it the one that serves its state machine.
-- A *rewrite* converts, in the background, the values that an earlier class has stored.
+The writes of one ``Batch`` form one log entry. A *closed* batch takes no further call. A request has one
+``Calls`` for each series of consecutive calls of one method.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Hold back a call, timer or upgrade that may have crashed or blocked an earlier leader.
 
-Such a *suspect* runs only after the log has recorded the attempt, and is given up after too many
+Such a suspect runs only after the log has recorded the attempt, and is given up after too many
 (``attempts``). Thus one call cannot crash every new leader. A ``Decision`` in place of an outcome tells why a
 suspect has not run.
 """

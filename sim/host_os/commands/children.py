@@ -1,9 +1,8 @@
 """Start a command as a child of the calling process, and run it to its end.
 
-A *command* is a Python program that a simulated host starts from a command line. The parent is a command too,
-or a function that the test runs on a host. The host's *service manager* supervises its programs, and writes
-their events and output to the *timeline* that a failed test shows. ``Process.check`` raises ``ProcessDied``
-in a process that has been killed.
+The child is a command. The parent is a command too, or a function that the test runs on a host. The host's
+*service manager* supervises its programs, and writes their events and output to the *timeline* that a failed
+test shows. ``Process.check`` raises ``ProcessDied`` in a process that has been killed.
 """
 
 from __future__ import annotations

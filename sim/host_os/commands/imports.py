@@ -3,9 +3,7 @@
 The top level of a private module is ordinary program code: it can wait, be preempted and be killed. A shared
 module is imported with the state of the test, so that it never refers to the modules of one process.
 
-A *command* is a Python program that a simulated host starts from a command line. A module is *private* if
-each command imports its own copy, and *shared* if all use the test's, as for most of the standard library. An
-``Interpreter`` holds the modules of one command, and the ``Switcher`` puts those of the running process in
+An ``Interpreter`` holds the modules of one command, and the ``Switcher`` puts those of the running process in
 place.
 """
 
@@ -207,8 +205,8 @@ class Importer:
         This stands in for importlib's ``_lock_unlock_module``, which Python calls if an import finds a module
         whose top level is still running.
         """
-        # A command (a program on a simulated host) imports its own copy of each module that it does not share
-        # with the test. Those imports take simulated locks, and all others take importlib's real ones.
+        # A command imports its own copy of each module that it does not share with the test. Those imports
+        # take simulated locks, and all others take importlib's real ones.
         is_private_module = self._switcher.is_in_command and not self._switcher.is_shared(name)
         if is_private_module:
             _wait_for_import_lock(self._switcher.active, name)
@@ -218,8 +216,8 @@ class Importer:
     def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
         """Stand in for ``PathFinder.find_spec``.
 
-        A *command* is a Python program on a simulated host. Each one imports its modules anew, so a cache
-        answers its searches of the real directories. The test's own imports use the original function.
+        Each command imports its modules anew, so a cache answers its searches of the real directories. The
+        test's own imports use the original function.
         """
         if not self._switcher.is_in_command:
             return _real_find_spec(name, path, target)

@@ -4,9 +4,7 @@ All simulated processes run in one real interpreter. Whenever another process ge
 exchanges the contents of ``sys.modules`` and the other per-process state. Functions and Tercet's members use
 the state of the test.
 
-A *command* is a Python program that a simulated host starts from a command line. An ``Interpreter`` holds the
-saved state of one command, or that of the test. A *shared* module, such as most of the standard library,
-exists only once, and every process sees the same object.
+An ``Interpreter`` holds the saved state of one command, or that of the test.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Start a command in the calling process, as the ``python`` program does.
 
-A *command* is a Python program that a simulated host starts from a command line. All commands run in this one
-real interpreter, but each has its own modules, environment and ``sys`` attributes. The ``Switcher`` puts
-those in place whenever the command gets to run.
+All commands run in this one real interpreter, but each has its own modules, environment and ``sys``
+attributes. The ``Switcher`` puts those in place whenever the command gets to run.
 """
 
 from __future__ import annotations

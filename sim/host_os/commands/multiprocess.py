@@ -3,8 +3,8 @@
 Every start method becomes "spawn". Semaphores and shared memory are simulated, so no resource tracker is
 needed. The rest of the package runs as it is.
 
-A *command* is a Python program that a simulated host starts from a command line. Each command imports
-``multiprocessing`` anew, and the ``_adapt`` functions change one module of that copy each.
+Each command imports ``multiprocessing`` anew, and the ``_adapt`` functions change one module of that copy
+each.
 
 Sources: CPython's ``Modules/_multiprocessing/semaphore.c``, and the Linux manual page sem_overview(7).
 """

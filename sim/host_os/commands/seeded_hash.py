@@ -25,8 +25,8 @@ _address_hash = object.__hash__
 def seeded_hashes(switcher: Switcher) -> Iterator[None]:
     """In the body, replace ``object.__hash__``, so that the sets of a command have a reproducible order.
 
-    A command is a simulated Python process. If it has imported its own copy of a module, the instances of
-    that module's classes get hashes from the seed. All other objects keep their usual hash: their address.
+    If a command has imported its own copy of a module, the instances of that module's classes get hashes from
+    the seed. All other objects keep their usual hash: their address.
 
     Args:
         switcher: Knows whether a command is running, and which modules it shares with the test.

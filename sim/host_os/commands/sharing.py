@@ -2,9 +2,6 @@
 
 The rule: a command has its own copy of every module, except for the standard library, the simulator with
 the packages that it is built on, and the packages that the test names.
-
-A *command* is a Python program that a simulated host starts from a command line. A module of which it has its
-own copy is called *private*, and so is an object whose code is in such a module.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Stand-ins for the calls that start a program. The rest of ``subprocess`` runs as it is.
 
-A *command* is a Python program that a simulated host starts from a command line. It has its own modules and
-standard streams. A program that the test starts as a function has neither. ``refuse`` fails the run because
-of a call that cannot be simulated.
+A command has its own modules and standard streams. A program that the test starts as a function has neither.
+``refuse`` fails the run because of a call that cannot be simulated.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ The calls that change a name have the same steps. ``begin_disk_call`` starts the
 checks, ``report_io`` announces the change, so that a simulated fault can fail the call or kill the process
 before it takes effect. ``FileSystem.set_entries`` then makes the change.
 
-A *location* is a directory and a name in it, which need not exist. A *real* node shows a file of the machine
-on which the test runs.
+A *location* is a directory and a name in it, which need not exist.
 """
 
 from __future__ import annotations

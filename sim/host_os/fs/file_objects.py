@@ -2,12 +2,12 @@
 
 The layers above the raw file are the standard library's.
 
-A ``FileIO`` is either *real*, and then behaves like the standard class, or *simulated*, and then keeps its
-fields in a ``_FileState``. Methods with the decorator ``_only_if_simulated`` run only for simulated files.
+A ``FileIO`` is either real, and then behaves like the standard class, or simulated, and then keeps its fields
+in a ``_FileState``. Methods with the decorator ``_only_if_simulated`` run only for simulated files.
 Descriptors below ``FIRST_DESCRIPTOR`` are real.
 
-A file object can outlive the simulated process and the *run* (one execution of a simulated test) that opened
-it, for example in a global variable or as garbage. Its methods must then not touch the simulation.
+A file object can outlive the simulated process and the run that opened it, for example in a global variable
+or as garbage. Its methods must then not touch the simulation.
 """
 
 from __future__ import annotations

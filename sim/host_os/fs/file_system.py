@@ -3,15 +3,13 @@
 The ``SimDisk`` supplies latency and faults. Its own flat table of files belongs to Tercet's members, and
 programs do not see it. The methods here change the tree without checks; the system calls make those first.
 
-The tree also shows the *real* files of the machine on which the test runs. A file that a program has created
-or changed is the host's *own*.
+The tree also shows the real files. A file that a program has created or changed is the host's *own*.
 
-A change is *durable* once it would survive a power cut. Until then, a change of names or attributes waits in
-the journal, and a write waits in the file's ``contents``. The journal gives both kinds a sequence number.
-``Node.last_change`` is the number of the last change of a node's names, size or attributes.
-If the journal ``is_ordered``, its changes become durable in the order of their numbers, as on ext4.
-``contents.written`` counts a file's writes and size changes, and ``contents.commit(n)`` makes the first n of
-them durable.
+Until it is durable, a change of names or attributes waits in the journal, and a write waits in the file's
+``contents``. The journal gives both kinds a sequence number. ``Node.last_change`` is the number of the last
+change of a node's names, size or attributes. If the journal ``is_ordered``, its changes become durable in the
+order of their numbers, as on ext4. ``contents.written`` counts a file's writes and size changes, and
+``contents.commit(n)`` makes the first n of them durable.
 """
 
 from __future__ import annotations
@@ -163,7 +161,7 @@ class FileSystem:
     def now(self) -> int:
         """Return the wall time in ns for a file's timestamp.
 
-        As on Linux, timestamps are coarse: the time is rounded down to the start of a *tick* of the clock.
+        As on Linux, timestamps are coarse: the time is rounded down to a multiple of the clock's resolution.
         """
         # As in ``time.time()``, add the time that file calls and process starts have taken.
         exact_ns = self.machine.clock.wall_ns() + self._durations.elapsed_ns

@@ -4,8 +4,7 @@
 
 ``report_io`` announces a change of the disk before it happens. That is a *crash point*: a simulated fault can
 fail the call or kill the process there. ``refuse`` fails the test, because the program uses something that is
-not simulated. A *real* file is one of the machine on which the test runs, and ``FileSystem.null`` is the node
-of ``/dev/null``.
+not simulated. ``FileSystem.null`` is the node of ``/dev/null``.
 """
 
 from __future__ import annotations

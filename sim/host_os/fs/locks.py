@@ -8,8 +8,7 @@
 
 All locks end with their process. POSIX and OFD locks conflict with each other, but not with ``flock``.
 
-POSIX and OFD locks are both *record locks*: they cover a range of bytes. An open file description is what
-``open`` creates, and what duplicates of a descriptor share.
+POSIX and OFD locks are both *record locks*: they cover a range of bytes.
 
 Sources: the Linux manual pages flock(2) and fcntl_locking(2).
 """

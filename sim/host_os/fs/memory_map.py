@@ -7,9 +7,10 @@ A store through a method of the map is a system call that writes to the inode. N
 through the buffer, so the mirror is compared with the inode when that is read or synced, and when the map or
 its process ends. In both cases the data is then in the page cache, and a power cut can lose any part of it.
 
-The *inode* holds the contents of the simulated file. A *store* is a write to mapped memory, and stores into a
-*shared* map reach the file. ``kernel.untested_assumptions`` lists for the test's report what the run has used
-but could not simulate exactly. ``harness()`` suspends the simulator's guard against access to real files.
+The *inode* holds the contents of the simulated file, and its *mirror* is a real file with the same contents.
+A *store* is a write to mapped memory, and stores into a map with ``MAP_SHARED`` reach the file.
+``kernel.untested_assumptions`` lists for the test's report what the run has used but could not simulate
+exactly. ``harness()`` suspends the simulator's guard against access to real files.
 """
 
 from __future__ import annotations
@@ -243,8 +244,7 @@ class _Mirror:
 def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
     """Return the calling process's mirror of an inode for a new map, and create it if necessary.
 
-    A mirror is a real file with the inode's contents, because only a real file can be mapped. ``is_shared``
-    tells whether stores into the new map reach the simulated file.
+    ``is_shared`` tells whether stores into the new map reach the simulated file.
     """
     process = current_process()
     mirrors: tuple[Any, ...] = inode.mirrors
@@ -331,7 +331,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
         """Create a map.
 
-        Linux cannot map a simulated file. So this maps its *mirror*, a real file with the same contents.
+        Linux cannot map a simulated file. So this maps its mirror.
         """
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
         arguments = _arguments_by_name(args, options)

@@ -1,7 +1,7 @@
 """Stand-ins for the functions of ``os`` that read or change modes, owners, times and extended attributes.
 
 ``report_io`` announces a change, so that a simulated fault can fail the call or kill the process before the
-change takes effect. A *real* file is one of the machine on which the test runs.
+change takes effect.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Permissions are checked for the user who runs the test, as on Linux, so root passes almost every check. Real
 files and directories are exempt, because a host changes only its own copy of them.
 
-A *real* file is one of the machine on which the test runs. A simulated host sees it until it makes its own
-copy in order to change it. A *description* is what a descriptor refers to, as in POSIX.
+A simulated host sees a real file until it makes its own copy in order to change it.
 """
 
 from __future__ import annotations

@@ -7,9 +7,7 @@ something to the ``supervisor``, which blocks and reports them. Reading is not r
 The simulator reaches the real system inside ``escape_guard.harness``, and ``Barrier.allow`` opens a path or
 an address to all code of a run.
 
-An *escape* is an attempt to reach the real system, which fails the run. The *listener* of a filter is the
-descriptor on which Linux delivers its calls to the supervisor. The *subject* of a call is the path or address
-that it acts on.
+An *escape* is an attempt to reach the real system, which fails the run.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 The caller's thread waits meanwhile. It handles signals, runs the ``watchdog``, and records the calls that
 the barrier blocks.
-
-The *barrier* is a seccomp filter, which keeps a thread from changing the real system and cannot be removed.
-The *watchdog* ends a run that hangs. Only one thread of a run executes at a time, and is said to have the
-*turn*.
 """
 
 from __future__ import annotations

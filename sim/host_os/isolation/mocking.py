@@ -4,8 +4,7 @@ Both tools save the old value of an attribute, and put it back later. In a run, 
 stand-in, which must not come back after the run. So the run undoes these changes itself, before it removes
 its stand-ins. A test double from before the run takes precedence over the stand-in instead.
 
-A *stand-in* is the simulated version of a function, which a run puts in place of the real one. The real one
-remains available as ``__wrapped__``.
+The function that a stand-in replaces remains available as ``__wrapped__``.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ During a run, a call that would change something real fails with ``EPERM``, and 
 discards its data instead. At all other times, calls proceed, so a thread pool that a library has started
 during a run serves later tests as usual. This guards against accidents. It is no sandbox for hostile code.
 
-The *subject* of a call is what it acts on, as text: a path, a network address or a PID. A thread keeps the
-filter of the run that has started it, even after that run.
+A thread keeps the filter of the run that has started it, even after that run.
 """
 
 from __future__ import annotations
@@ -210,8 +209,7 @@ class _Filter(NamedTuple):
 class _Supervisor:
     """Allows or blocks the filtered system calls of one test process.
 
-    Each run installs a seccomp filter, and sends its *listener*: the descriptor on which Linux delivers that
-    filter's calls.
+    Each run installs a seccomp filter, and sends its listener.
 
     Args:
         channel: A socket that delivers the listener of each run's filter.
@@ -238,8 +236,7 @@ class _Supervisor:
     def serve(self) -> None:
         """Respond to system calls until the test's process has ended, and no thread with a filter is left.
 
-        For each run, the test's process installs a seccomp filter, and sends its *listener* over the channel.
-        That is the descriptor on which Linux reports the system calls that the filter intercepts.
+        For each run, the test's process installs a seccomp filter, and sends its listener over the channel.
         """
         # Try to read the memory of the test's process. If that is forbidden, fail before reporting "ready".
         self._read_exempt_thread()
@@ -271,8 +268,7 @@ class _Supervisor:
     def _add_listener(self, poller: select.poll) -> None:
         """Receive the number of a new run and the listener of its filter, and start to poll that listener.
 
-        The *listener* is the descriptor on which Linux delivers the system calls that the run's seccomp
-        filter intercepts. If the test's process has ended instead, close the socket to it.
+        If the test's process has ended instead, close the socket to it.
         """
         run, descriptors, _, _ = socket.recv_fds(self._channel, _RUN_NUMBER_BYTES_MAX, maxfds=1)
         if not descriptors:  # every message has one, so this is the end of the stream

@@ -4,8 +4,7 @@ Such a thread waits for something real, or computes forever. Virtual time stalls
 thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the
 whole test, and is not shrunk. The watchdog also stops a run that makes progress, but has no real time left.
 
-Only one thread of a run executes at a time, and is said to have the *turn*. ``Kernel.running_thread`` is that
-simulated thread, or None while Trio's own thread has the turn.
+``Kernel.running_thread`` is the simulated thread that has the turn, or None while Trio's own thread has it.
 """
 
 from __future__ import annotations

@@ -4,10 +4,8 @@ A run replaces the methods of the built-in types, and leaves the objects and the
 no matter when it was created or who refers to it. The standard library builds ``Condition``, ``Event``,
 ``Semaphore``, ``Queue`` and futures from these locks.
 
-Terms: only one thread runs at a time. A *preempted* thread could run, but the seed makes it wait. To *hurry*
-it is to end that wait early, so that it releases a lock. A *hold* records who has a lock.
-``kernel.running_thread`` is the calling thread, or None if the caller is a Trio task. A ``_CallKind`` says
-how much of a call is simulated.
+A ``_Hold`` records who has a lock. ``kernel.running_thread`` is the calling thread, or None if the caller is
+a Trio task. A ``_CallKind`` says how much of a call is simulated.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ blocks its connections.
 
 No exception can pass through C code. A failed call returns an errno, and signal handlers run afterwards.
 
-A *stand-in* is the Python function that replaces a C function. It has the same arguments, and gets a pointer
-as an integer. libpq reaches it through a *trampoline*, a small C function that preserves a pending Python
-exception. The *barrier* is the seccomp filter that keeps C code away from the real system.
+The stand-in for a C function is written in Python. It has the same arguments, and gets a pointer as an
+integer. libpq reaches it through a *trampoline*, a small C function that preserves a pending Python
+exception.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
 def _load_trampolines(path: Path) -> None:
     """Load the compiled ``trampolines.c``, and assign one of its trampolines to each redirected function.
 
-    A trampoline is a small C function that calls one of our callbacks. ``_trampolines`` gets their addresses.
+    ``_trampolines`` gets the addresses of our callbacks.
     """
     library = ctypes.CDLL(str(path.absolute()))
     # The library has two arrays of function pointers. The trampoline at each index calls the callback at the

@@ -3,10 +3,11 @@
 The modules of this package share these terms:
 
 - *Server*: a student's Raft implementation, a subclass of ``Server``. "The core" is Tercet's own.
-- *Incarnation*: one server from its start until it crashes. The rules call it ``node``.
-- *Step*: one call of a server's handler, with its checks and its I/O. Steps are numbered across all servers.
 - *Part*: one stage of the lab, such as "election". Its ``acts`` are the kinds of action that it uses.
 - *Strict run*: a run that reports a broken rule at once. Other runs continue, to show the damage.
+
+The rules call one incarnation of a server ``node``. Each call of a server's handler, with its checks and its
+I/O, is one step. Steps are numbered across all servers.
 """
 
 __all__ = ["LAB_WORLD", "OWN_MESSAGE"]

@@ -15,7 +15,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.jepsen_like.workloads.features.machines.releases import ItemC, StockC
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
-from tercet.net.statemachine.schema import Step, Stored
+from tercet.net.statemachine.schema import Migration, Stored
 from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
 from tests.support.net.client.world import ClusterEnv, with_cluster
@@ -46,21 +46,21 @@ _INVALID_ROWS: Final = (
 
 
 def _variant_of_stock_schema(
-    steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape
+    migrations: tuple[Migration, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape
 ) -> bytes:
     """Return the schema of ``StockC`` with some differences, encoded as in an export.
 
     Args:
-        steps: The conversion steps that the rows of every field still have to go through.
+        migrations: The migrations that the rows of every field still have to go through.
         changes: New values for attributes of the ``Schema``, such as its version.
         fields: The types of the fields to add or replace.
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
-    last_step_number = len(steps)  # the stamp of a fully converted row; steps are numbered from 1
+    current_stamp = len(migrations)
     # An import accepts a schema only if it also describes how the rows of each field are stored.
     stored = {
-        name: Stored(row=name, shape=shape, stamp=last_step_number, steps=steps)
+        name: Stored(row=name, shape=shape, stamp=current_stamp, migrations=migrations)
         for name, shape in all_fields.items()
     }
     variant = replace(schema, fields=all_fields, stored=stored)
@@ -91,7 +91,7 @@ _INCOMPATIBLE_SCHEMAS: Final = (
     _variant_of_stock_schema(changes={"formerly": {}}, goods=_INT_SHAPE),
     # The stored values still need a conversion, named "removed", that the class lacks.
     _variant_of_stock_schema(
-        steps=(Step(stamp=1, shape=Shape("int", conversions={2: "removed"})),), hidden=_INT_SHAPE
+        migrations=(Migration(stamp=1, shape=Shape("int", conversions={2: "removed"})),), hidden=_INT_SHAPE
     ),
 )
 

@@ -6,8 +6,7 @@ that may have started also finishes, and the cluster recognizes a late duplicate
 A release is a class of the state machine (see ``releases``). Its state has items, and an event and a timer
 that contain a copy of an item. The conversion to version 2 fails for an item with one of ``BROKEN_PRICES``.
 Such an item is *broken*, and so are the event and the timer that contain it. Some releases give the parts of
-an item a color, which the others hide but must preserve. The rewrite is the leader's background work that
-converts the stored rows after a change of release.
+an item a color, which the others hide but must preserve.
 """
 
 from __future__ import annotations
