@@ -53,7 +53,7 @@ class Nemesis:
         needs_snapshot: Callable[[str], bool] | None = None,
         timeline: Timeline | None = None,
     ) -> None:
-        """Take over ``sim.on_crash_point``. No fault starts before ``play`` or ``begin``."""
+        """Take over ``on_crash_point`` of ``sim``. No fault starts before ``play`` or ``begin``."""
         self.sim = sim
         self.nodes = tuple(nodes)
         #: A fault affects these hosts only if it has them as targets. They are not among ``nodes``.
