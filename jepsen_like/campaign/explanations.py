@@ -1,4 +1,4 @@
-"""Explain a failure to a reader who does not know the checker that explanations it."""
+"""Explain a failure to a reader who does not know the checker that found it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _HYPOTHETICAL = (
 def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str, str]:
     """Return a headline that names the property of the first violation, and a description of it."""
     if verdict == "valid":
-        return "No anomalies explanations", "All responses, watches and members passed every check."
+        return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown" or not violations:
         return "Inconclusive result", "A checker reached its limits, or had nothing to check."
     headline, guarantee = _explain(*violations[0].cause())
