@@ -18,7 +18,10 @@ WORKERS ?= 4
 # Seconds after which a test fails, including the setup of its fixtures.
 TEST_TIMEOUT ?= 600
 PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout $(TEST_TIMEOUT)
-# What `make test` needs. Keep the programs equal to BASIC_PROGRAMS in tests/conftest.py.
+# `make fast` runs the quickest files of `make test`, until their seconds in tests/durations.json add up to this.
+# Those were recorded with four processes on two cores.
+FAST_SECONDS ?= 140
+# What `make test` needs. Keep the programs equal to BASIC_PROGRAMS in tests/support/plugins/tiers.py.
 BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
 # What `make test-ecosystem` needs in addition.
@@ -43,7 +46,7 @@ PACKAGE_TESTS ?= servers clusters storage survey files locks
 APPLICATION_TESTS ?= web_applications task_queues django_bugs
 # What `make test-pythons` runs, and on which interpreters.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
-QUICK_TESTS ?= tests/core tests/net
+MEMBER_TESTS ?= tests/core tests/net
 HOST_TESTS ?= tests/sim/host_os
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 # The newest release, on which `make test-ecosystem` checks the client's blocks. asyncio's cancellation differs between releases.
@@ -51,14 +54,15 @@ NEWEST_PYTHON := 3.15
 BLOCK_TESTS := tests/net/client/blocks
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
 	@echo "make cluster        run a three-member cluster on client ports 2379, 22379 and 32379"
-	@echo "make fast           lint and the quick tests: Python only, a few minutes on two cores"
+	@echo "make fast           lint and the quickest tests of every package: Python only, under a minute"
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
-	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also guides and long searches"
+	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also the costly tests"
+	@echo "make test-nightly   the long searches, which CI does not run"
 	@echo "make simulate-packages  run published Python servers, queues and clusters in the simulator, under faults"
 	@echo "make simulate-applications  run published applications from their commands in the simulator, under faults"
 	@echo "make simulate-servers   test the drivers of PostgreSQL and Redis in the simulator"
@@ -66,14 +70,14 @@ help:
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make rule-runs      search again for the runs that show what breaks without each rule of Raft"
 	@echo "make test-blocks    cancel every block of the client at every suspension point, in every way"
-	@echo "make test-pythons   run the quick tests, test-blocks, the simulated hosts' tests and a cluster on Python 3.11 to 3.15"
-	@echo "make nightly        run a campaign with new seeds, the zoo, published applications, the upstream suites and the soak; takes hours"
+	@echo "make test-pythons   test core, net, the blocks, the simulated hosts and a cluster on Python 3.11 to 3.15"
+	@echo "make nightly        test-nightly, a campaign with new seeds, the zoo, published software, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
 	@echo "make pins           update constraints.txt to the newest versions that pyproject.toml allows"
 	@echo "make check          lint and type-check only"
 	@echo "make lint-scripts   check the pages' JavaScript with Biome; make format-scripts formats it; both need npm"
-	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
+	@echo "make unit           run tests only; select with PYTEST_ARGS=tests/sim or PYTEST_ARGS='-k wal'"
 	@echo "make docs           build the documentation site into build/site"
 	@echo "make site           the same, with what-if branches in the lessons; downloads Pyodide with npm"
 	@echo "make client-matrix  test the client and revert against Tercet and etcd 3.4, 3.5, 3.6 and 3.7"
@@ -102,7 +106,7 @@ test:
 # Collecting once compiles the test modules, which every worker would otherwise do at the same time.
 basic-tests: bytecode debian-basic
 	@$(BIN)/pytest --collect-only >/dev/null || true
-	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m 'not ecosystem' $(PYTEST_ARGS)
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=basic $(PYTEST_ARGS)
 
 # These run during the tests, so they print their output only if they fail.
 quiet-checks: $(VENV)/.dev-installed
@@ -110,14 +114,20 @@ quiet-checks: $(VENV)/.dev-installed
 	@MAKEFLAGS= $(MAKE) --no-print-directory VENV=$(VENV) check docs >build/checks.log 2>&1 || \
 		{ cat build/checks.log; echo "lint, types or docs failed: see build/checks.log"; exit 1; }
 
-test-ecosystem:
+# Install the software that the tests of the other tiers need.
+ecosystem:
 	@$(MAKE) --no-print-directory -j 3 bytecode debian etcd-tools
-	@$(MAKE) --no-print-directory -j 3 tools
+	@$(MAKE) --no-print-directory -j 3 tools $(VENV)/python$(NEWEST_PYTHON)/.installed
+
+# None of the last three targets keeps two cores busy.
+test-ecosystem: ecosystem
 	@$(MAKE) --no-print-directory lint-scripts
-	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m ecosystem $(PYTEST_ARGS)
-	@$(MAKE) --no-print-directory simulate-packages PACKAGE_TESTS='servers clusters' PYTEST_ARGS=
-	@$(MAKE) --no-print-directory simulate-servers PYTEST_ARGS=
-	@$(MAKE) --no-print-directory test-newest-python PYTEST_ARGS=
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=ecosystem $(PYTEST_ARGS)
+	@$(MAKE) --no-print-directory -j 2 --output-sync simulate-servers simulate-packages test-newest-python \
+		PACKAGE_TESTS='servers clusters' PYTEST_ARGS="-m 'not nightly'"
+
+test-nightly: ecosystem
+	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=nightly $(PYTEST_ARGS)
 
 # These packages configure logging when they are imported, so they get their own process.
 simulate-packages: $(VENV)/published/.installed
@@ -168,7 +178,7 @@ fast seeds: WORKERS = 2  # these tests do not wait
 
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
-	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) -m 'not (sim or e2e or slow)' $(QUICK_TESTS) $(PYTEST_ARGS)
+	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) --tier=basic --quickest=$(FAST_SECONDS) -m 'not needs' $(PYTEST_ARGS)
 
 test-pythons:
 	@summary=; status=0; for python in $(PYTHONS); do \
@@ -176,7 +186,8 @@ test-pythons:
 		if ! $$python -c 'import ensurepip' 2>/dev/null; then \
 			interpreter=$(TOOLS)/$$python/bin/python; $(MAKE) --no-print-directory $$interpreter; \
 		fi; \
-		if $(MAKE) --no-print-directory PYTHON=$$interpreter VENV=$$venv fast test-blocks && \
+		if $(MAKE) --no-print-directory PYTHON=$$interpreter VENV=$$venv test-blocks && \
+			$$venv/bin/pytest -q $(PYTEST_OPTIONS) --tier=basic $(MEMBER_TESTS) && \
 			$$venv/bin/pytest -q $(PYTEST_OPTIONS) $(HOST_TESTS) && \
 			$$venv/bin/pytest -q --timeout $(TEST_TIMEOUT) $(CLUSTER_TESTS); then result=passed; \
 		else result=FAILED; status=1; fi; \
@@ -193,7 +204,7 @@ test-blocks: $(VENV)/.dev-installed
 # Without micromamba, the interpreter is missing. As for a test, that is an error only in CI.
 test-newest-python: $(VENV)/python$(NEWEST_PYTHON)/.installed
 	@if [ -e $< ] || [ "$$CI" = true ]; then \
-		$(<D)/bin/python -m pytest -q -n 2 --timeout $(TEST_TIMEOUT) -m 'not costly' $(BLOCK_TESTS) $(PYTEST_ARGS); \
+		$(<D)/bin/python -m pytest -q -n 2 --timeout $(TEST_TIMEOUT) --tier=basic $(BLOCK_TESTS) $(PYTEST_ARGS); \
 	else echo "no micromamba: the client's blocks are not checked on Python $(NEWEST_PYTHON)"; fi
 
 $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VENV)/.dev-installed
@@ -206,7 +217,8 @@ $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VE
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
-	@$(MAKE) --no-print-directory -j 1 --keep-going new-seeds zoo test-blocks simulate-applications upstream soak
+	@$(MAKE) --no-print-directory -j 1 --keep-going test-nightly new-seeds zoo test-blocks simulate-packages \
+		simulate-applications upstream soak
 
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed
@@ -236,7 +248,7 @@ dist:
 
 test-wheel: dist
 	build/wheel/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt "$$(echo dist/*.whl)[dev]"
-	build/wheel/bin/pytest $(PYTEST_OPTIONS) -o pythonpath=examples $(PYTEST_ARGS)
+	build/wheel/bin/pytest $(PYTEST_OPTIONS) -o pythonpath=examples -m 'not nightly' $(PYTEST_ARGS)
 
 pins:
 	rm -rf build/pins && $(PYTHON) -m venv build/pins

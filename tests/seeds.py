@@ -39,6 +39,9 @@ class StoredSeeds:
 
         return stored_first
 
+    def pytest_configure(self, config: pytest.Config) -> None:
+        config.addinivalue_line("markers", "scan: set on each test with that fixture, for `make seeds`")
+
     def pytest_itemcollected(self, item: pytest.Item) -> None:
         if "scan" in getattr(item, "fixturenames", ()):
             item.add_marker("scan")

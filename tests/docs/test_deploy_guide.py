@@ -12,6 +12,8 @@ import pytest
 from tests.support.docs.shell import UNSHARE, Shell, run_commands, sections
 from tests.support.paths import DOCS, SUPPORT
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.needs("ip", "curl")
 def test_guide_leads_from_empty_hosts_to_a_tls_cluster(tmp_path: Path) -> None:

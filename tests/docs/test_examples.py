@@ -16,6 +16,8 @@ from tests.support.docs.shell import Shell, run_commands, sections
 from tests.support.e2e.processes import Cluster
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.costly
+
 EXAMPLES = ROOT / "examples"
 PAGES = sorted(path for path in EXAMPLES.glob("*.md") if path.name != "README.md")
 BOOKING = EXAMPLES / "booking.md"  # starts its own cluster, and its commands share one shell

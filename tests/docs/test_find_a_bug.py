@@ -16,6 +16,8 @@ from tests.support.paths import ROOT
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.user_pytest import run_pytest
 
+pytestmark = pytest.mark.costly
+
 GUIDE = (ROOT / "docs" / "find-a-bug.md").read_text()
 
 

@@ -20,6 +20,8 @@ from tests.support.docs.shell import (
 )
 from tests.support.paths import DOCS
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(scope="module")
 def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.docs.console_blocks import run_console_block
 from tests.support.e2e.processes import Cluster
 from tests.support.paths import ROOT
 from tests.support.user_pytest import run_pytest
+
+pytestmark = pytest.mark.costly
 
 GUIDE = (ROOT / "docs" / "tutorial.md").read_text()
 MAX_LINES = 60

@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.conftest import missing_program
 from tests.support.docs.tutorials import SETTINGS, write_files
 from tests.support.paths import ROOT
+from tests.support.plugins.software import missing_program
 from tests.support.user_pytest import run_pytest
+
+pytestmark = pytest.mark.costly
 
 GUIDE = (ROOT / "docs" / "web-application.md").read_text()
 [REPORT] = re.findall(r"```text\n(.*?)```", GUIDE, re.DOTALL)

@@ -22,7 +22,7 @@ from tests.support.e2e.discovery_programs import (
     put_services,
     rolling_restart,
 )
-from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_case
 from tests.support.e2e.processes import HOST, Cluster, free_ports, wait_until
 
 pytestmark = pytest.mark.needs("dig", "haproxy", "dnsperf")
@@ -70,7 +70,7 @@ def test_nginx_finds_every_instance_and_follows_the_weights(programs: Programs) 
     assert served[light.address] / 1000 == pytest.approx(0.1, abs=0.02)
 
 
-@pytest.mark.parametrize("server", ["tercet", "etcd37"])
+@pytest.mark.parametrize("server", ["tercet", etcd_case("etcd37")])
 def test_failing_instance_leaves_haproxy_within_five_seconds_and_returns(
     programs: Programs, server: str
 ) -> None:
@@ -123,7 +123,7 @@ def test_no_request_fails_while_all_members_are_killed_for_a_minute(programs: Pr
     assert send_requests("old leases expiring", 20) < 10
 
 
-@pytest.mark.parametrize("server", ["tercet", "etcd37"])
+@pytest.mark.parametrize("server", ["tercet", etcd_case("etcd37")])
 def test_benchmark_against_coredns(programs: Programs, server: str) -> None:
     """Alternate between both DNS servers with the same cluster, instances and dnsperf settings."""
     cluster = programs.enter_context(cluster_of(server, programs.directory))

@@ -22,7 +22,7 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
 
-pytestmark = pytest.mark.needs("etcd", "etcdctl")
+pytestmark = [pytest.mark.needs("etcd", "etcdctl"), pytest.mark.costly]
 
 
 def run_as(cluster: Cluster, program: str) -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, HOST, TIMEOUT, Cluster, environment
 from tests.support.net.tls.certificates import Authority
 from tests.support.paths import TOOLS
@@ -120,8 +119,7 @@ except Exception as error:
 """
 
 
-@pytest.mark.ecosystem  # PyPI's etcd3
-@pytest.mark.needs("etcdctl")
+@pytest.mark.needs("etcdctl", TOOLS / "python-etcd3")
 def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.sign("server", hosts=[HOST])
@@ -169,8 +167,6 @@ def test_common_name_authenticates_only_grpc_and_a_token_overrides_it(tmp_path: 
         with caught.value:
             assert "user name is empty" in caught.value.read().decode()
         python = TOOLS / "python-etcd3" / "bin" / "python"
-        if not python.exists():
-            missing_program("PyPI's etcd3 is not installed; run `make tools`")
         tls_args = (authority.file, certificates["mallory"].cert_file, certificates["mallory"].key_file)
         port = str(cluster.members[0].client_port)
         done = subprocess.run(

@@ -18,7 +18,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import (
     HOST,
     TIMEOUT,
@@ -29,6 +28,7 @@ from tests.support.e2e.processes import (
     set_failpoint,
     wait_until,
 )
+from tests.support.plugins.software import missing_program
 
 
 def run(*args: str, cwd: Path) -> subprocess.CompletedProcess[str]:

@@ -14,10 +14,10 @@ import tercet
 from tercet.jepsen_like.real.port_reservation import HOST
 from tercet.net.real.launch import member_flags
 
-from tests.conftest import missing_program
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import TIMEOUT, Cluster, Member, environment, free_ports, wait_until
 from tests.support.paths import ROOT
+from tests.support.plugins.software import missing_program
 
 pytestmark = pytest.mark.costly
 
@@ -55,6 +55,7 @@ def start_proxy(stack: ExitStack, cluster: Cluster) -> Member:
     return proxy
 
 
+@pytest.mark.needs("etcdctl")
 @pytest.mark.parametrize("server", SERVERS)
 def test_client_with_auth_uses_its_voter_learner_and_proxy_but_no_other_cluster(
     server: str, tmp_path: Path
@@ -81,6 +82,7 @@ def test_client_with_auth_uses_its_voter_learner_and_proxy_but_no_other_cluster(
         trio.run(main, [ours.endpoints, other.endpoints, learner.endpoint, proxy.endpoint])
 
 
+@pytest.mark.needs("ip")
 def test_connect_and_top_without_arguments_use_only_the_default_local_cluster(tmp_path: Path) -> None:
     """The ports are fixed, so ``default_endpoints.py`` runs in a network namespace."""
     namespace = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec"]

@@ -16,7 +16,6 @@ from click.testing import CliRunner
 from tercet.net.cli.ctl import top
 from tercet.net.real.launch import TERCET, member_flags
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import (
     CTL,
     CTL_TIMEOUT_FLAGS,
@@ -27,6 +26,7 @@ from tests.support.e2e.processes import (
     wait_until,
 )
 from tests.support.net.tls.certificates import Authority
+from tests.support.plugins.software import missing_program
 
 NO_CERTIFICATE = "the member requires a client certificate: pass --cert and --key"
 
@@ -114,6 +114,7 @@ def test_top_names_the_missing_certificate(cluster: Cluster, monkeypatch: pytest
     wait_until(output, lambda: NO_CERTIFICATE in output())
 
 
+@pytest.mark.needs("ip")
 @pytest.mark.costly
 def test_members_and_clients_connect_to_link_local_addresses_with_a_zone(tmp_path: Path) -> None:
     namespace = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "sh", "-ec"]

@@ -14,10 +14,10 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_case
 from tests.support.e2e.processes import HOST, Member
 
-pytestmark = pytest.mark.ecosystem
+pytestmark = pytest.mark.costly
 
 #: Below and above the buffer of Go's HTTP server, and above one step of Tercet's conversion to JSON.
 VALUE_SIZES = (1, 20_000, 300_000)
@@ -27,7 +27,7 @@ UPGRADE = (
 )
 
 
-@pytest.fixture(scope="module", params=["tercet", "etcd37"])
+@pytest.fixture(scope="module", params=["tercet", etcd_case("etcd37")])
 def member(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     with cluster_of(request.param, tmp_path_factory.mktemp("framing")) as cluster:
         yield cluster.members[0]
@@ -122,7 +122,7 @@ def test_range_stream_has_no_route(member: Member) -> None:
     raised.value.close()
 
 
-@pytest.mark.parametrize("server", ["tercet", "etcd34"])
+@pytest.mark.parametrize("server", ["tercet", etcd_case("etcd34")])
 def test_each_event_of_a_v2_stream_is_one_chunk(server: str, tmp_path: Path) -> None:
     cluster = cluster_of(server, tmp_path)
     member = cluster.members[0]

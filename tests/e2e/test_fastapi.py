@@ -119,7 +119,7 @@ def disconnect_and_restart(directory: Path, servers: list[Server]) -> None:
         server.stop()
 
 
-@pytest.mark.ecosystem
+@pytest.mark.costly
 def test_disconnects_and_restarts_leave_no_lock_and_no_second_leader(tmp_path: Path) -> None:
     guide = (ROOT / "docs" / "client.md").read_text()
     [application] = re.findall(r"```python\n(# service\.py\n.*?)```", guide, re.DOTALL)

@@ -31,6 +31,8 @@ from tercet.net.server.gateway.gateway import ROUTES
 
 from tests.support.e2e.processes import HOST, Cluster, Member, environment
 
+pytestmark = pytest.mark.costly
+
 IDS = (1, 2, 3)
 TARGETS = tuple(
     PeerTarget(cluster_id=9, member_id=own, others=tuple(i for i in IDS if i != own)) for own in IDS

@@ -13,10 +13,10 @@ import pytest
 from tercet.net.real.launch import TERCET
 
 from tests.support.e2e.differential import KEYS, Server
-from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_case
 from tests.support.e2e.processes import TIMEOUT, UTL, Cluster
 
-pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.ecosystem]
+pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.costly]
 
 RELEASES = ("etcd35", "etcd36", "etcd37")
 ROOT = ("--user", "root:secret")
@@ -74,8 +74,8 @@ def tercet_snapshot(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, lis
 @pytest.mark.parametrize(
     ("release", "program"),
     [
-        *(pytest.param(release, UTL, id=release) for release in RELEASES),
-        pytest.param("etcd37", ["etcdutl37"], id="etcdutl37", marks=pytest.mark.needs("etcdutl37")),
+        *(etcd_case(release, UTL) for release in RELEASES),
+        pytest.param("etcd37", ["etcdutl37"], id="etcdutl37", marks=pytest.mark.needs("etcd37", "etcdutl37")),
     ],
 )
 def test_etcd_elects_a_leader_on_a_restored_tercet_snapshot(
@@ -86,7 +86,7 @@ def test_etcd_elects_a_leader_on_a_restored_tercet_snapshot(
     assert_serves(target, tercet_snapshot[1])
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [etcd_case(release) for release in RELEASES])
 def test_tercet_starts_on_the_snapshot_and_on_the_directory_of_a_killed_etcd(
     tmp_path: Path, release: str
 ) -> None:
@@ -126,7 +126,7 @@ def delete(key: str, end: str = "") -> dict[str, object]:
     return {"request_delete_range": {"key": key, "range_end": end}}
 
 
-@pytest.mark.parametrize("release", ["etcd34", *RELEASES])
+@pytest.mark.parametrize("release", [etcd_case(release) for release in ("etcd34", *RELEASES)])
 def test_watch_and_hash_on_a_restored_snapshot_agree_with_its_etcd(tmp_path: Path, release: str) -> None:
     """The releases differ in which records of the compacted revision they keep."""
     a, b, c = KEYS

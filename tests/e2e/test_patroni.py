@@ -19,8 +19,10 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
+from tests.support.plugins.software import missing_program
+
+pytestmark = pytest.mark.needs("etcdctl", "psql")
 
 PATRONI = Path(__file__).parent.parent.parent / ".tools" / "patroni" / "bin"
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"))

@@ -29,6 +29,8 @@ from tests.support.e2e.launcher import Launcher, port  # noqa: F401
 from tests.support.e2e.processes import wait_until
 from tests.support.paths import ROOT, SUPPORT
 
+pytestmark = pytest.mark.costly
+
 STUBS = Path(mypy.__file__).parent / "typeshed" / "stdlib"
 MODULES = {
     "os": ["os/__init__"], "socket": ["socket", "_socket"], "signal": ["signal"], "select": ["select"],

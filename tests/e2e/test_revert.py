@@ -15,7 +15,7 @@ import pytest
 from tests.support.e2e.etcd_servers import SERVERS, cluster_of
 from tests.support.e2e.processes import CTL, CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment
 
-pytestmark = pytest.mark.costly
+pytestmark = [pytest.mark.costly, pytest.mark.needs("etcdctl")]
 
 
 @pytest.fixture(scope="module", params=SERVERS)

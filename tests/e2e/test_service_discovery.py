@@ -28,7 +28,7 @@ from tests.support.e2e.etcd_servers import cluster_of
 from tests.support.e2e.processes import HOST, Cluster, free_ports, wait_until
 from tests.support.net.tls.certificates import Authority
 
-pytestmark = pytest.mark.needs("dig", "haproxy", "prometheus")
+pytestmark = pytest.mark.needs("dig", "haproxy", "prometheus", "etcd37")
 #: Flags of ``register`` with which a slow host causes no deregistration.
 ROBUST = ("--interval=100ms", "--check-timeout=60s", "--ttl=60")
 

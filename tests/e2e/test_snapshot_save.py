@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e.console_page import click, expect, expect_text, put, visit
-from tests.support.e2e.etcd_servers import cluster_of
+from tests.support.e2e.etcd_servers import cluster_of, etcd_case
 from tests.support.e2e.processes import (
     CTL,
     CTL_TIMEOUT_FLAGS,
@@ -38,7 +38,7 @@ def lose_quorum(member: Member) -> None:
     assert member.http("/v3/cluster/member/add", {"peerURLs": [f"http://{HOST}:{free_ports(1)[0]}"]})
 
 
-@pytest.mark.parametrize("server", ["tercet", "etcd37"])
+@pytest.mark.parametrize("server", ["tercet", etcd_case("etcd37")])
 def test_save_without_a_quorum_fails_and_keeps_the_earlier_file(server: str, tmp_path: Path) -> None:
     file = tmp_path / "a.db"
     with cluster_of(server, tmp_path / "members") as cluster:

@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import HOST, Cluster
 from tests.support.net.tls.certificates import Authority
 from tests.support.paths import SUPPORT, TOOLS
+
+pytestmark = pytest.mark.costly
 
 SCRIPTS = SUPPORT / "e2e"
 
@@ -82,18 +83,16 @@ def run(*command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.needs(TOOLS / "python-etcd3")
 def test_python_etcd3_works(cluster: Cluster) -> None:
     python = TOOLS / "python-etcd3" / "bin" / "python"
-    if not python.exists():
-        missing_program("PyPI's etcd3 is not installed; run `make tools`")
     out = run(str(python), str(SCRIPTS / "python_etcd3_client.py"), HOST, str(cluster.members[1].client_port))
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
+@pytest.mark.needs(TOOLS / "python-etcd3")
 def test_python_etcd3_works_with_certificates_and_a_password(guarded: SecuredCluster) -> None:
     python = TOOLS / "python-etcd3" / "bin" / "python"
-    if not python.exists():
-        missing_program("PyPI's etcd3 is not installed; run `make tools`")
     port = str(guarded.cluster.members[1].client_port)
     out = run(
         str(python), str(SCRIPTS / "python_etcd3_client.py"), HOST, port, *guarded.user, *guarded.certificates
@@ -104,18 +103,16 @@ def test_python_etcd3_works_with_certificates_and_a_password(guarded: SecuredClu
     assert lines[-1] == "ok a released lock is free"
 
 
+@pytest.mark.needs(TOOLS / "patroni")
 def test_python_aetcd_works(cluster: Cluster) -> None:
     python = TOOLS / "patroni" / "bin" / "python"
-    if not python.exists():
-        missing_program("PyPI's aetcd is not installed; run `make tools`")
     out = run(str(python), str(SCRIPTS / "python_aetcd_client.py"), HOST, str(cluster.members[2].client_port))
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
+@pytest.mark.needs(TOOLS / "patroni")
 def test_python_aetcd_works_with_a_password(guarded: SecuredCluster) -> None:
     python = TOOLS / "patroni" / "bin" / "python"
-    if not python.exists():
-        missing_program("PyPI's aetcd is not installed; run `make tools`")
     port = str(guarded.cluster.members[2].client_port)
     lines = run(str(python), str(SCRIPTS / "python_aetcd_client.py"), HOST, port, *guarded.user).splitlines()
     assert "ok wrong password" in lines
@@ -123,30 +120,25 @@ def test_python_aetcd_works_with_a_password(guarded: SecuredCluster) -> None:
     assert lines[-1] == "ok a released lock is free"
 
 
+@pytest.mark.needs(TOOLS / "etcd3gw")
 def test_openstack_etcd3gw_works(cluster: Cluster) -> None:
     python = TOOLS / "etcd3gw" / "bin" / "python"
-    if not python.exists():
-        missing_program("PyPI's etcd3gw is not installed; run `make tools`")
     out = run(
         str(python), str(SCRIPTS / "python_etcd3gw_client.py"), HOST, str(cluster.members[0].client_port)
     )
     assert out.splitlines()[-1] == "ok a released lock is free"
 
 
-@pytest.mark.needs("node")
+@pytest.mark.needs("node", TOOLS / "node" / "node_modules")
 def test_node_etcd3_works(cluster: Cluster) -> None:
     module = TOOLS / "node" / "node_modules" / "etcd3"
-    if not module.exists():
-        missing_program("npm's etcd3 is not installed; run `make tools`")
     out = run("node", str(SCRIPTS / "node_etcd3_client.js"), str(module), cluster.endpoints)
     assert out.splitlines()[-1] == "ok lock"
 
 
-@pytest.mark.needs("node")
+@pytest.mark.needs("node", TOOLS / "node" / "node_modules")
 def test_node_etcd3_works_with_certificates_and_a_password(guarded: SecuredCluster) -> None:
     module = TOOLS / "node" / "node_modules" / "etcd3"
-    if not module.exists():
-        missing_program("npm's etcd3 is not installed; run `make tools`")
     script, hosts = str(SCRIPTS / "node_etcd3_client.js"), guarded.cluster.endpoints
     lines = run("node", script, str(module), hosts, *guarded.user, *guarded.certificates).splitlines()
     assert sum(line.startswith("ok permission: ") for line in lines) == 1

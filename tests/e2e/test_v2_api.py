@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import missing_program
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, wait_until
 from tests.support.paths import SUPPORT, TOOLS
 
@@ -38,26 +37,21 @@ def assert_succeeds(*command: str | Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["python_etcd_client.py", "python_celery_task.py"])
-@pytest.mark.ecosystem
+@pytest.mark.costly
 def test_python_v2_clients_work(cluster: Cluster, script: str) -> None:
     assert_succeeds(sys.executable, SCRIPTS / script, HOST, str(cluster.members[1].client_port))
 
 
-@pytest.mark.needs("node")
+@pytest.mark.needs("node", TOOLS / "node-etcd" / "node_modules")
 def test_node_v2_client_works(cluster: Cluster) -> None:
     module = TOOLS / "node-etcd" / "node_modules" / "node-etcd"
-    if not module.exists():
-        missing_program("npm's node-etcd is not installed; run `make tools`")
     urls = ",".join(f"http://{member.endpoint}" for member in cluster.members)
     assert_succeeds("node", SCRIPTS / "node_etcd_client.js", module, urls)
 
 
-@pytest.mark.ecosystem
-@pytest.mark.needs("curl", "ip")
+@pytest.mark.needs("curl", "ip", TOOLS / "vip-manager" / "usr")
 def test_vip_manager_moves_the_address_with_the_leader(tmp_path: Path) -> None:
     manager = TOOLS / "vip-manager" / "usr" / "bin" / "vip-manager"
-    if not manager.exists():
-        missing_program("Debian's vip-manager is not installed; run `make tools`")
     unshare = ["unshare", "-n", "-r"]
     if subprocess.run([*unshare, "true"], stderr=subprocess.DEVNULL).returncode:
         pytest.skip("this host does not allow creating a network namespace")

@@ -10,7 +10,7 @@ from tests.support.golden.replay import RECORDINGS_34, differences, link_with_et
 
 GROUPS = ("c2_cluster", "c2_down", "m2_auth", "m2_keys", "m2_watch", "m2_help")
 
-pytestmark = pytest.mark.needs("etcd")
+pytestmark = [pytest.mark.needs("etcd"), pytest.mark.costly]
 
 
 @pytest.fixture(scope="module")

@@ -1,9 +1,10 @@
-"""The stored seeds, the recorded durations, the two test sets and the summary of skips."""
+"""The stored seeds, the recorded durations, the tiers and the summary of skips."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.paths import SUPPORT, TESTS
+from tests.support.paths import ROOT, SUPPORT, TESTS
+from tests.support.plugins.tiers import BASIC_PROGRAMS
 
 
 @pytest.fixture
@@ -47,10 +49,60 @@ def test_outdated_seed_falls_back_to_a_scan_and_is_replaced(tests: Path) -> None
 def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) -> None:
     for name in "ab":
         (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
-    (tests / "durations.json").write_text('{"tests/test_b.py": 99, "tests/test_removed.py": 20}')
+    (tests / "durations.json").write_text('{"basic": {"tests/test_b.py": 99, "tests/test_removed.py": 20}}')
     output = run(tests, "-v", "-n1", "--dist=loadgroup", "--no-loadscope-reorder", "--store-durations")
     assert output.index("PASSED tests/test_b.py") < output.index("PASSED tests/test_a.py")
-    assert "tests/test_removed.py" not in json.loads((tests / "durations.json").read_text())
+    stored = json.loads((tests / "durations.json").read_text())
+    assert list(stored["basic"]) == ["tests/test_a.py", "tests/test_b.py"]
+    assert stored["basic"]["tests/test_b.py"] < 99
+
+
+@pytest.mark.costly
+def test_quickest_files_fit_the_budget_and_include_new_files(tests: Path) -> None:
+    for name in ("quick", "medium", "new"):
+        (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
+    for name in ("slow", "costly"):
+        (tests / f"test_{name}.py").write_text("raise RuntimeError('imported')\n")
+    basic = {"tests/test_slow.py": 3, "tests/test_quick.py": 1, "tests/test_medium.py": 2}
+    durations = {"basic": basic, "ecosystem": {"tests/test_costly.py": 0, "tests/test_quick.py": 99}}
+    (tests / "durations.json").write_text(json.dumps(durations))
+    output = run(tests, "-v", "--quickest=5")
+    assert re.findall(r"test_(\w+)\.py::test_it PASSED", output) == ["medium", "new", "quick"], output
+
+
+MARKED_TESTS = """
+import pytest
+def test_plain(): pass
+@pytest.mark.needs("curl")
+def test_curl(): pass
+@pytest.mark.needs("chromium")
+def test_browser(): pass
+@pytest.mark.costly
+def test_costly(): pass
+@pytest.mark.costly
+@pytest.mark.nightly
+def test_search(): pass
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("selection", "names"),
+    [
+        ("--tier=basic", ["plain", "curl"]),
+        ("--tier=ecosystem", ["browser", "costly"]),
+        ("--tier=nightly", ["search"]),
+        ("-m=not needs", ["plain", "costly", "search"]),
+    ],
+)
+def test_markers_put_each_test_in_one_tier(tests: Path, selection: str, names: list[str]) -> None:
+    (tests / "test_a.py").write_text(MARKED_TESTS)
+    assert re.findall(r"::test_(\w+)", run(tests, "-q", "--collect-only", selection)) == names
+
+
+def test_makefile_installs_the_programs_of_the_basic_tier() -> None:
+    [programs] = re.findall(r"^BASIC_PROGRAMS := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(programs.split()) == BASIC_PROGRAMS
 
 
 @pytest.mark.costly
@@ -58,5 +110,5 @@ def test_missing_program_is_summarized_in_one_line_and_fails_in_ci(tests: Path) 
     (tests / "test_a.py").write_text(
         "import pytest\npytestmark = pytest.mark.needs('absent')\ndef test_a(): pass\ndef test_b(): pass\n"
     )
-    assert "    2  not installed: absent\n" in run(tests, "-m", "ecosystem")
+    assert "    2  not installed: absent\n" in run(tests)
     assert "2 errors" in run(tests, ci="true")

@@ -12,14 +12,13 @@ from tercet.core.wire.proto import internal_pb2, rpc_pb2
 
 from . import suite
 from .convert_wal import request_of
-from tests.conftest import missing_program
+from tests.support.plugins.software import missing_program
 
 ROBUSTNESS = "TestRobustnessRegression/Issue1"
 
 
 @pytest.mark.xdist_group("upstream")  # they share the compiled suite
-@pytest.mark.ecosystem  # Debian's Go compiler and etcd sources
-@pytest.mark.needs("etcdctl", "curl")
+@pytest.mark.needs("etcdctl", "curl", Path("/usr/lib/go/bin/go"))
 @pytest.mark.parametrize(("ctl", "test"), [("etcd", "TestV2CurlIssue5182"), ("tercet", "TestCtlV2BackupV3")])
 def test_v2_test_of_etcd_passes(tmp_path: Path, ctl: str, test: str) -> None:
     try:

@@ -6,6 +6,7 @@ import json
 import re
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 import tercet
@@ -13,6 +14,7 @@ from tercet.jepsen_like.campaign.branch_coverage import load_reasons
 from tercet.jepsen_like.campaign_command import campaign
 
 
+@pytest.mark.costly
 def test_campaign_reports_missed_branches(tmp_path: Path) -> None:
     options = "--coverage --seeds 1..2 --seconds 1 --workload register --faults none --folder"
     invoked = CliRunner().invoke(campaign, ["run", *options.split(), str(tmp_path)])

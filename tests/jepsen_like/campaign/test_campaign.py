@@ -26,6 +26,8 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS, draw_workloads, par
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, parse_kinds
 from tercet.strategies import fault_schedules
 
+pytestmark = pytest.mark.costly
+
 #: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
 PLANTED = "premature-progress"
 

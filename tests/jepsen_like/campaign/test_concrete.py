@@ -119,7 +119,7 @@ def test_zoo_accepts_a_hypothetical_failure_only_with_a_reason() -> None:
     assert replace(result, is_hypothetical=True, mutation="joint-single-majority").confirmed
 
 
-@pytest.mark.ecosystem
+@pytest.mark.costly
 def test_guide_shows_the_outputs_of_its_commands() -> None:
     updated = runpy.run_path(str(DOCS / "update_outputs.py"))["updated"]
     text = (DOCS / "campaigns.md").read_text()

@@ -24,7 +24,10 @@ from tercet.jepsen_like.campaign.store import load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.reports.run.report import write_report
 
-pytestmark = pytest.mark.leaks("Dask runs the callbacks of all futures in one thread, which it never stops")
+pytestmark = [
+    pytest.mark.leaks("Dask runs the callbacks of all futures in one thread, which it never stops"),
+    pytest.mark.costly,
+]
 
 PLANS = [Plan(seed=seed, seconds=1.0, clients=2, workloads=("register",)) for seed in range(8)]
 GREEDY = """

@@ -21,8 +21,6 @@ from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.faults.catalog import KINDS, Fault, describe_schedule
 from tercet.sim.faults.triggers import OTHER, SELF
 
-pytestmark = pytest.mark.sim
-
 QUIET = Plan(seed=1, seconds=2.0, clients=3, workloads=("register",), pause_ms=400, schedule=(), knobs={})
 
 

@@ -26,6 +26,8 @@ from tercet.sim.world.world import SimWorld
 
 from tests.support.simulated_cluster import in_cluster
 
+pytestmark = pytest.mark.costly
+
 PLANS: Final = {
     "late watch": Plan(
         seed=1, nodes=1, seconds=2.0, clients=3, workloads=("kubernetes",), knobs={},

@@ -30,6 +30,8 @@ from tercet.jepsen_like.zoo.simulator_search import _plans
 
 from tests.seeds import Scan
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize(("mutation", "cause"), [
     ("read-released-early", ("driver", "read after apply")),

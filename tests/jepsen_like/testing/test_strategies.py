@@ -21,6 +21,8 @@ from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.zoo.hypothesis_search import find_planted_bug
 from tercet.strategies import ClusterConfig, ClusterMachine, Fault, Step
 
+pytestmark = pytest.mark.costly
+
 ROOT = Path(__file__).parents[3]
 CRASH = Fault(1010, "power-cut", 200, ("n4",))
 

@@ -15,6 +15,8 @@ from tercet.reports.trace.view import view_of
 
 from tests.support.reports.lab.catalog import CATALOG, OTHER_NAME, correct_styles
 
+pytestmark = pytest.mark.costly
+
 HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").read_text())
 PART = {part.name: part for part in PARTS}
 

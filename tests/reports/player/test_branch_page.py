@@ -14,8 +14,8 @@ from tercet.reports.player.page import render_page
 from tercet.reports.player.pyodide_bundle import core_script
 from tercet.reports.player.server import PlayerServer
 
-from tests.conftest import missing_program
 from tests.support.paths import PYODIDE_DIR
+from tests.support.plugins.software import missing_program
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.board import BOARD, choose, member
 

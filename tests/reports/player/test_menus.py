@@ -17,8 +17,8 @@ from tercet.reports.player.pyodide_bundle import core_script
 from tercet.reports.player.what_if import Branch, WhatIfRequest, what_if
 from tercet.sim.model.transcript import Transcript
 
-from tests.conftest import missing_program
 from tests.support.paths import PYODIDE_DIR, SUPPORT
+from tests.support.plugins.software import missing_program
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.board import choose, member, press_button
 from tests.support.reports.player.player_page import PAGE_CHECKS

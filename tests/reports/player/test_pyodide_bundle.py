@@ -19,16 +19,15 @@ from tercet.reports.player.page import render_page
 from tercet.reports.player.pyodide_bundle import PyodideMissing, core_script, fetch_pyodide
 from tercet.reports.player.what_if import Branch, what_if
 
-from tests.conftest import missing_program
 from tests.support.paths import PYODIDE_DIR
 from tests.support.reports.browser import Browser, needs_browser
+
+needs_pyodide = pytest.mark.needs(PYODIDE_DIR / "msgspec.whl")
 
 
 @pytest.fixture
 def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Serve a package index with msgspec's wheel, and return the path of that file."""
-    if not (PYODIDE_DIR / "msgspec.whl").is_file():
-        missing_program("needs Pyodide: run make tools")
     wheel = tmp_path / "simple/msgspec/msgspec-0.23.0-cp314-cp314-pyemscripten_2026_0_wasm32.whl"
     wheel.parent.mkdir(parents=True)
     wheel.write_bytes((PYODIDE_DIR / "msgspec.whl").read_bytes())
@@ -43,11 +42,10 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         thread.join()
 
 
-@needs_browser
+@needs_pyodide
 def test_wheel_is_downloaded_and_verified_without_pip(
     index: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Like the browser, the real wheel is among the tools of the ecosystem tests."""
     cache = tmp_path / "cache"
     cache.mkdir()
     for file in PYODIDE_DIR.glob("py*"):
@@ -99,10 +97,9 @@ def test_private_index_gets_the_credentials_and_errors_omit_them(
 
 
 @needs_browser
+@needs_pyodide
 def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
     """The in-browser core produces the same records as the local one."""
-    if not (PYODIDE_DIR / "msgspec.whl").is_file():
-        missing_program("needs Pyodide: run make tools")
     played = play_lesson(load_lesson("election"))
     (tmp_path / "lesson.core.js").write_text(core_script(PYODIDE_DIR))
     file = tmp_path / "lesson.html"

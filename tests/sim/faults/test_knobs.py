@@ -74,6 +74,7 @@ def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:
     assert member_options({"snapshot_count": 20})["wal_segment_bytes"] == MemberConfig().wal_segment_bytes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("end", [0, -1])
 def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
     knobs = {name: small[end] for name, small in KNOBS.items()}

@@ -27,6 +27,8 @@ from tercet.sim.model.exhaustive.scope import Scope
 from tercet.sim.model.exhaustive.search import Digests, Search
 from tercet.sim.model.exhaustive.symmetry import rename
 
+pytestmark = pytest.mark.costly
+
 LARGE = (
     "ack-whole-log",
     "overlapping-conf-change",

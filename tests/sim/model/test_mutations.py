@@ -18,6 +18,8 @@ from tercet.sim.model.random.search import explore, run_seed
 
 from tests.seeds import Scan
 
+pytestmark = pytest.mark.costly
+
 #: First seeds for bugs that need rare schedules, to keep the test fast. A change to the core may move the
 #: failing seeds; ``tercet campaign zoo --starts 5`` also tries other starting points.
 NEAR: Final[Mapping[str, int]] = {

@@ -58,6 +58,8 @@ from tercet.sim.model.random.shrink import shrink
 from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.random.world import Recorder
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5])
 def test_core_is_valid_under_random_schedules(nodes: int) -> None:

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.sim.search.systems.__main__ import FAULTS_MAX, SYSTEMS, search
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.parametrize(
     "name", ["quorum_register_without_pauses", "ack_just_before_fsync", "rename_just_before_fsync"]

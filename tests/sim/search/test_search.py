@@ -19,6 +19,8 @@ from tercet.sim.search.plan import read_plan
 from tests.support.sim.search.searches import replace_atomically, search, sync
 from tests.support.user_pytest import run_pytest
 
+pytestmark = pytest.mark.costly
+
 
 def rename_twice_among_many_writes(saved: list[int]) -> None:
     assert not saved or os.path.exists("state")

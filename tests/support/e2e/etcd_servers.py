@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from .processes import Cluster
-from tests.conftest import missing_program, require_ecosystem_marker
-from tests.support.paths import ROOT
+from tests.support.plugins.software import require_marker
 
-TOOLS = ROOT / ".tools" / "bin"
-#: The releases that the Makefile builds with Go, as test parameters.
-_BUILT = tuple(pytest.param(name, marks=pytest.mark.ecosystem) for name in ("etcd35", "etcd36", "etcd37"))
-#: etcd34 is Debian's ``etcd``.
-SERVERS = ("tercet", "etcd34", *_BUILT)
-#: Tested when present; continuous integration does not require them.
-OPTIONAL = ("etcd35", "etcd36")
+#: The program of each etcd release. etcd34 is Debian's, and the Makefile builds the others with Go.
+_PROGRAMS = {"etcd34": "etcd", "etcd35": "etcd35", "etcd36": "etcd36", "etcd37": "etcd37"}
+
+
+def etcd_case(release: str, *more: Any) -> Any:
+    """Return a case of a parametrized test that needs an etcd release. ``more`` are further parameters."""
+    return pytest.param(release, *more, id=release, marks=pytest.mark.needs(_PROGRAMS[release]))
+
+
+SERVERS = ("tercet", *map(etcd_case, _PROGRAMS))
 
 
 def cluster_of(server: str, folder: Path) -> Cluster:
-    """Return a one-member cluster of one of ``SERVERS``, not yet started. Skip the test if it is missing."""
+    """Return a one-member cluster of "tercet" or of an etcd release, not yet started."""
     cluster = Cluster(folder)
     if server == "tercet":
         return cluster
-    if server != "etcd34":
-        require_ecosystem_marker(server)
-    path = f"{TOOLS}{os.pathsep}{os.environ.get('PATH', '')}"
-    program = shutil.which("etcd" if server == "etcd34" else server, path=path)
-    if program is None:
-        reason = f"{server} is not installed; `make client-matrix` installs all servers"
-        (pytest.skip if server in OPTIONAL else missing_program)(reason)
+    require_marker(_PROGRAMS[server])
     for member in cluster.members:
-        member.program = [str(program)]
+        member.program = [str(shutil.which(_PROGRAMS[server]))]
     return cluster

@@ -1,53 +1,92 @@
-"""Recorded durations of test files, which start the longest files first.
+"""Recorded durations of test files, which start the longest files first and select those of ``make fast``.
 
-``durations.json`` has the seconds of each file. The ecosystem tests of a file count separately, because
-they run separately. Outdated durations change only the order of the tests.
+``tests/durations.json`` has the seconds of each file in each tier. Outdated durations fail no test.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
+from .tiers import Tier, tier_of
 from tests.support.paths import TESTS
 
 FILE = TESTS / "durations.json"
 #: The seconds assumed for a new file. If it is long and started last, it would run alone at the end.
-_UNKNOWN = 20
+_UNKNOWN_SECONDS = 20
+
+#: Seconds by tier and by the path of a test file, relative to the repository.
+Table = dict[str, dict[str, float]]
 
 
-def _key(nodeid: str, ecosystem: bool) -> str:
-    return nodeid.partition("::")[0] + (" ecosystem" if ecosystem else "")
+def _file_of(nodeid: str) -> str:
+    return nodeid.partition("::")[0]
+
+
+def _slower_files(table: Table, budget_seconds: float) -> set[str]:
+    """Return the recorded files, except the quickest of the basic tier that together fit the budget."""
+    files = {file for seconds_by_file in table.values() for file in seconds_by_file}
+    basic = table.get(Tier.BASIC, {})
+    total_seconds = 0.0
+    for file in sorted(basic, key=basic.__getitem__):
+        total_seconds += basic[file]
+        if total_seconds > budget_seconds:
+            break
+        files.remove(file)
+    return files
 
 
 class Durations:
-    """The plugin that orders test files for pytest-xdist and implements ``--store-durations``."""
+    """The plugin that orders the files for pytest-xdist, and implements ``--quickest`` and the recording."""
 
-    def __init__(self, config: pytest.Config, file: Path = FILE) -> None:
-        self._config, self._file = config, file
-        self._stored: dict[str, int] = json.loads(file.read_text())
-        self._measured: dict[str, float] = defaultdict(float)
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self._is_worker = hasattr(config, "workerinput")
+        self._stored: Table = json.loads(FILE.read_text())
+        self._measured: Table = defaultdict(lambda: defaultdict(float))
+        #: The files that ``--quickest`` excludes. A new file has no duration yet, so it runs.
+        self._ignored: set[Path] = set()
+        budget_seconds = config.getoption("--quickest")
+        if budget_seconds is not None:
+            self._ignored = {config.rootpath / file for file in _slower_files(self._stored, budget_seconds)}
+
+    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
+        """Do not even import the slower files. None leaves the decision to pytest."""
+        return True if collection_path in self._ignored else None
 
     @pytest.hookimpl(trylast=True)  # after pytest has ordered the tests of a file by their fixtures
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        def seconds(item: pytest.Item) -> int:
-            key = _key(item.nodeid, bool(item.get_closest_marker("ecosystem")))
-            return self._stored.get(key, _UNKNOWN)
+        def seconds(item: pytest.Item) -> float:
+            return self._stored.get(tier_of(item), {}).get(_file_of(item.nodeid), _UNKNOWN_SECONDS)
 
-        if hasattr(self._config, "workerinput") and self._config.getoption("--shuffle") is None:
+        if self._is_worker and self._config.getoption("--shuffle") is None:
             items.sort(key=seconds, reverse=True)  # stable, so the order within a file remains
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(
+        self, item: pytest.Item
+    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        report.tier = tier_of(item).value  # only reports reach the controller of pytest-xdist
+        return report
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._measured[_key(report.nodeid, "ecosystem" in report.keywords)] += report.duration
+        if hasattr(report, "tier"):  # pytest-xdist itself reports the test of a worker that has crashed
+            self._measured[report.tier][_file_of(report.nodeid)] += report.duration
 
     def pytest_sessionfinish(self) -> None:
-        if self._config.getoption("--store-durations") and not hasattr(self._config, "workerinput"):
-            durations = {
-                key: round(seconds)
-                for key, seconds in (self._stored | self._measured).items()
-                if (self._config.rootpath / key.split()[0]).exists()
+        if self._is_worker or not self._config.getoption("--store-durations"):
+            return
+        table: Table = {}
+        for tier in Tier:
+            seconds_by_file = self._stored.get(tier, {}) | self._measured[tier]
+            table[tier] = {
+                file: round(seconds, 1)
+                for file, seconds in seconds_by_file.items()
+                if (self._config.rootpath / file).exists()
             }
-            self._file.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n")
+        FILE.write_text(json.dumps(table, indent=0, sort_keys=True) + "\n")

@@ -60,6 +60,8 @@ from tercet.sim.objects import ObjectKind
 
 from tests.seeds import Scan
 
+pytestmark = pytest.mark.costly
+
 #: Faults that a workload does not request itself but needs in order to find its bug.
 FAULTS = {"monotonic-reads": (Fault(1000, "power-cut-all", 300, (), 0),)}
 

@@ -66,7 +66,7 @@ BLOCKS = {
 }
 
 
-#: The blocks of the first tier of tests.
+#: The blocks of the basic tier.
 _CHEAP_BLOCKS = {"client", "lock", "client_and_lock"}
 _LEASED_BLOCKS = [name for name, block in BLOCKS.items() if block.on_loss]
 

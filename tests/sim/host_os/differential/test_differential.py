@@ -22,7 +22,6 @@ import gc
 import locale
 import os
 import re
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -33,7 +32,7 @@ import warnings
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -42,8 +41,6 @@ from tercet.sim.host_os.commands.command_line import default_environment
 from tercet.sim.host_os.preemption import Preempt
 from tercet.sim.testbed.host import ProgramExited
 from tercet.sim.testbed.world import SimulatedWorld
-
-from tests.conftest import missing_program
 
 pytestmark = [
     pytest.mark.costly,
@@ -91,6 +88,13 @@ def load_programs() -> dict[str, Program]:
 PROGRAMS = load_programs()
 
 
+def case(name: str) -> Any:
+    """Return a program's name as a test parameter, with the compiler that the program needs."""
+    if PROGRAMS[name].build is None:
+        return name
+    return pytest.param(name, marks=pytest.mark.needs("cc"))
+
+
 def install(program: Program, directory: Path) -> Path:
     """Write the files of a program to a new directory and return it, or skip the test."""
     for module in program.needs:
@@ -110,8 +114,6 @@ def install(program: Program, directory: Path) -> Path:
 
 def build(script: str, directory: Path) -> None:
     include = Path(sysconfig.get_path("include"))
-    if shutil.which("cc") is None:
-        missing_program("not installed: cc")
     if "$INCLUDE" in script and not (include / "Python.h").exists():
         pytest.skip("needs the headers of Python")
     environment = os.environ | {"INCLUDE": str(include)}
@@ -192,7 +194,9 @@ def settings_of_real_process() -> list[object]:
     ]
 
 
-@pytest.mark.parametrize("name", [name for name, it in PROGRAMS.items() if not it.refused and not it.differs])
+@pytest.mark.parametrize(
+    "name", [case(name) for name, it in PROGRAMS.items() if not it.refused and not it.differs]
+)
 def test_command_behaves_like_python(name: str, tmp_path: Path) -> None:
     program = PROGRAMS[name]
     expected = run_on_linux(program, program.command, tmp_path)
@@ -200,7 +204,7 @@ def test_command_behaves_like_python(name: str, tmp_path: Path) -> None:
     assert run_in_simulator(program, program.command, tmp_path) == expected
 
 
-@pytest.mark.parametrize("name", [name for name, it in PROGRAMS.items() if it.refused])
+@pytest.mark.parametrize("name", [case(name) for name, it in PROGRAMS.items() if it.refused])
 def test_refusal_names_the_call_and_a_remedy_that_works(
     name: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -217,7 +221,7 @@ def test_refusal_names_the_call_and_a_remedy_that_works(
     assert run_in_simulator(program, program.remedy, other_path) == expected
 
 
-@pytest.mark.parametrize("name", [name for name, it in PROGRAMS.items() if it.differs])
+@pytest.mark.parametrize("name", [case(name) for name, it in PROGRAMS.items() if it.differs])
 def test_known_difference_is_documented(name: str, tmp_path: Path) -> None:
     program = PROGRAMS[name]
     assert program.differs is not None

@@ -1,0 +1,62 @@
+"""The markers ``costly`` and ``nightly``, and the option ``--tier``, which selects the tests of a target.
+
+The two markers say how long a test takes, and ``needs`` says which other software it needs. The markers of a
+test put it in exactly one tier.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from enum import StrEnum
+from typing import Any
+
+import pytest
+
+from .software import needed_software
+
+#: The programs that `make test` installs.
+BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
+
+
+class Tier(StrEnum):
+    BASIC = "basic"  # `make test`
+    ECOSYSTEM = "ecosystem"  # `make test-ecosystem`
+    NIGHTLY = "nightly"  # `make test-nightly`
+
+
+def tier_of(item: pytest.Item) -> Tier:
+    if item.get_closest_marker("nightly"):
+        return Tier.NIGHTLY
+    if item.get_closest_marker("costly") or not BASIC_PROGRAMS.issuperset(needed_software(item)):
+        return Tier.ECOSYSTEM
+    return Tier.BASIC
+
+
+def nightly(*values: Any) -> Any:
+    """Return a case of a parametrized test that only the nightly tier runs."""
+    return pytest.param(*values, marks=pytest.mark.nightly)
+
+
+def nightly_except(values: Iterable[Any], sample: Collection[Any]) -> list[Any]:
+    """Return the cases of a test with one parameter. Continuous integration runs only those in ``sample``."""
+    values = list(values)
+    assert all(value in values for value in sample), f"{sample} is not a sample of {values}"
+    return [value if value in sample else nightly(value) for value in values]
+
+
+class Tiers:
+    """The plugin that implements ``--tier``."""
+
+    def pytest_configure(self, config: pytest.Config) -> None:
+        config.addinivalue_line("markers", "costly: the test takes more than about 0.3 CPU seconds")
+        config.addinivalue_line("markers", "nightly: a long search, which CI does not run")
+
+    def pytest_itemcollected(self, item: pytest.Item) -> None:
+        if item.nodeid.startswith("examples/"):  # users run these files without this project's markers
+            item.add_marker("costly")
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        tier = config.getoption("--tier")
+        if tier is not None:
+            config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+            items[:] = [item for item in items if tier_of(item) == tier]
