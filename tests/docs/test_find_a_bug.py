@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.docs.tutorials import SETTINGS, write_files
 from tests.support.paths import ROOT
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.user_pytest import run_pytest
 
@@ -62,15 +63,16 @@ def test_failure_page_has_a_lane_per_host_and_fits_the_screen(
             assert browser.evaluate("document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.nightly
 def test_primary_without_fencing_is_found(tmp_path: Path) -> None:
     output = run_step(tmp_path, 2, 500)
     assert "Violated property: linearizability" in output, output
     assert re.search("Fails with [12] injected fault", output)
 
 
-@pytest.mark.parametrize("patches", [1, 3])
-def test_fixed_store_passes(patches: int, tmp_path: Path) -> None:
-    output = run_step(tmp_path, patches, 30)
+@pytest.mark.parametrize(("patches", "examples"), [(3, 3), nightly(1, 30), nightly(3, 30)])
+def test_fixed_store_passes(patches: int, examples: int, tmp_path: Path) -> None:
+    output = run_step(tmp_path, patches, examples)
     assert "1 passed" in output, output
 
 

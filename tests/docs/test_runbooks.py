@@ -40,6 +40,7 @@ def test_at_least_ten_runbooks_follow_the_standard_structure() -> None:
         assert -1 < positions[0] < positions[1] < positions[2] < positions[3], runbook.partition("\n")[0]
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("dig", "haproxy", "curl")
 def test_discovery_tutorial_produces_the_shown_output(tmp_path: Path) -> None:
     own_shell = Shell(tmp_path)

@@ -38,6 +38,7 @@ def test_tutorial_service_runs_on_real_members(tmp_path: Path) -> None:
         run_console_block(lines, cluster, tmp_path)
 
 
+@pytest.mark.nightly
 def test_tutorial_test_fails_before_the_fix_and_passes_after_it(tmp_path: Path) -> None:
     files = write_files(tmp_path)
     output = run_pytest(tmp_path, "test_jobs.py")
@@ -49,3 +50,9 @@ def test_tutorial_test_fails_before_the_fix_and_passes_after_it(tmp_path: Path) 
     assert buggy_line is not None
     (tmp_path / "jobs.py").write_text(files["jobs.py"].replace(buggy_line[0], fix[1]))
     assert "1 passed" in run_pytest(tmp_path, "test_jobs.py")
+
+
+def test_tutorial_test_passes_without_faults(tmp_path: Path) -> None:
+    write_files(tmp_path)
+    output = run_pytest(tmp_path, "test_jobs.py", "--tercet-replay=0")
+    assert "1 passed" in output, output

@@ -21,6 +21,7 @@ from tercet.net.world import World
 from tercet.sim.world.world import SimWorld
 
 from tests.support.e2e.processes import TIMEOUT, Cluster, environment, wait_until
+from tests.support.plugins.tiers import nightly
 
 pytestmark = [pytest.mark.needs("etcd", "etcdctl"), pytest.mark.costly]
 
@@ -57,7 +58,7 @@ def test_separate_wal_dir_is_adopted_in_place(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("size", [1, nightly(3)])
 def test_adoption_preserves_every_write_acknowledged_by_etcd(
     tmp_path: Path, size: int, number: signal.Signals
 ) -> None:
@@ -198,7 +199,7 @@ class Adoption:
             assert data in [bytes(now[write_files].data) for write_files in paths if write_files in now], path
 
 
-@pytest.mark.parametrize("operation", ["disk", "sync"])
+@pytest.mark.parametrize("operation", [nightly("disk"), "sync"])
 def test_adoption_survives_a_crash_at_any_disk_operation(
     etcds_files: dict[str, bytes], operation: str
 ) -> None:

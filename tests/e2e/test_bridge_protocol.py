@@ -162,7 +162,7 @@ class Bridges(RuleBasedStateMachine):
         self.program.close()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_interleaved_calls_signals_cancellations_forks_and_exits(cluster: Cluster) -> None:
     options = settings(
         max_examples=int(os.environ.get("BRIDGE_EXAMPLES", "5")),

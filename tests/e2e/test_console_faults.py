@@ -30,6 +30,7 @@ from tests.support.e2e.console_page import (
 )
 from tests.support.e2e.processes import Cluster, Member, wait_until
 from tests.support.e2e.shop_machine import FLAGS, order_request
+from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.browser import Browser
 
 pytestmark = pytest.mark.needs("chromium")
@@ -110,7 +111,7 @@ def change_data(member: Member, view: str) -> str:
     return marker
 
 
-@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("view", nightly_except(VIEWS, ["members", "keys", "raft"]))
 def test_view_agrees_with_the_api_or_is_marked_and_recovers(
     cluster: Cluster, page: Browser, view: str
 ) -> None:

@@ -46,6 +46,7 @@ def fuzz(*args: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
+@pytest.mark.nightly
 def test_cluster_survives_fuzzing_of_client_and_peer_ports() -> None:
     done = fuzz("--streams", "1500", "--seed", "7", "--json")
     report = json.loads(done.stdout)

@@ -76,13 +76,13 @@ def test_cluster_grows_to_three_under_load_with_strict_reconfig_check(tmp_path: 
     assert run_scenario(grow, tmp_path, largest=3).numbers["members"] == 3
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_no_write_is_lost_with_a_leader_transfer_every_500_ms(tmp_path: Path) -> None:
     report = run_scenario(move_leaders, tmp_path, wanted=7, every=0.5)
     assert report.numbers["moves"] == 7
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.needs("etcdctl")
 def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path: Path) -> None:
     report = run_scenario(replace, tmp_path)

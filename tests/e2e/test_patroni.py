@@ -21,6 +21,7 @@ import pytest
 
 from tests.support.e2e.processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_until
 from tests.support.plugins.software import missing_program
+from tests.support.plugins.tiers import nightly
 
 pytestmark = pytest.mark.needs("etcdctl", "psql")
 
@@ -124,7 +125,7 @@ class PatroniNode:
         return done.stdout.strip() if done.returncode == 0 else f"error: {done.stderr}"
 
 
-@pytest.fixture(params=["etcd3", "etcd"])
+@pytest.fixture(params=["etcd3", nightly("etcd")])
 def nodes(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> Iterator[tuple[Cluster, PatroniNode, PatroniNode]]:

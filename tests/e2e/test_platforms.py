@@ -237,6 +237,7 @@ def test_pretending_hides_linux(platform: str, monkeypatch: pytest.MonkeyPatch, 
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False [] {}\n"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("platform", "selection"),
     [

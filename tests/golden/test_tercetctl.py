@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.golden.replay import differences, link_with_etcd_name, replay
+from tests.support.plugins.tiers import nightly_except
 
 #: `m3_help` covers every help text.
 GROUPS = (
@@ -15,20 +16,25 @@ GROUPS = (
     "m3_lease", "m3_quota", "m3_spelling", "c3_snapshot", "c3_downgrade",
 )  # fmt: skip
 
+#: Other groups have the same commands and flags.
+NIGHTLY_GROUPS = {"c3_watch", "c3_lease", "m3_mutual", "m3_quota"}
+
 pytestmark = pytest.mark.needs("etcd37")
 
 
 @pytest.fixture(scope="module")
-def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Record every group with tercetctl."""
+def recorded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Record the groups of the selected tests with tercetctl."""
+    selected = [item for item in request.session.items if item.path == request.path]
+    groups = [item.callspec.params["group"] for item in selected]
     directory = tmp_path_factory.mktemp("tercetctl")
     etcdctl = link_with_etcd_name(directory, "etcdctl")
     etcdutl = link_with_etcd_name(directory, "etcdutl")
-    replay(directory, GROUPS, "--etcdctl", etcdctl, "--etcdutl", etcdutl, "--fork")
+    replay(directory, groups, "--etcdctl", etcdctl, "--etcdutl", etcdutl, "--fork")
     return directory
 
 
-@pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.parametrize("group", nightly_except(GROUPS, set(GROUPS) - NIGHTLY_GROUPS))
 def test_tercetctl_output_matches_etcdctl(recorded: Path, group: str) -> None:
     different = differences(recorded, group)
     if group == "c3_misc":  # etcdctl waits forever for a member that is down, but every wait of a backup ends

@@ -38,6 +38,7 @@ from tests.support.net.membership import (
     url,
     write,
 )
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.simulated_cluster import in_cluster
 
 SMALL = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
@@ -74,7 +75,7 @@ async def assert_all_present(client: RpcClient, done: list[int]) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, nightly(2), nightly(3)])
 def test_cluster_grows_and_shrinks_under_load(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
@@ -355,7 +356,7 @@ def test_learner_serves_only_serializable_reads_until_promoted() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [nightly(1), 2])
 def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         done: list[int] = []
@@ -387,7 +388,7 @@ def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) ->
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, nightly(2), nightly(3)])
 def test_lagging_follower_gets_snapshot_and_watchers_miss_no_event(
     seed: int,
 ) -> None:
@@ -524,7 +525,7 @@ def test_new_member_gets_snapshot_after_log_truncation() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", nightly_except(range(1, 5), [1]))
 def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         rng = stream(seed, "membership-churn")

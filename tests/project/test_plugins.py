@@ -79,7 +79,6 @@ def test_curl(): pass
 def test_browser(): pass
 @pytest.mark.costly
 def test_costly(): pass
-@pytest.mark.costly
 @pytest.mark.nightly
 def test_search(): pass
 """
@@ -92,6 +91,7 @@ def test_search(): pass
         ("--tier=basic", ["plain", "curl"]),
         ("--tier=ecosystem", ["browser", "costly"]),
         ("--tier=nightly", ["search"]),
+        ("-m=not costly", ["plain", "curl", "browser"]),
         ("-m=not needs", ["plain", "costly", "search"]),
     ],
 )

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim import toy
 
 SEEDS = (0, 7, 123_456_789)
@@ -37,7 +38,7 @@ def test_rerun_in_same_process_has_same_digest(here: dict[int, str]) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
+@pytest.mark.parametrize("hash_seed", [nightly("0"), nightly("1"), "4242"])
 def test_digest_is_independent_of_process_and_hash_seed(here: dict[int, str], hash_seed: str) -> None:
     assert _in_a_process(hash_seed, SEEDS[::-1]) == here
 
@@ -77,7 +78,7 @@ def _digest_with(python: str, workloads: str) -> str | None:
     return str(json.loads(found.stdout)["digest"])
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("workloads", ["txn", "machine-register,machines"])
 def test_digest_is_independent_of_python_version(workloads: str) -> None:
     names = (f"python3.{minor}" for minor in range(11, 20) if minor != sys.version_info.minor)

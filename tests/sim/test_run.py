@@ -46,7 +46,7 @@ def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     assert clients.completed > 100
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
     seeds = (11, 12)
     here = []

@@ -38,6 +38,7 @@ from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.model.disk import Disk
 
 from tests.support.core.raft.nodes import Node, leader, sent
+from tests.support.plugins.tiers import nightly
 
 IDS = (1, 2, 3)
 _TICK, _DELIVER, _FAULT = range(3)
@@ -122,7 +123,7 @@ class DriftingCluster:
                         )
 
 
-@pytest.mark.parametrize("block", range(2))
+@pytest.mark.parametrize("block", [0, nightly(1)])
 def test_lease_is_safe_within_the_drift_bound(block: int) -> None:
     """With promises of 10 ticks and leases of 5, clocks may run 9/5 times as fast as the leader's."""
     lease_reads = 0

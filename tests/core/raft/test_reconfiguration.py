@@ -46,6 +46,8 @@ from tercet.core.raft import (
 from tercet.core.raft.membership import configuration_in
 from tercet.sim.model.disk import Disk
 
+from tests.support.plugins.tiers import nightly_except
+
 FIRST = (1, 2, 3)
 IDS = tuple(range(1, 7))
 _BOOTSTRAP = Entry(
@@ -251,7 +253,7 @@ class Cluster:
             assert read.read_index >= self.reads[read.context]
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", nightly_except(range(4), [0]))
 def test_invariants_hold_under_random_reconfiguration(block: int) -> None:
     seen: dict[str, int] = {}
     for seed in range(block * 60, block * 60 + 60):

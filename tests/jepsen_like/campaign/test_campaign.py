@@ -87,6 +87,7 @@ def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:
     assert len(read_trace(b"".join(parts)).records) > 100
 
 
+@pytest.mark.nightly
 def test_resolved_plan_gives_the_same_run() -> None:
     plan = Plan(seed=13, seconds=3.0)
     full = resolve_plan(plan)
@@ -95,6 +96,7 @@ def test_resolved_plan_gives_the_same_run() -> None:
     assert run_plan(plan)[0].digest == run_plan(full)[0].digest
 
 
+@pytest.mark.nightly
 @given(schedule=fault_schedules(",".join(parse_kinds("all")), ("n1", "n2", "n3"), seconds=4, max_size=6))
 @settings(
     max_examples=6, deadline=None, derandomize=True, phases=[Phase.generate],

@@ -31,7 +31,7 @@ def test_cluster_makes_progress_while_the_fault_lasts(name: str) -> None:
     assert completed >= {"progress.get", "progress.put", "progress.renew", "progress.event"}
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "name", "violated"),
     [

@@ -20,6 +20,7 @@ from tercet.jepsen_like.history.format import (
 )
 
 from tests.seeds import Scan
+from tests.support.plugins.tiers import nightly
 
 SECOND = 1_000_000_000
 
@@ -62,13 +63,13 @@ def test_early_or_late_expiry_is_invalid() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [2, 3, 6])
+@pytest.mark.parametrize("seed", [2, nightly(3), nightly(6)])
 def test_run_under_faults_is_valid(seed: int) -> None:
     outcome, _ = run_plan(Plan(seed=seed, workloads=("v2",), seconds=8.0))
     assert (outcome.verdict, outcome.reason) == ("valid", "")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "checker", "plan"),
     [

@@ -44,7 +44,7 @@ CASES = {
 }
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutation", CASES)
 def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
     plan, rule = CASES[mutation]

@@ -33,6 +33,7 @@ from tests.seeds import Scan
 pytestmark = pytest.mark.costly
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("mutation", "cause"), [
     ("read-released-early", ("driver", "read after apply")),
     ("snapshot-resumes-after-failed-write", ("driver", "stop after a failed write")),

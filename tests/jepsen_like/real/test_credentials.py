@@ -95,7 +95,7 @@ async def token_of(member: Member, user: str) -> str:
     scope="module",
     params=[
         pytest.param((), id="tercet", marks=pytest.mark.costly),
-        pytest.param(("etcd37",), id="etcd", marks=pytest.mark.needs("etcd37")),
+        pytest.param(("etcd37",), id="etcd", marks=[pytest.mark.needs("etcd37"), pytest.mark.nightly]),
     ],
 )
 def member(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:

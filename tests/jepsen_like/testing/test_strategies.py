@@ -21,6 +21,8 @@ from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.zoo.hypothesis_search import find_planted_bug
 from tercet.strategies import ClusterConfig, ClusterMachine, Fault, Step
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 ROOT = Path(__file__).parents[3]
@@ -31,11 +33,13 @@ def python_blocks(name: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
 
 
-def test_strategies_example_of_the_guide_passes() -> None:
+@pytest.mark.parametrize("examples", [3, nightly(30)])
+def test_strategies_example_of_the_guide_passes(examples: int) -> None:
     example = next(block for block in python_blocks("docs/testing.md") if "def test_linearizable" in block)
     assert len(example.splitlines()) <= 10
     names: dict[str, object] = {}
-    exec(example, names)
+    assert "max_examples=30" in example
+    exec(example.replace("max_examples=30", f"max_examples={examples}"), names)
     names["test_linearizable"]()  # type: ignore[operator]
 
 
@@ -121,6 +125,7 @@ class SingleMember(ClusterMachine):
     faults = "power-cut"
 
 
+@pytest.mark.nightly
 def test_stateful_test_finds_a_lost_write_and_leaves_no_thread() -> None:
     quick = settings(
         max_examples=500, database=None, derandomize=True, stateful_step_count=6, phases=[Phase.generate]

@@ -251,7 +251,7 @@ def test_permission_error_of_one_call_does_not_fail_its_batch() -> None:
     with_cluster(test, options=OPTIONS)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @tercet.simulate(members=3, clients=2, machines=[Ledger], faults="crash,reset", seeds=8)
 async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: tercet.SimulatedWorld) -> None:
     acknowledged: list[str] = []

@@ -11,10 +11,11 @@ from tercet.net.client.rpc.lease import KeepAlive
 
 from tests.seeds import Scan
 from tests.support.net.client.fencing import compete
+from tests.support.plugins.tiers import nightly_except
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(1, 16))
+@pytest.mark.parametrize("seed", nightly_except(range(1, 16), [1, 2, 3]))
 def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
     assert compete(seed).problems == []
 

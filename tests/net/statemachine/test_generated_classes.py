@@ -273,7 +273,7 @@ def test_generated_calls_change_the_rows_completely_or_not_at_all(found: list[Re
         harness.restart()
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @settings(max_examples=8)
 @given(releases(), st.integers(0, 1000))
 def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Release], seed: int) -> None:

@@ -13,6 +13,7 @@ from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
 from tercet.reports.trace.view import view_of
 
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.reports.lab.catalog import CATALOG, OTHER_NAME, correct_styles
 
 pytestmark = pytest.mark.costly
@@ -21,7 +22,7 @@ HINTS = yaml.safe_load((resources.files("tercet.reports.lab") / "hints.yaml").re
 PART = {part.name: part for part in PARTS}
 
 
-@pytest.mark.parametrize("name", CATALOG)
+@pytest.mark.parametrize("name", nightly_except(CATALOG, list(CATALOG)[::2]))
 def test_mistake_is_caught_and_its_schedule_replays(name: str) -> None:
     part, server_class = PART[CATALOG[name].part], CATALOG[name].server_class()
     failure = find_failure(part, server_class)
@@ -66,7 +67,7 @@ def test_failure_names_the_cause(name: str, text: str) -> None:
     assert failure is not None and text in failure.text
 
 
-@pytest.mark.parametrize("pre_vote", [False, True])
+@pytest.mark.parametrize("pre_vote", [False, nightly(True)])
 @pytest.mark.parametrize(
     ("name", "seed"),
     [
@@ -86,7 +87,7 @@ def test_fixed_scenario_catches_its_mistake_every_time(name: str, seed: int, pre
         assert failure is not None and failure.rule != "exception"
 
 
-@pytest.mark.parametrize("name", correct_styles())
+@pytest.mark.parametrize("name", nightly_except(correct_styles(), list(correct_styles())[::4]))
 def test_correct_style_passes_every_part(name: str) -> None:
     """Each style gets its own seeds, all of them strict. ``make lab-matrix`` makes the default runs."""
     styles = correct_styles()

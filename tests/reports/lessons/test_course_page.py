@@ -11,10 +11,15 @@ from tercet.reports.lessons.lesson import course
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, render_page
 
+from tests.support.plugins.tiers import nightly
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.player_page import PAGE_CHECKS
 
 pytestmark = needs_browser
+
+PHONE = (390, 844)
+LAPTOP = (1024, 768)
+PROJECTOR = (1920, 1080)
 
 
 @pytest.fixture(scope="module")
@@ -37,8 +42,18 @@ def set_language(page: Browser, language: str) -> None:
         page.evaluate("document.getElementById('language').click()")
 
 
-@pytest.mark.parametrize("language", ["en", "zh"])
-@pytest.mark.parametrize("size", [(390, 844), (1024, 768), (1920, 1080)], ids=str)
+@pytest.mark.parametrize(
+    ("size", "language"),
+    [
+        (PHONE, "en"),
+        (LAPTOP, "zh"),
+        (PROJECTOR, "en"),
+        nightly(PHONE, "zh"),
+        nightly(LAPTOP, "en"),
+        nightly(PROJECTOR, "zh"),
+    ],
+    ids=str,
+)
 def test_no_label_overlaps_or_is_clipped(
     page: Browser, plays: list[Play], size: tuple[int, int], language: str
 ) -> None:

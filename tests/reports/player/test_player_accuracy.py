@@ -21,6 +21,7 @@ from tercet.sim.search.plan import read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.timeline import NoteEvent
 
+from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.browser import Browser, needs_browser
 from tests.support.reports.player.showing import showing, text_of
 
@@ -119,8 +120,11 @@ def lose_each_drawn_message(page: Browser, trace: Trace, shown: Trace | None = N
     return len(clicks)
 
 
+LESSONS = [lesson.name for lesson in course()]
+
+
 @needs_browser
-@pytest.mark.parametrize("name", [lesson.name for lesson in course()])
+@pytest.mark.parametrize("name", nightly_except(LESSONS, LESSONS[::4]))
 def test_each_message_of_a_lesson_can_be_lost(page: Browser, name: str) -> None:
     run = play_lesson(load_lesson(name))
     with showing(page, play_view(run), run.trace):

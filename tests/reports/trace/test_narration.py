@@ -38,6 +38,7 @@ from tercet.reports.trace.text import lines_of, step_phrases
 from tercet.reports.trace.view import STATE_CHANGE, StepView, view_of
 from tercet.sim.model.transcript import BadCommand, Transcript, fork
 
+from tests.support.plugins.tiers import nightly_except
 from tests.support.reports.player.transcripts import ELECTED, played
 from tests.support.reports.trace.translations import untranslated
 
@@ -302,7 +303,7 @@ def lesson_traces() -> list[Trace]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("rule", WITHOUT)
+@pytest.mark.parametrize("rule", nightly_except(WITHOUT, list(WITHOUT)[::4]))
 def test_narration_of_random_branches_without_a_rule(rule: str, lesson_traces: list[Trace]) -> None:
     rng = random.Random(rule)
     for trace in rng.sample(lesson_traces, 2):

@@ -7,12 +7,16 @@ import pytest
 from tercet.sim.faults.catalog import KINDS, Fault
 
 from tests.seeds import Scan
+from tests.support.plugins.tiers import nightly_except
 from tests.support.sim.faults.effects import EFFECTS
 from tests.support.sim.load import run
 
+#: Each of these shares its code with another kind.
+VARIANTS = {"no-responses", "no-heartbeats", "no-reads", "stall-after-apply"}
+
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", EFFECTS)
+@pytest.mark.parametrize("kind", nightly_except(EFFECTS, EFFECTS.keys() - VARIANTS))
 def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     point, least, others = EFFECTS[kind]
     row = KINDS[kind]

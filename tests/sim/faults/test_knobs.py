@@ -26,6 +26,8 @@ from tercet.sim.faults.knobs import (
     override_knobs,
 )
 
+from tests.support.plugins.tiers import nightly
+
 CONSTANTS = [name for name in KNOBS if "." in name and not name.startswith(LIMIT)]
 
 
@@ -75,7 +77,7 @@ def test_knobs_are_restored_and_unknown_knobs_rejected() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("end", [0, -1])
+@pytest.mark.parametrize("end", [nightly(0), -1])
 def test_cluster_is_valid_with_all_knobs_set(end: int) -> None:
     knobs = {name: small[end] for name, small in KNOBS.items()}
     outcome, _ = run_plan(

@@ -21,6 +21,7 @@ from hypothesis import settings
 import tercet
 from tercet.sim.testbed.world import SimulatedWorld
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.host_os.programs import run
 
 
@@ -91,7 +92,7 @@ def test_replacing_a_file_without_both_syncs_fails_and_replays(sync_file: bool, 
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("save", "load"),
-    [(partial(save_file, sync_file=True, sync_directory=True), load_file), (save_row, load_row)],
+    [(partial(save_file, sync_file=True, sync_directory=True), load_file), nightly(save_row, load_row)],
     ids=["both syncs", "sqlite3"],
 )
 @tercet.simulate(clients=1, faults="none", seeds=100)

@@ -25,6 +25,7 @@ from tercet.sim.host_os.databases import sqlite_vfs
 from tercet.sim.host_os.kernel import current_kernel
 from tercet.sim.testbed.world import SimulatedWorld
 
+from tests.support.plugins.tiers import nightly, nightly_except
 from tests.support.sim.host_os.programs import run
 
 pytestmark = pytest.mark.skipif(
@@ -96,11 +97,11 @@ def crash_twice(journal: str, synchronous: str, seed: int, fault: str = "power-c
     ("journal", "synchronous", "fault", "outcomes"),
     [
         ("DELETE", "EXTRA", "power-cut", {"intact"}),
-        ("TRUNCATE", "FULL", "power-cut", {"intact"}),
-        ("WAL", "FULL", "power-cut", {"intact"}),
+        nightly("TRUNCATE", "FULL", "power-cut", {"intact"}),
+        nightly("WAL", "FULL", "power-cut", {"intact"}),
         ("DELETE", "FULL", "power-cut", {"intact", "lost one commit"}),
         ("WAL", "NORMAL", "power-cut", {"intact", "lost one commit", "lost more"}),
-        ("DELETE", "OFF", "kill", {"intact"}),
+        nightly("DELETE", "OFF", "kill", {"intact"}),
         ("WAL", "OFF", "kill", {"intact"}),
     ],
 )
@@ -293,7 +294,7 @@ def test_collection_by_another_host_releases_the_locks_of_a_connection(journal: 
 
 @pytest.mark.costly
 @both_journals
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", nightly_except(range(4), [0]))
 def test_kills_of_one_process_do_not_harm_another(journal: str, seed: int) -> None:
     acknowledged: list[int] = []
 

@@ -34,6 +34,7 @@ from tercet.sim.search.plan import TestPlan, read_plan
 from tercet.sim.search.runs import SimulationResult, WorldConfig, run_test
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
+from tests.support.plugins.tiers import nightly_except
 from tests.support.sim.host_os.thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
 
 SETUP = WorldConfig(members=0, clients=1, limit=600)
@@ -64,7 +65,7 @@ def find(program: Callable[[], object], faults: str = "none") -> tuple[BaseExcep
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", nightly_except(BUGS, BUGS[:2]))
 def test_search_shrinks_a_thread_bug_to_preemptions_that_the_corrected_program_survives(bug: Any) -> None:
     error, plan = find(partial(bug, False))
     assert not plan.preempt and 1 <= len(plan.schedule) <= 3

@@ -27,6 +27,8 @@ from tercet.sim.model.exhaustive.scope import Scope
 from tercet.sim.model.exhaustive.search import Digests, Search
 from tercet.sim.model.exhaustive.symmetry import rename
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 LARGE = (
@@ -46,10 +48,10 @@ command = explore_command(lambda name: resolve_mutation(name).apply())
         Scope(terms=2, entries=0),
         Scope(terms=1, entries=1, duplicates=1, lasting=False),
         Scope(nodes=2, terms=2, entries=1, beats=1, batch=1),
-        Scope(nodes=2, joining=1, terms=1, entries=0, changes=(((0, 3),),)),
-        Scope(terms=2, entries=1),
-        Scope(terms=1, entries=1, pre_vote=True),
-        Scope(nodes=2, terms=2, entries=2, crashes=1),
+        nightly(Scope(nodes=2, joining=1, terms=1, entries=0, changes=(((0, 3),),))),
+        nightly(Scope(terms=2, entries=1)),
+        nightly(Scope(terms=1, entries=1, pre_vote=True)),
+        nightly(Scope(nodes=2, terms=2, entries=2, crashes=1)),
         Scope(nodes=1, terms=2, entries=1, crashes=1, reads=1, slow_writes=1),
         Scope(nodes=2, terms=2, entries=0, reads=1),
         Scope(nodes=2, joining=1, terms=1, entries=0, reads=1, changes=(((ChangeKind.ADD_LEARNER, 3),),)),
@@ -109,8 +111,8 @@ def without_fixed_responses(patch: pytest.MonkeyPatch) -> None:
     "scope",
     [
         Scope(nodes=2, terms=1, entries=1, crashes=1),
-        Scope(nodes=2, terms=2, entries=0, crashes=1),
-        Scope(nodes=2, terms=2, entries=1),
+        nightly(Scope(nodes=2, terms=2, entries=0, crashes=1)),
+        nightly(Scope(nodes=2, terms=2, entries=1)),
         Scope(nodes=2, terms=1, entries=1, pre_vote=True),
     ],
 )

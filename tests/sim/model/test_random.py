@@ -58,10 +58,12 @@ from tercet.sim.model.random.shrink import shrink
 from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.random.world import Recorder
 
+from tests.support.plugins.tiers import nightly_except
+
 pytestmark = pytest.mark.costly
 
 
-@pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("nodes", nightly_except([1, 2, 3, 4, 5], [1, 3]))
 def test_core_is_valid_under_random_schedules(nodes: int) -> None:
     found = explore(first_seed=40_000, schedules=60, nodes=nodes, seconds=5.0)
     assert found.failure is None, found.failure

@@ -93,7 +93,7 @@ async def test_exempt_hosts_observe_no_fault_of_any_kind(world: tercet.Simulated
     await probe_among_other_hosts(world, "db")
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @tercet.simulate(exempt=["client"], faults=NETWORK_FAULTS, seeds=40)
 async def test_exempt_host_observes_no_network_fault_of_its_peer(world: tercet.SimulatedWorld) -> None:
     await probe_among_other_hosts(world, "web")

@@ -16,6 +16,8 @@ import pytest
 import tercet
 from tercet.sim.search.error_transfer import describe_error, exception_classes, rebuild_error
 
+from tests.support.plugins.tiers import nightly
+
 PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
 
 TESTS = """
@@ -78,7 +80,7 @@ def processes_in(directory: Path) -> list[int]:
 @pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name
+    "number", [signal.SIGINT, nightly(signal.SIGTERM), signal.SIGKILL], ids=lambda number: number.name
 )
 def test_no_process_or_directory_outlives_pytest(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "test_app.py").write_text(ENDLESS)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.systems.__main__ import FAULTS_MAX, SYSTEMS, search
 
 pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize(
-    "name", ["quorum_register_without_pauses", "ack_just_before_fsync", "rename_just_before_fsync"]
+    "name",
+    [nightly("quorum_register_without_pauses"), nightly("ack_just_before_fsync"), "rename_just_before_fsync"],
 )
 def test_bug_is_found_and_shrunk_and_the_correct_version_passes(name: str) -> None:
     found = search(SYSTEMS[name], 0, examples=1000)

@@ -16,6 +16,7 @@ from hypothesis import settings
 import tercet
 from tercet.sim.search.plan import read_plan
 
+from tests.support.plugins.tiers import nightly
 from tests.support.sim.search.searches import replace_atomically, search, sync
 from tests.support.user_pytest import run_pytest
 
@@ -107,6 +108,7 @@ def log_without_directory_sync(synced: list[int]) -> None:
             time.sleep(1)
 
 
+@pytest.mark.nightly
 def test_failure_that_only_posix_allows_names_the_option_that_skips_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -117,7 +119,7 @@ def test_failure_that_only_posix_allows_names_the_option_that_skips_it(
     assert "power cuts assumed ext4 or XFS" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("seeds", [None, 100])
+@pytest.mark.parametrize("seeds", [None, nightly(100)])
 def test_worse_failure_is_reported_before_one_that_is_easier_to_find(seeds: int | None) -> None:
     def save_twice(saved: list[int], is_in_place: bool) -> None:
         """The name is never synced, and the second version's data is not either."""

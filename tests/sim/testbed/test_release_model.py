@@ -463,7 +463,7 @@ def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop(MODULE, None)
 
 
-@pytest.mark.costly
+@pytest.mark.nightly
 @pytest.mark.usefixtures("_slow_rewrites")
 def test_cluster_equals_the_model_through_releases_rollbacks_and_faults() -> None:
     search = settings(max_examples=5, stateful_step_count=10, derandomize=True, phases=[Phase.generate])

@@ -1,7 +1,7 @@
 """The markers ``costly`` and ``nightly``, and the option ``--tier``, which selects the tests of a target.
 
-The two markers say how long a test takes, and ``needs`` says which other software it needs. The markers of a
-test put it in exactly one tier.
+The two markers say how long a test takes; ``nightly`` implies ``costly``. ``needs`` says which other software
+a test needs. Together they put it in exactly one tier.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ class Tiers:
 
     def pytest_configure(self, config: pytest.Config) -> None:
         config.addinivalue_line("markers", "costly: the test takes more than about 0.3 CPU seconds")
-        config.addinivalue_line("markers", "nightly: a long search, which CI does not run")
+        config.addinivalue_line("markers", "nightly: a costly test that CI does not run")
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
-        if item.nodeid.startswith("examples/"):  # users run these files without this project's markers
+        # Users run the examples without this project's markers.
+        if item.nodeid.startswith("examples/") or item.get_closest_marker("nightly"):
             item.add_marker("costly")
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -296,6 +296,7 @@ def test_feature_workload_finds_its_planted_bug(
     assert has_object or record.verdict.core[:-1], "an anomaly must name an object or a call"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutation", ["writes-without-predecessor", "predecessor-without-term"])
 def test_driver_checker_finds_writes_of_a_deposed_leader(mutation: str, scan: Scan) -> None:
     plans = (
@@ -309,6 +310,7 @@ def test_driver_checker_finds_writes_of_a_deposed_leader(mutation: str, scan: Sc
     assert ("driver", "writes follow their state") in [one.cause() for one in outcome.violations]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "anomaly"),
     [
@@ -334,6 +336,7 @@ def test_exactly_once_workload_finds_a_bug_in_each_mechanism(mutation: str, anom
     assert anomaly in outcome.reason
 
 
+@pytest.mark.nightly
 def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.MonkeyPatch, scan: Scan) -> None:
     compact = Compactor._compact
 
@@ -362,6 +365,7 @@ def test_ttls_workload_accepts_only_permanent_keys(monkeypatch: pytest.MonkeyPat
     assert any(call.f == "ttls.GET" for call in calls), "the check after an iteration has run"
 
 
+@pytest.mark.nightly
 def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch may start at the compact revision and must receive all of its events."""
 
@@ -377,6 +381,7 @@ def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: py
     assert "a watch from revision" in outcome.reason
 
 
+@pytest.mark.nightly
 def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease whose revocation is already in the log must not be renewable."""
     monkeypatch.setattr(leases, "_EXPIRY_FRACTION", 1.0)
@@ -387,6 +392,7 @@ def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.
     assert "the key count of renewed lease" in outcome.reason and ": 0, should be 1" in outcome.reason
 
 
+@pytest.mark.nightly
 def test_lease_workload_finds_missed_expiry_after_leader_flap(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -427,6 +433,7 @@ def test_call_that_hangs_after_healing_is_invalid(monkeypatch: pytest.MonkeyPatc
     assert "no iteration completed after all faults had healed" in outcome.reason
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "feature", "violated"),
     [
@@ -444,6 +451,7 @@ def test_proxy_workloads_find_client_bugs_without_cluster_faults(
     assert outcome.violations[0].cause() == (feature, violated), outcome.reason
 
 
+@pytest.mark.nightly
 def test_client_api_finds_transaction_reads_at_mixed_revisions(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -460,6 +468,7 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(
     assert ("client-api", "serializability") in causes
 
 
+@pytest.mark.nightly
 def test_client_api_finds_missed_deletion_in_a_transaction_range(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:
@@ -473,6 +482,7 @@ def test_client_api_finds_missed_deletion_in_a_transaction_range(
     assert any("what it had read has changed" in one.reason for one in outcomes)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "farewell"), [(LockQueue, "_withdraw"), (lease, "_revoke")], ids=["service", "client-api"]
 )
@@ -487,6 +497,7 @@ def test_lock_workload_finds_canceled_waiter_left_in_queue(
     assert any("blocked by an earlier waiter that had canceled" in one.reason for one in outcomes)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("checks_own_key", "symptom"),
     [(True, "before its holder had released it"), (False, "although its key was deleted")],
@@ -514,6 +525,7 @@ def test_lock_workload_finds_waiter_that_acquires_wrongly(
     assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in scan(range(3, 23)))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "symptom"),
     [
@@ -527,6 +539,7 @@ def test_lock_workload_finds_planted_bug(mutation: str, symptom: str, scan: Scan
         assert any(symptom in run_workload("lock", seed=seed)[0].reason for seed in scan(range(3, 13)))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("mutation", "symptom"),
     [("acknowledged-on-fetch", "at-least-once"), ("batch-without-deadline", "progress")],
@@ -564,6 +577,7 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
     assert reached == {"a contended lock", "a claimed job"}
 
 
+@pytest.mark.nightly
 def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(features_tree, "_AUTH_FRACTION", 1.0)
     assert run_workload("v2-keys", seed=7)[0].verdict == "valid"
@@ -683,6 +697,7 @@ def test_feature_that_has_checked_nothing_recovers_from_a_full_database(
     assert rpc_errors.NO_SPACE.message in errors and outcome.verdict == "valid"
 
 
+@pytest.mark.nightly
 def test_ttls_workload_finds_expiry_that_ignores_a_refresh(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:

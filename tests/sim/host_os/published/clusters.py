@@ -14,6 +14,7 @@ from typing import Any
 
 import aiocluster
 import pysyncobj
+import pytest
 import trio
 from pysyncobj.batteries import ReplCounter
 from swimprotocol.members import Members
@@ -61,6 +62,7 @@ async def test_aiocluster_loses_live_keys_when_tombstones_expire(world: Simulate
     await aiocluster_converges(world, tombstone_seconds=5)
 
 
+@pytest.mark.nightly
 @tercet.simulate(faults="none", seeds=3)
 async def test_aiocluster_converges_if_tombstones_are_kept(world: SimulatedWorld) -> None:
     await aiocluster_converges(world, tombstone_seconds=7200)
@@ -142,11 +144,13 @@ async def pysyncobj_is_linearizable(world: SimulatedWorld) -> None:
     history.check(Counter)
 
 
+@pytest.mark.nightly
 @tercet.simulate(faults="kill,partition", seeds=10)
 async def test_pysyncobj_is_linearizable_under_kills_and_partitions(world: SimulatedWorld) -> None:
     await pysyncobj_is_linearizable(world)
 
 
+@pytest.mark.nightly
 @finds((struct.error, tercet.PropertyViolation), "", faults_max=3)
 @tercet.simulate(faults="power-cut", seeds=15)
 async def test_pysyncobj_fails_under_power_cuts_because_it_never_syncs(world: SimulatedWorld) -> None:
