@@ -30,6 +30,7 @@ async def test_no_users(world):
 """
 
 
+@pytest.mark.costly
 def test_failure_that_needs_an_earlier_test_is_reported_as_leaked_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

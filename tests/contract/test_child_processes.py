@@ -178,6 +178,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="the simulator follows Linux")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_script_prints_the_same_as_on_linux_and_repeats_its_run(name: str, tmp_path: Path) -> None:

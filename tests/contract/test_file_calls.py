@@ -20,7 +20,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from tercet.sim.testbed.world import SimulatedWorld
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the reference is Linux")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="the reference is Linux"),
+    pytest.mark.costly,
+]
 
 SLOTS = st.integers(0, 2)
 PLAIN = ["a", "b", "d", "f", "l", "d/a", "d/e", "d/f", "d/e/a", "l/f"]

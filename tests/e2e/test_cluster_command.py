@@ -106,6 +106,7 @@ def members_of(port: int, token: str = "") -> dict[str, str]:
         return {row.get("name", ""): row["ID"] for row in json.load(response)["members"]}
 
 
+@pytest.mark.costly
 def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: int) -> None:
     """Kill a member, then remove it. The next launch starts the remaining members and can replace it."""
     launcher = Launcher(tmp_path, port)
@@ -154,6 +155,7 @@ def test_suggested_commands_restart_and_replace_a_member(tmp_path: Path, port: i
         assert launcher.stop() == 0
 
 
+@pytest.mark.costly
 def test_start_reports_a_member_that_fails_and_its_suggested_command_repairs_it(
     tmp_path: Path, port: int
 ) -> None:
@@ -204,6 +206,7 @@ def try_remove(port: int, body: bytes) -> bool:
         return False
 
 
+@pytest.mark.costly
 def test_suggested_commands_recover_from_the_loss_of_two_data_directories(tmp_path: Path, port: int) -> None:
     launcher = Launcher(tmp_path, port)
 

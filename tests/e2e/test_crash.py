@@ -74,7 +74,9 @@ def linearizable_revision(member: Member) -> int:
     return int(found["header"]["revision"])
 
 
-@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "victim_leads", [True, pytest.param(False, marks=pytest.mark.costly)], ids=["leader", "follower"]
+)
 def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, victim_leads: bool) -> None:
     with Cluster(tmp_path, 3) as cluster:
         leader = cluster.leader()

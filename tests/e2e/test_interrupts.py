@@ -41,6 +41,7 @@ def test_sigint_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     assert "Traceback" not in stderr
 
 
+@pytest.mark.costly
 def test_closed_pipe_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     assert busy.stdout is not None and busy.stderr is not None
     busy.stdout.close()

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import tercet
 
 from tests.support.e2e.processes import CTL_TIMEOUT_FLAGS, TIMEOUT, Cluster, environment, wait_until
@@ -28,6 +30,7 @@ class Ballots(Votes):
 """
 
 
+@pytest.mark.costly
 def test_state_is_exported_completely_renamed_deleted_and_imported(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(SOURCE)
     with Cluster(tmp_path, flags=["--machine", f"{tmp_path}/app.py:Votes"]) as cluster:

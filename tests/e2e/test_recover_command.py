@@ -14,6 +14,7 @@ from tercet.net.cli.ctl.run import run_program
 from tests.support.e2e.processes import TIMEOUT, Cluster
 
 
+@pytest.mark.costly
 def test_command_rejects_mistakes_and_recovers_the_newest_directory(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

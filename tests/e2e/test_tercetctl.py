@@ -97,6 +97,7 @@ def _watchers(cluster: Cluster) -> bool:
     return bool(found) and int(found[1]) > 0
 
 
+@pytest.mark.costly
 def test_watch_runs_a_command_for_each_event(cluster: Cluster) -> None:
     output_of(cluster, "put", "ctl/exec", "v")
     script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE; exit 3"
@@ -125,6 +126,7 @@ def test_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
     holder.communicate()
 
 
+@pytest.mark.costly
 def test_lock_terminates_its_command_when_the_key_is_deleted(cluster: Cluster) -> None:
     holder = spawn(cluster, "lock", "ctl/lost", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exec sleep 600")
     output_of(cluster, "del", line(holder).strip())
@@ -150,6 +152,7 @@ def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
     assert (leader.returncode, error) == (1, "Error: elect: session expired\n")
 
 
+@pytest.mark.costly
 def test_elect_hands_over_when_the_leader_resigns(cluster: Cluster) -> None:
     first = spawn(cluster, "elect", "ctl/el", "one")
     assert line(first).startswith("ctl/el/")
@@ -228,6 +231,7 @@ def test_snapshot_status_rejects_an_invalid_file(cluster: Cluster, tmp_path: Pat
     assert (done.returncode, done.stderr) == (1, "Error: invalid database\n")
 
 
+@pytest.mark.costly
 def test_make_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, tmp_path: Path) -> None:
     with Cluster(tmp_path / "other", token="mirror") as other:
         output_of(cluster, "put", "ctl/m/1", "old")
@@ -242,6 +246,7 @@ def test_make_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, tm
         mirror.communicate()
 
 
+@pytest.mark.costly
 def test_auth_commands_and_password_prompt(tmp_path: Path) -> None:
     with Cluster(tmp_path, token="auth") as cluster:
         output_of(cluster, "user", "add", "root:secret")

@@ -171,6 +171,7 @@ def stale_reads_with_mixed_settings() -> Iterator[str]:
     assert lease_reads > 5_000
 
 
+@pytest.mark.costly
 def test_lease_is_safe_when_settings_differ_and_change_at_restarts() -> None:
     assert list(stale_reads_with_mixed_settings()) == []
 

@@ -80,6 +80,7 @@ def test_search_is_bounded_and_prefers_what_a_client_sees(
     assert (concrete and concrete.checker, runs) == (best, tried)
 
 
+@pytest.mark.costly
 def test_imagined_power_cut_becomes_a_real_one_that_survives_shrinking() -> None:
     plan = replace(PROBED, nodes=1, mutation="single-node-skips-fsync", fail_fast=True)
     imagined, _ = run_plan(plan)

@@ -66,6 +66,7 @@ def test_text_names_the_property_and_both_holders(shrunk: Path) -> None:
     assert re.findall(r"client (c\d) \(since [\d.]+ s, token (\d+)\)", violation) == holders
 
 
+@pytest.mark.costly
 def test_trace_and_report_show_the_holders_and_the_violation(shrunk: Path) -> None:
     run = load_run(shrunk)
     lines = list(lines_of(read_trace(run.trace)))

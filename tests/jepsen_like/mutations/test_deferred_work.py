@@ -53,6 +53,7 @@ def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
     assert any(outcome.violations and outcome.violations[0].property == rule for outcome in outcomes)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "plan",
     [replace(_LEASES, schedule=(*_PAUSE, *_SLOW_APPLY)), replace(_WATCHES, schedule=_STALLED), _ACCESS],

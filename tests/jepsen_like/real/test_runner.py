@@ -89,6 +89,7 @@ def run_until_complete(plan: Plan, directory: Path, operations_min: int = 1) -> 
     pytest.fail(f"{outcome.operations} operations, faults {outcome.faults_fired}: {outcome.reason}")
 
 
+@pytest.mark.costly
 def test_member_recovers_from_a_full_disk(tmp_path: Path) -> None:
     """On a busy host, the member is still exiting when the fault ends. Some calls must succeed before it."""
     schedule, program = (Fault(1100, "disk-full", 300, ("n1",)),), f"{sys.executable} -m tercet"
@@ -96,6 +97,7 @@ def test_member_recovers_from_a_full_disk(tmp_path: Path) -> None:
     run_until_complete(msgspec.structs.replace(plan, pause_ms=20), tmp_path)
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcd")
 def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
     # No watches, because etcd 3.4 is known to miss events after a compaction.
@@ -121,6 +123,7 @@ def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch:
     assert moved == ["n1", "n2", "n3"]
 
 
+@pytest.mark.costly
 def test_members_get_the_flags_that_features_need(tmp_path: Path) -> None:
     """Without the retention flag nothing is compacted, which the auto-compaction workload reports."""
     plan = Plan(
@@ -151,6 +154,7 @@ def test_flag_is_not_passed_under_both_its_old_and_new_name(tmp_path: Path) -> N
     assert drawn == {"compaction-batch-limit"}
 
 
+@pytest.mark.costly
 def test_feature_is_skipped_if_members_lack_its_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such members would never compact, which would be a false alarm."""
     program = tmp_path / "speechless"
@@ -186,6 +190,7 @@ def test_program_that_fails_to_start_is_a_usage_error(command: str, tmp_path: Pa
     assert not list(tmp_path.glob("seed-*"))
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcd")
 def test_real_failure_is_stored_reported_and_replayed(tmp_path: Path) -> None:
     file = tmp_path / "greedy.py"
@@ -223,6 +228,7 @@ def test_unsupported_options_are_rejected_before_running(options: list[str], res
     assert response in shown.output
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcd")
 def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deleted: set[bytes] = set()
@@ -248,6 +254,7 @@ def test_existing_cluster_keeps_its_own_keys(tmp_path: Path, monkeypatch: pytest
     assert "faults cannot be injected" in refused.output
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcd")
 def test_kubernetes_workload_runs_on_a_server_with_a_partial_api(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -78,6 +78,7 @@ def recording(function: Callable[..., Any], name: str, unused: set[str]) -> Call
     return wrapper
 
 
+@pytest.mark.costly
 def test_default_workloads_use_every_public_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     classes = public_classes()
     unused: set[str] = set()

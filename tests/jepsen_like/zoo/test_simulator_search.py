@@ -18,6 +18,7 @@ from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, search_simulat
 from tercet.sim.faults.catalog import parse_kinds
 
 
+@pytest.mark.costly
 def test_campaign_can_be_closed_early() -> None:
     outcomes = run_campaign((Plan(seed=seed, seconds=1.0, clients=1) for seed in range(1000)), jobs=1)
     first = next(outcomes)
@@ -34,6 +35,7 @@ def test_harness_error_becomes_an_invalid_result() -> None:
     assert "unknown workload" in outcome.violations[0].detail
 
 
+@pytest.mark.costly
 def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path) -> None:
     deadly = tmp_path / "deadly.py"
     deadly.write_text("import os\nos._exit(7)\n")
@@ -43,6 +45,7 @@ def test_run_that_kills_its_worker_is_reported_and_the_next_runs(tmp_path: Path)
     assert second.verdict == "valid", second.reason
 
 
+@pytest.mark.costly
 def test_search_reports_when_it_finds_nothing() -> None:
     result = search_simulator("lease-checkpoint-lost", seeds=1, seconds=1.0)
     assert not result.found

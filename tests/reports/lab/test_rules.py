@@ -150,6 +150,7 @@ def test_every_numbered_rule_has_a_check(docs: Path) -> None:
     assert numbered == [rule for rule, mistakes in RULES.items() if mistakes]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("part", "rule", "mistake"), [(*rule, each) for rule in RULES for each in RULES[rule]]
 )

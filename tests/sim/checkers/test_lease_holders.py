@@ -8,6 +8,7 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.net.client.rpc.lease import trusted_until
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("module", ["lease", "rpc.lease"], ids=["grant", "renewal"])
 def test_ttl_that_starts_late_is_reported(module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(

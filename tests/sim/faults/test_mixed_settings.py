@@ -60,6 +60,7 @@ def test_most_runs_of_the_default_campaign_have_mixed_settings() -> None:
     assert sum(design.plan(seed).mixed_settings for seed in range(10)) == 8
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mutation", "workload", "faults", "rule"),
     [

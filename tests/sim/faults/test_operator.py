@@ -92,6 +92,7 @@ def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
     assert result.points["committer.commit.after"] > 10
 
 
+@pytest.mark.costly
 def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -109,6 +110,7 @@ def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     assert any("enabled authentication" in line and line[0] > 20e9 for line in result.logs["n1"])
 
 
+@pytest.mark.costly
 def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: pytest.MonkeyPatch) -> None:
     operators: list[Operator] = []
     sizes: list[int] = []

@@ -56,6 +56,7 @@ async def test_endless(world):
 """
 
 
+@pytest.mark.costly
 def test_forked_runs_are_isolated_and_report_like_local_ones(tmp_path: Path) -> None:
     (tmp_path / "test_app.py").write_text(TESTS)
     output = subprocess.run(PYTEST, cwd=tmp_path, capture_output=True, text=True, timeout=200).stdout

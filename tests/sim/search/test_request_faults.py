@@ -437,6 +437,7 @@ def test_calls_to_the_cluster_differ_by_method_key_and_effect() -> None:
     assert "longest pause 250 s; no fault outlasted the 3,000 s that a request names" in str(summary)
 
 
+@pytest.mark.costly
 def test_random_runs_have_short_and_long_pauses_and_partitions() -> None:
     lengths = set()
 
@@ -468,6 +469,7 @@ async def test_announce(world):
 """
 
 
+@pytest.mark.costly
 def test_verbose_summary_lists_each_request(tmp_path: Path) -> None:
     (tmp_path / "test_verbose.py").write_text(VERBOSE)
     output = run_pytest(tmp_path, "-v")

@@ -32,6 +32,7 @@ def shrink_test(test: Callable[[tercet.SimulatedWorld], Awaitable[None]], text: 
     return shrink(run, run(read_plan(text))).plan, len(plans)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("lease_seconds", "pause_ms"), [(2.55, 2600), (29.5, 30_000), (59.5, 60_000)])
 def test_long_pause_shrinks_to_the_lease_that_it_must_outlast(lease_seconds: float, pause_ms: int) -> None:
     def longest_gap() -> float:
