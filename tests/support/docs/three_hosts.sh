@@ -3,7 +3,7 @@
 # Creates the hosts 10.0.0.1 to 10.0.0.3 on a bridge. Each has its own network namespace, and its own nearly
 # empty /etc, /var/lib and /var/cache. Functions stand in for ssh, scp, useradd and systemctl.
 
-export UNIT_RUNNER=${BASH_SOURCE%/*}/systemd_units.py
+export UNIT_RUNNER=${BASH_SOURCE%/*}/../e2e/systemd_units.py
 declare -A host_pids
 
 create_host() {
