@@ -54,7 +54,7 @@ NEWEST_PYTHON := 3.15
 BLOCK_TESTS := tests/net/client/blocks
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-drivers simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -123,7 +123,7 @@ ecosystem:
 test-ecosystem: ecosystem
 	@$(MAKE) --no-print-directory lint-scripts
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) --tier=ecosystem $(PYTEST_ARGS)
-	@$(MAKE) --no-print-directory -j 2 --output-sync simulate-servers simulate-packages test-newest-python \
+	@$(MAKE) --no-print-directory -j 2 --output-sync simulate-packages simulate-drivers test-newest-python \
 		PACKAGE_TESTS='servers clusters' PYTEST_ARGS="-m 'not nightly'"
 
 test-nightly: ecosystem
@@ -143,9 +143,11 @@ $(VENV)/applications/.installed: $(PUBLISHED)/applications.txt | $(VENV)/.dev-in
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts --target $(@D)/site-packages -r $<
 	@touch $@
 
-# The second command uses psycopg's Python implementation, and the system's libpq.
-simulate-servers: $(VENV)/applications/.installed
+simulate-drivers: $(VENV)/applications/.installed
 	PYTHONPATH=$(VENV)/applications/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) $(SERVER_TESTS)/drivers.py $(PYTEST_ARGS)
+
+# The same again with psycopg's Python implementation, and the system's libpq.
+simulate-servers: simulate-drivers
 	PSYCOPG_IMPL=python PYTHONPATH=$(VENV)/applications/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) \
 		$(SERVER_TESTS)/drivers.py -k 'not (psycopg2 or pg8000 or redis or faults)' $(PYTEST_ARGS)
 
@@ -218,7 +220,7 @@ $(VENV)/python$(NEWEST_PYTHON)/.installed: pyproject.toml constraints.txt | $(VE
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
 	@$(MAKE) --no-print-directory -j 1 --keep-going test-nightly new-seeds zoo test-blocks simulate-packages \
-		simulate-applications upstream soak
+		simulate-servers simulate-applications upstream soak
 
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed

@@ -26,6 +26,8 @@ from tercet.jepsen_like.workloads.registry import WORKLOADS, draw_workloads, par
 from tercet.sim.faults.catalog import LEADER, Fault, Schedule, parse_kinds
 from tercet.strategies import fault_schedules
 
+from tests.support.plugins.tiers import nightly
+
 pytestmark = pytest.mark.costly
 
 #: A planted bug that a watch soon reveals. Bugs that break the cluster make a run 20 times slower.
@@ -68,14 +70,14 @@ def test_seed_selects_only_the_workloads_that_are_left_open(text: str, expected:
     assert resolve_plan(Plan(seed=2, workloads=parse_workloads(text), schedule=())).workloads == expected
 
 
-def test_run_is_identical_across_hash_seeds_and_processes() -> None:
-    plans = [Plan(seed=seed, seconds=1.5) for seed in (11, 12)]
-    outcomes = list(run_campaign(plans, jobs=1, check_determinism=True))
-    assert [outcome.verdict for outcome in outcomes] == ["valid", "valid"]
-    for outcome in outcomes:
-        again, _ = run_plan(Plan(seed=outcome.seed, seconds=1.5))
-        assert again.digest == outcome.digest, "the digest must also match in this process"
-        assert again.operations == outcome.operations
+@pytest.mark.parametrize("seed", [11, nightly(12)])
+def test_run_is_identical_across_hash_seeds_and_processes(seed: int) -> None:
+    plan = Plan(seed=seed, seconds=1.5)
+    [outcome] = run_campaign([plan], jobs=1, check_determinism=True)
+    assert outcome.verdict == "valid"
+    again, _ = run_plan(plan)
+    assert again.digest == outcome.digest, "the digest must also match in this process"
+    assert again.operations == outcome.operations
 
 
 def test_tracing_keeps_the_digest_and_writes_a_readable_trace() -> None:

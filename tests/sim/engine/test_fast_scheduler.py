@@ -12,6 +12,8 @@ from tercet.sim.engine import engine as engines
 from tercet.sim.engine import fast_scheduler
 from tercet.sim.engine.engine import SECOND, Engine
 
+from tests.support.plugins.tiers import nightly
+
 
 async def _busy(engine: Engine, events: list[object]) -> None:
     """Run tasks that return, fail, are canceled, use Trio deadlines and use ``run_sync_soon``."""
@@ -48,9 +50,12 @@ def _run(seed: int) -> tuple[str, list[object]]:
     return engine.digest, events
 
 
+SHORT_PLAN = Plan(seed=6, seconds=2.0, workloads=("watch", "lock"), clients=2, knobs={})
+
+
 @pytest.mark.costly
-def test_fast_scheduler_matches_trio(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = Plan(seed=6, seconds=2.0)
+@pytest.mark.parametrize("plan", [SHORT_PLAN, nightly(Plan(seed=6, seconds=2.0))], ids=["short", "default"])
+def test_fast_scheduler_matches_trio(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> None:
     quick = [_run(1), _run(2)], run_plan(plan)[0].digest
     monkeypatch.setattr(engines, "try_fast_scheduler", lambda: None)
     assert ([_run(1), _run(2)], run_plan(plan)[0].digest) == quick
@@ -75,7 +80,7 @@ def test_fast_scheduler_runs_nearly_all_iterations(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(fast_scheduler.FastScheduler, "run", count_run)
     monkeypatch.setattr(Engine, "current_time", count_trio)
-    run_plan(Plan(seed=6, seconds=2.0))
+    run_plan(SHORT_PLAN)
     assert taken["clock"] > 100 * taken["trio"] > 0
 
 

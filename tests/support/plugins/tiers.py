@@ -16,6 +16,8 @@ from .software import needed_software
 
 #: The programs that `make test` installs.
 BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
+#: The tests of the other examples are nightly. CI checks their types, and runs their pages.
+EXAMPLES_IN_CI = {"examples/test_booking.py", "examples/test_jobs.py", "examples/test_webapp.py"}
 
 
 class Tier(StrEnum):
@@ -52,8 +54,11 @@ class Tiers:
         config.addinivalue_line("markers", "nightly: a costly test that CI does not run")
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
-        # Users run the examples without this project's markers.
-        if item.nodeid.startswith("examples/") or item.get_closest_marker("nightly"):
+        file = item.nodeid.partition("::")[0]
+        is_example = file.startswith("examples/")  # users run these without this project's markers
+        if is_example and file not in EXAMPLES_IN_CI:
+            item.add_marker("nightly")
+        if is_example or item.get_closest_marker("nightly"):
             item.add_marker("costly")
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
