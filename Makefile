@@ -233,7 +233,7 @@ campaign-coverage: $(VENV)/.dev-installed
 
 # About five CPU minutes.
 inventory: $(VENV)/.dev-installed
-	$(BIN)/python -m tests.jepsen_like.inventory
+	$(BIN)/python -m tests.support.jepsen_like.campaign.inventory
 
 lab-matrix: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.support.reports.lab.matrix $(MATRIX_ARGS)

@@ -13,10 +13,10 @@ import signal
 import hypothesis
 import pytest
 
-from tests.seeds import StoredSeeds
 from tests.support.paths import TOOLS
 from tests.support.plugins.durations import Durations
 from tests.support.plugins.leaks import LeakCheck
+from tests.support.plugins.seeds import StoredSeeds
 from tests.support.plugins.shuffle import Shuffle
 from tests.support.plugins.software import NeededSoftware
 from tests.support.plugins.tiers import Tier, Tiers

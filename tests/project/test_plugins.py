@@ -22,7 +22,7 @@ def tests(tmp_path: Path) -> Path:
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --import-mode=importlib\n")
     (tmp_path / "tests").mkdir()
     shutil.copytree(SUPPORT / "plugins", tmp_path / "tests" / "support" / "plugins")
-    for name in ("conftest.py", "seeds.py", "support/paths.py"):
+    for name in ("conftest.py", "support/paths.py"):
         shutil.copy(TESTS / name, tmp_path / "tests" / name)
     for name in ("durations.json", "seeds.json"):
         (tmp_path / "tests" / name).write_text("{}")

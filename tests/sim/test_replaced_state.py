@@ -10,7 +10,7 @@ from tercet.core.raft.types import SnapshotMeta
 from tercet.net.node.node import Node
 from tercet.sim.faults.catalog import Fault
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.sim.load import run
 
 

@@ -32,7 +32,7 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.timeline import CallEvent
 from tercet.sim.world.host import CURRENT_PROCESS
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.reports.run.story_lines import page_lines, terminal_lines
 
 _TOKENS = Plan(

@@ -19,7 +19,7 @@ from tercet.jepsen_like.history.format import (
     WatchEvent,
 )
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.plugins.tiers import nightly
 
 SECOND = 1_000_000_000

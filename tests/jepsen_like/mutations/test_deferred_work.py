@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.sim.faults.catalog import LEADER, Fault
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 _SLOW_APPLY = (Fault(1500, "slow-apply", 3500, (LEADER,), 3000),)
 _PAUSE = (Fault(1000, "pause", 2500, ("n1",)),)

@@ -28,7 +28,7 @@ from tercet.jepsen_like.history.format import (
 from tercet.jepsen_like.workloads.features.call_text import describe_response
 from tercet.jepsen_like.zoo.simulator_search import _plans
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 pytestmark = pytest.mark.costly
 

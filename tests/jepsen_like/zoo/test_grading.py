@@ -10,7 +10,7 @@ from tercet.jepsen_like.zoo.grading import Act, Grade, first_act, grade_story, h
 from tercet.jepsen_like.zoo.results import MutationResult, format_results
 from tercet.sim.timeline import EntryEvent, ViolationEvent
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 _EARLY_COMPACTION = Plan(
     seed=0, nodes=1, seconds=5.0, clients=1, pause_ms=2000, workloads=("register", "auto-compaction"),

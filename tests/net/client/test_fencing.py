@@ -9,8 +9,8 @@ import pytest
 from tercet.net.client import lease
 from tercet.net.client.rpc.lease import KeepAlive
 
-from tests.seeds import Scan
 from tests.support.net.client.fencing import compete
+from tests.support.plugins.seeds import Scan
 from tests.support.plugins.tiers import nightly_except
 
 

@@ -15,7 +15,7 @@ from tercet.net.storage.committer import Committer
 from tercet.sim.checkers.components import Components
 from tercet.sim.simulation import Simulation
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.sim.checkers.components import components_of, put_keys
 
 

@@ -26,7 +26,7 @@ from tercet.sim.checkers.restart import RATES
 from tercet.sim.faults.divergence import DIVERGENCES, corrupt_members
 from tercet.sim.simulation import Simulation
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.simulated_cluster import run_checked
 
 ROUND = DEFAULT_SECONDS + 1

@@ -6,7 +6,7 @@ import pytest
 
 from tercet.sim.faults.catalog import KINDS, Fault
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.plugins.tiers import nightly_except
 from tests.support.sim.faults.effects import EFFECTS
 from tests.support.sim.load import run

@@ -15,7 +15,7 @@ from tercet.sim.cluster import Cluster
 from tercet.sim.faults.mixed_settings import SHARED_LIMITS, generate_settings
 from tercet.sim.simulation import Simulation
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 from tests.support.simulated_cluster import run_checked
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.seeds import Scan
 
 from tercet.core.etcd.data_dir import restored_buckets
 from tercet.core.force_new_cluster import force_new_cluster
@@ -18,6 +17,8 @@ from tercet.net.client.rpc import RpcClient
 from tercet.net.peers.transport import Peer, Peers
 from tercet.net.startup import auto_promote, force_flag, restore, survivors
 from tercet.sim.faults.runbooks import RUNBOOKS
+
+from tests.support.plugins.seeds import Scan
 
 _serve_reverse = Peers._serve_reverse
 

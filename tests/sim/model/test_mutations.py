@@ -16,7 +16,7 @@ from tercet.jepsen_like.zoo.commands import zoo
 from tercet.jepsen_like.zoo.model_search import SHORT, search_model
 from tercet.sim.model.random.search import explore, run_seed
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 pytestmark = pytest.mark.costly
 

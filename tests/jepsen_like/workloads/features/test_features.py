@@ -58,7 +58,7 @@ from tercet.net.statemachine.idempotency import IdempotencyKeys
 from tercet.sim.faults.catalog import Fault
 from tercet.sim.objects import ObjectKind
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 pytestmark = pytest.mark.costly
 

@@ -8,7 +8,7 @@ from tercet.jepsen_like.workloads.features.mismatch import ModelEvent, describe_
 from tercet.net.client.rpc.values import KeyValue
 from tercet.sim.objects import ObjectId
 
-from tests.seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 ROWS = [
     KeyValue(key=b"k", value=b"v" * 200, create_revision=1, mod_revision=revision, version=revision, lease=0)

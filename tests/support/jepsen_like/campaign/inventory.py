@@ -17,7 +17,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -31,7 +30,9 @@ from tercet.net.member import run_member
 from tercet.net.server.services.declare import Rule, rules_of
 from tercet.net.world import World
 
-EXERCISED_FILE: Final = Path(__file__).with_name("exercised.json")
+from tests.support.paths import TESTS
+
+EXERCISED_FILE: Final = TESTS / "jepsen_like" / "campaign" / "exercised.json"
 
 #: The fields of ``MemberConfig`` whose flags have other names. A flag without a field is never recorded.
 _FLAGS_OF_FIELDS: Final = {

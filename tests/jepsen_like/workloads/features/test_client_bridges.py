@@ -14,7 +14,7 @@ from tercet.jepsen_like.real.runner import require_supported
 from tercet.jepsen_like.workloads.features.client_api import applications, bridges
 from tercet.sim.faults.catalog import Fault
 
-from ..seeds import Scan
+from tests.support.plugins.seeds import Scan
 
 PLAN = Plan(
     seed=1, nodes=1, seconds=3.0, workloads=("register", "client-bridges"), clients=3, pause_ms=2000,

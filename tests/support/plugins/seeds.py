@@ -1,6 +1,6 @@
 """Stored seeds for tests that try seeds until a run shows a planted bug or another rare event.
 
-``for seed in scan(range(1, 20))`` yields the seed stored in ``seeds.json`` first, and then the others.
+``for seed in scan(range(1, 20))`` yields the seed stored in ``tests/seeds.json`` first, and then the others.
 A change to simulated code can invalidate a stored seed. That costs time, but fails no test.
 ``make seeds`` stores the last seed that each passing test took from its scan.
 """
@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-FILE = Path(__file__).with_name("seeds.json")
+from tests.support.paths import TESTS
+
+FILE = TESTS / "seeds.json"
 
 #: The type of the ``scan`` fixture.
 Scan = Callable[[range], Iterator[int]]

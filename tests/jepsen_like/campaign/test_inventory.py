@@ -10,7 +10,7 @@ import yaml
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 
-from tests.jepsen_like.inventory import EXERCISED_FILE, inventory, recording
+from tests.support.jepsen_like.campaign.inventory import EXERCISED_FILE, inventory, recording
 
 EXERCISED = set(json.loads(EXERCISED_FILE.read_text())["exercised"])
 REASONS: dict[str, str] = yaml.safe_load(Path(__file__).with_name("not_exercised.yaml").read_text())
