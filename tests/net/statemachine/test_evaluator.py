@@ -59,6 +59,11 @@ FAILURES: dict[str, tuple[Callable[[Any], Any], str]] = {
     "deep value": (lambda m: m.notes.update(a=nest(200)), "nested more than 128"),
     "large integer": (lambda m: setattr(m, "count", 2**64), "Shop.count cannot be stored"),
     "wrong key": (lambda m: m.notes.update({1: 1}), "a key of Shop.notes"),
+    "wrong item": (lambda m: m.prices.update({1: "1"}), "Shop.prices"),
+    "list as table": (lambda m: setattr(m, "prices", []), "Shop.prices"),
+    "rounded element": (lambda m: m.instants.add(2**60 + 1), "Shop.instants"),
+    "former value": (lambda m: m.former_value("count"), "former_value"),
+    "test method": (lambda m: m.advance_time(1), "is for unit tests"),
     "infinite delay": (lambda m: m.set_timer("t", float("inf"), m.add), "finite"),
 }
 
@@ -81,6 +86,7 @@ class Shop(tercet.StateMachine):
     count: int = 0
     log: list[str]
     noted: list[str]
+    instants: set[float]
     notes: tercet.Table[str, Any]
     prices: tercet.Table[int, float]
 
@@ -115,6 +121,11 @@ class Shop(tercet.StateMachine):
         self.set_timer(name, delay, self.note, name, size)
 
     @tercet.command
+    def set_and_cancel_twice(self) -> list[bool]:
+        self.set_timer("t", 0, self.add)
+        return [self.cancel_timer("t"), self.cancel_timer("t")]
+
+    @tercet.command
     def sell(self, count: int) -> None:
         for _ in range(count):
             self.emit(Sold(self.last_event() + 1))
@@ -146,6 +157,13 @@ def test_any_exception_rejects_only_its_call(how: str) -> None:
     assert len(failure.to_message().SerializeToString()) < 10_000
     harness.time += 1
     assert harness.state() == before and harness.call("add") == 1
+
+
+def test_timer_that_its_own_command_cancels_never_fires() -> None:
+    harness = Harness(Shop)
+    assert harness.call("set_and_cancel_twice") == [True, False]
+    harness.time += 1
+    assert harness.call("add") == 1
 
 
 def test_argument_hook_can_raise_a_declared_error() -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+import msgspec
 import pydantic
 import pytest
 
@@ -80,6 +81,29 @@ def test_wrong_conversion_leaves_items_events_and_timers_intact(mistake: Any, te
     harness.time += 30
     assert list(read(harness).values()) == [{"cents": 100, "note": "gift"}] * 2
     assert events(harness) == ['{"cents":100,"note":"gift"}']
+
+
+class Size(msgspec.Struct, array_like=True):
+    width: int
+
+
+class Part(msgspec.Struct, forbid_unknown_fields=True):
+    size: int = 0
+
+
+@pytest.mark.parametrize("mistake", [
+    lambda old: None,
+    lambda old: {**old, "box": []},
+    lambda old: {**old, "parts": [{"misspelled": 0}]},
+], ids=["no record", "missing element", "unknown nested attribute"])  # fmt: skip
+def test_malformed_result_of_a_conversion_leaves_the_item_intact(mistake: Any) -> None:
+    order = make_dataclass("Order", [("box", Size), ("parts", list[Part])])
+    harness = Harness(release({"data": Table[int, order]}))
+    run(harness, lambda self: self.data.update({1: order(Size(4), [Part(2)])}))
+    start(harness, release({"data": Table[int, order]}, 2, f=conversion(order, 2, mistake)))
+    assert [bool(rewrite.error) for rewrite in rewrites(harness)] == [True]
+    start(harness, release({"data": Table[int, order]}, 2, f=conversion(order, 2, dict)))
+    assert read(harness) == {"1": {"box": [4], "parts": [{"size": 2}]}}
 
 
 def test_conversion_may_leave_a_removed_attribute_and_omit_a_new_one() -> None:

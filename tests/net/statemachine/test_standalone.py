@@ -96,6 +96,8 @@ REJECTED: dict[str, Callable[[Any], Any]] = {
     "timer arguments": lambda m: m.set_timer("t", 1, m.run, 7),
     "timer delay": lambda m: m.set_timer("t", -1, m.fill),
     "timer name": lambda m: m.set_timer(7, 1, m.fill),
+    "name of a cancelled timer": lambda m: m.cancel_timer(7),
+    "deleted attribute": lambda m: delattr(m, "other"),
 }
 ACTIONS = ACCEPTED | REJECTED
 

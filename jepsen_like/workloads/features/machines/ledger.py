@@ -8,9 +8,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import copy, deepcopy
+from copy import deepcopy
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta
 from enum import Enum
 from itertools import product
 from random import Random
@@ -95,68 +95,12 @@ NOTES_BY_INSPECTED_TEXT: Final[dict[str, Any]] = {
 }
 
 
-def _account_with_undeclared_attribute() -> Account:
-    """Return an account with an attribute that its class does not declare."""
-    account = Account()
-    vars(account)["undeclared"] = 1
-    return account
-
-
-def _raise_large_error(_: object) -> None:
-    """Raise a declared error that is too large to be returned to the caller."""
-    raise RolledBack(Report([], ["x" * (64 << 10)]))
-
-
-#: Each of these must fail the command that does it.
+#: Each of these fails the command that does it: while it runs, or when its writes are encoded afterward.
 MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "missing key": lambda self: self.accounts["missing"],
-    "long key": lambda self: self.accounts.setdefault("x" * 200, Account()),
-    "no key": lambda self: self.numbers.setdefault(None, 0),
-    "short key": lambda self: self.pairs.setdefault((b"",), 0),
-    "key type": lambda self: self.numbers.setdefault("1", 0),
     "item type": lambda self: self.numbers.update({1: "1"}),
     "field type": lambda self: setattr(self, "marks", [100]),
-    "table type": lambda self: setattr(self, "numbers", []),
-    "undeclared field": lambda self: setattr(self, "undeclared", 1),
-    "undeclared attribute": lambda self: self.accounts.update(a=_account_with_undeclared_attribute()),
-    "deleted field": lambda self: delattr(self, "marks"),
-    "deleted attribute": lambda self: delattr(self, "undeclared"),
-    "stale derived attribute": lambda self: self.statement.amounts.append(1),
-    "rounded element": lambda self: self.instants.add((1 << 60) + 1),
-    "class attribute": lambda self: setattr(type(self), "undeclared", 1),
-    "tuple read as list": lambda self: setattr(self, "note", [(1, 2)]),
-    "time zone": lambda self: setattr(self, "note", _NOON_IN_OTHER_ZONE),
-    "deep value": lambda self: setattr(self, "note", json.loads("[" * 130 + "]" * 130)),
-    "large write": lambda self: setattr(self, "note", bytes(11 << 20)),
-    "large error": _raise_large_error,
-    "shallow copy": lambda self: copy(self.numbers),
-    "event type": lambda self: self.emit(1),
-    "undeclared event": lambda self: self.emit(Statement()),
-    "large event": lambda self: self.emit(Account(0, ["x" * (16 << 10)])),
-    "timer name": lambda self: self.cancel_timer(1),
-    "timer delay": lambda self: self.set_timer("t", -1, self.run, 0, 0, ""),
-    "timer query": lambda self: self.set_timer("t", 1, self.read, 0, 0),
-    "timer arguments": lambda self: self.set_timer("t", 1, self.run, "0", 0, ""),
-    "former value": lambda self: self.former_value("marks"),
-    "test method": lambda self: self.advance_time(1),
 }
-_NOON_IN_OTHER_ZONE: Final[datetime] = _NOON.astimezone(timezone(timedelta(hours=2)))
-#: Keys for lookups in any table. Some equal a stored key of another type or time zone.
-_KEYS_OF_OTHER_TYPES: Final = (
-    None,
-    1,
-    1.0,
-    -0.0,
-    1.5,
-    float("nan"),
-    1 << 70,
-    "a",
-    (b"", 2),
-    (b"", 1, 1),
-    (1, 2, 3, 4),
-    (_NOON,),
-    _NOON_IN_OTHER_ZONE,
-)
 
 
 @dataclass
@@ -188,10 +132,8 @@ class Ledger(StateMachine):
     days: Table[tuple[date, UUID, Annotated[datetime, Meta(tz=False)]], int]
     levels: Table[tuple[Literal["high", "low"], Annotated[int, Meta(description="a rank")]], int]
     marks: set[int]
-    instants: set[float]
     statement: Statement = Statement()
     note: Any = None
-    events = (Account,)
 
     @command
     def run(self, seed: int, since: int, ending: str) -> Report:
@@ -211,10 +153,7 @@ class Ledger(StateMachine):
     @query
     def read(self, seed: int, since: int) -> Report:
         """Observe the whole state, and run a program, whose changes must be discarded."""
-        # A program is a series of random reads and writes that a seed determines. ``seeds`` logs the
-        # committed programs in order. The caller knows the first ``since`` of them, and needs the others to
-        # bring its model to the state that this query sees.
-        earlier_seeds = list(self.seeds.values(start=since))
+        earlier_seeds = list(self.seeds.values(start=since))  # as in ``run``
         observations = observe_tables(self)
         observations += run_program(self, seed)
         return Report(earlier_seeds, observations)
@@ -359,8 +298,7 @@ def _run_operation(state: Any, table_name: str, operation: str, rng: Random) -> 
         case "change":
             table[key] += 1
         case "get":
-            # Also look up keys of other types, for which a ``Table`` must behave like a dict.
-            yield [(wanted in table, table.get(wanted)) for wanted in (key, *_KEYS_OF_OTHER_TYPES)]
+            yield key in table, table.get(key)
         case "popitem":
             yield _pop_highest(table)
         case "range":

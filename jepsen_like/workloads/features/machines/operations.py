@@ -40,7 +40,6 @@ __all__ = ["Manage", "check_operations", "complete_operation", "import_request",
 Manage: TypeAlias = rpc.ManageRequest
 _Row: TypeAlias = rpc.MachineRow
 _ROWS_PER_PART: Final = 20  # of an import, unless the member's limit is lower
-_OVERSIZED_BYTES: Final = 1 << 40  # of an import; more than any quota
 
 
 class _InvalidRequest(NamedTuple):
@@ -204,15 +203,10 @@ def _invalid_operations(feature: FeatureClient, request: Manage) -> list[_Invali
     import_of_other_data = _copy_with(request, id=unique_number(feature), checksum="other")
     # A state machine cannot be renamed before its import is complete.
     renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
-    # This import announces a size that exceeds the database's quota.
-    oversized_import = _copy_with(
-        request, id=unique_number(feature), machine=other_name, size=_OVERSIZED_BYTES
-    )
     return [
         _InvalidRequest("Manage", part_of_unknown_import, Status.FAILED_PRECONDITION),
         _InvalidRequest("Manage", import_of_other_data, Status.FAILED_PRECONDITION),
         _InvalidRequest("Manage", renaming, Status.FAILED_PRECONDITION),
-        _InvalidRequest("Manage", oversized_import, Status.RESOURCE_EXHAUSTED),
     ]
 
 

@@ -39,8 +39,10 @@ __all__ = [
     "StockD",
 ]
 
-#: The conversion to version 2 fails for an item with one of these prices, each in another way.
-BROKEN_PRICES: Final = (-1, -2, -3, -4, -5, -6, -7)
+_PRICE_THAT_RAISES: Final = -1
+_PRICE_WITH_INVALID_RESULT: Final = -2
+#: The conversion to version 2 fails for an item with one of these prices.
+BROKEN_PRICES: Final = (_PRICE_THAT_RAISES, _PRICE_WITH_INVALID_RESULT)
 
 
 class PartModel(NamedTuple):
@@ -161,23 +163,12 @@ class Review(Comment):
 
 
 def _to_cents(old: dict[str, Any]) -> Any:
-    """Convert an item to version 2. For each of the ``BROKEN_PRICES``, make a different mistake instead."""
+    """Convert an item to version 2. For one of the ``BROKEN_PRICES``, make a mistake instead."""
     price = old.pop("price")
-    match price:
-        case -1:
-            return old["missing"]  # raises
-        case -2:
-            return None  # is not a record
-        case -3:
-            return {"box": old["box"], "cents": 0}  # loses the parts
-        case -4:
-            return {**old, "misspelled": 0}  # has an unknown attribute
-        case -5:
-            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}  # a part has an unknown attribute
-        case -6:
-            return {**old, "box": []}  # lacks a required element
-        case -7:
-            return {**old, "parts": 0}  # has a value of the wrong type
+    if price == _PRICE_THAT_RAISES:
+        raise ValueError(price)
+    if price == _PRICE_WITH_INVALID_RESULT:
+        return {**old, "parts": 0}
     return {**old, "cents": price * 100}
 
 

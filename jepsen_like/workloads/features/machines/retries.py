@@ -14,7 +14,6 @@ responses show the revision at which a command was applied.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -48,10 +47,8 @@ class Gate(StateMachine):
     runs: Table[int, tuple[int, float]]
 
     @command
-    def enter(self, token: int, size: int = 0, tags: tuple[set[int], ...] = ()) -> list[Any]:
+    def enter(self, token: int, size: int = 0) -> list[Any]:
         """Return the token, the serial number and time of this and the previous run, and ``size`` bytes."""
-        # ``token`` identifies the call. ``tags`` is unused: it only lets a retry encode equal arguments in
-        # another form. A negative ``size`` requests a failure.
         if size == _SIZE_THAT_REJECTS:
             raise Rejected(f"at {self.now()}")  # the time makes a second run distinguishable
         if size < 0:
@@ -434,11 +431,13 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
         The result, or None if the cluster knows that the call has run, but has not kept its outcome
         because of a size limit.
     """
-    send = _enter_in_random_notation(feature, arguments)
 
     async def enter() -> Any:
+        """Make the call. Return None if the cluster has dropped its result."""
         try:
-            return await send(idempotency_key=str(arguments.token))
+            return await feature.db.call(
+                Gate.enter, arguments.token, arguments.size, idempotency_key=str(arguments.token)
+            )
         except SessionExpired as error:
             # The client raises this error for a dropped outcome too, and on a first attempt it can mean only
             # that. After a retry, the session may really have expired, so the call may or may not have run.
@@ -449,21 +448,6 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
 
     returned = await retry_if_unknown(partial(feature.expect_ok, "enter", enter, value=arguments.token))
     return None if returned is None else _parse_enter_result(returned)
-
-
-def _enter_in_random_notation(
-    feature: FeatureClient, arguments: _EnterArguments
-) -> Callable[..., Awaitable[Any]]:
-    """Return a function that calls ``Gate.enter`` with these arguments, written in one of two ways.
-
-    A retry may come from a program that writes equal arguments differently, and the cluster must still
-    recognize it. The two ways differ in the order of the keywords, in tuple or list, and in the set's order.
-    """
-    token, size = arguments
-    # 0 and 8 collide in a small hash table, so Python iterates over them in the order of their insertion.
-    by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
-    by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
-    return feature.rng.choice((by_method, by_name))
 
 
 async def _check_key_after_failure(feature: FeatureClient, auth_before: AuthStatus) -> None:

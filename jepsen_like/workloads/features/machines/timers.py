@@ -55,13 +55,6 @@ class Bell(StateMachine):
         for kind, delay in _DELAY_BY_KIND.items():
             self.cancel_timer(_timer_name(self.check, kind))  # that of the previous check
             self.set_timer(_timer_name(check, kind), delay, self.ring, kind)
-
-        # A timer that is cancelled by the command that has set it must never fire.
-        self.set_timer("cancelled", 0, self.ring, "cancelled")
-        was_set = self.cancel_timer("cancelled")
-        was_still_set = self.cancel_timer("cancelled")
-        assert was_set and not was_still_set
-
         self.check = check
         self.armed_at = self.now()
         self.is_repaired = False
