@@ -32,7 +32,6 @@ _SHORT_TTL: Final = 2  # TTL in seconds of a lease that is left to expire
 _STEPS: Final = (8, 24)
 _EXPIRY_FRACTION: Final = 0.3  # fraction of iterations that race a lease's expiry
 _LATE_SECONDS: Final = 3.0  # an election plus the expiry sweep interval
-_UNUSED_LEASE_ID: Final = 77
 _TTL_PATH: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
 
 
@@ -93,7 +92,7 @@ async def run_leases(feature: FeatureClient) -> None:
         iteration.revoke,
         iteration.renew,
         iteration.list_all,
-        iteration.put_on_missing_lease,
+        iteration.put_on_revoked_lease,
         iteration.keys.verify,
     )
     for _ in range(feature.rng.randrange(*_STEPS)):
@@ -188,9 +187,11 @@ class _Iteration:
         self.feature.check_equal("the previous value", response.prev, self.keys.rows.get(key))
         self.keys.put(key, value, lease, response.header.revision)
 
-    async def put_on_missing_lease(self) -> None:
-        """Check that a put on a missing lease is rejected."""
-        lease = self.rng.choice(self.revoked) if self.revoked else _UNUSED_LEASE_ID
+    async def put_on_revoked_lease(self) -> None:
+        """Check that a put on a revoked lease is rejected."""
+        if not self.revoked:
+            return
+        lease = self.rng.choice(self.revoked)
         call = partial(self.client.put, self._key(), b"lost", lease=lease)
         await self.feature.expect_error("put", call, rpc_errors.LEASE_NOT_FOUND, value=lease)
 

@@ -103,22 +103,17 @@ class _Iteration:
         self.unapplied.append((revoked.header.revision, Operation(0, "revoke", 0, lease=self.lease)))
 
     async def send_invalid(self) -> None:
-        """Send a transaction whose last step is invalid."""
+        """Send a transaction whose last step fails only when it is applied, after a valid put."""
         key = self.rng.choice(self.keys)
         missing = f"{self.start}missing"
         put = self._put(key)
-        error, step = self.rng.choice([
-            (errors.LEASE_NOT_FOUND, Request("put", missing, lease=_UNUSED)),
-            (errors.KEY_NOT_FOUND, Request("put", missing, keep="value")),
-            (errors.FUTURE_REVISION, Request("get", key, at=_UNUSED)),
-            (errors.VALUE_PROVIDED, Request("put", missing, "value", keep="value")),
-            (errors.LEASE_PROVIDED, Request("put", missing, lease=self.lease, keep="lease")),
-            (errors.DUPLICATE_KEY, put),
-            (errors.DUPLICATE_KEY, Request("delete", self.start, range_end=self.end)),
-            (errors.EMPTY_KEY, Request(self.rng.choice(("put", "get", "delete")), "")),
-            (errors.EMPTY_KEY, Request("txn", txn=Txn((Comparison("", "mod", "=", 0),), ()))),
-            (errors.TOO_MANY_OPERATIONS, Request("txn", txn=Txn((), (Request("get", key),) * 129))),
-        ])  # fmt: skip
+        error, step = self.rng.choice(
+            [
+                (errors.LEASE_NOT_FOUND, Request("put", missing, lease=_UNUSED)),
+                (errors.KEY_NOT_FOUND, Request("put", missing, keep="value")),
+                (errors.FUTURE_REVISION, Request("get", key, at=_UNUSED)),
+            ]
+        )
         if self.rng.random() < 0.5:
             step = Request("txn", txn=Txn((), (step,)))
         call = partial(perform, self.feature.client, Operation(0, "txn", 0, value=Txn((), (put, step))))

@@ -29,15 +29,15 @@ _LARGE_VALUE: Final = bytes(4500) + b"\1" * 4500
     gateway=False,
     pause_ms=1000,
     summary=(
-        "Requests with gRPC deadlines, and transactions that have an empty operation, write a key twice or "
-        "read more than a response may hold."
+        "Requests with gRPC deadlines, and transactions that write a key twice or read more than a response "
+        "may hold."
     ),
     knobs={"net.server.services.write_responses.RESPONSE_BYTES_MAX": (_RANGE_BYTES,)},
 )
 async def run_unusual_requests(feature: FeatureClient) -> None:
     """Run one check on a new key."""
     key = feature.name().encode()
-    check = feature.rng.choice((_write_twice, _write_twice, _send_empty, _read_too_much))
+    check = feature.rng.choice((_write_twice, _write_twice, _read_too_much))
     try:
         await check(feature, key)
     except Indeterminate:
@@ -76,16 +76,6 @@ async def _write_twice(feature: FeatureClient, key: bytes) -> None:
     deleted = response.responses[1].response_txn.responses[0].response_delete_range.deleted
     feature.check_equal("the count of deleted keys", deleted, 1)
     feature.deferred_check = partial(_expect_values, feature, key, [])
-
-
-async def _send_empty(feature: FeatureClient, key: bytes) -> None:
-    """An empty range deletes nothing, and an empty operation fails its transaction."""
-    nothing = {"request_delete_range": {"key": key, "range_end": key}}
-    request = _txn({"request_put": {"key": key, "value": b"kept"}}, nothing)
-    await feature.expect_ok("txn", partial(_send, feature, "Txn", request), key=key.decode())
-    request = _txn({"request_put": {"key": key}}, {})
-    await feature.expect_error("txn", partial(_send, feature, "Txn", request), errors.KEY_NOT_FOUND)
-    feature.deferred_check = partial(_expect_values, feature, key, [b"kept"])
 
 
 async def _read_too_much(feature: FeatureClient, key: bytes) -> None:

@@ -339,6 +339,7 @@ def test_invalid_operations_in_the_other_branch_are_ignored() -> None:
         ([nested(delete_op(b"a"), put_op(b"c")), put_op(b"b")], None),
         ([delete_op(b"a"), delete_op(b"a", b"c")], None),
         ([put_op(b"c"), delete_op(b"a", b"c")], None),
+        ([put_op(b"a"), delete_op(b"a", b"a")], None),  # an empty range
         ([put_op(b"b"), delete_op(b"a", b"\x00")], None),  # etcd treats this range as empty
         ([put_op(b"")], rpc_errors.EMPTY_KEY),
         ([nested(put_op(b""))], rpc_errors.EMPTY_KEY),

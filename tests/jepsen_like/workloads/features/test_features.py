@@ -16,9 +16,10 @@ from tercet.core.auth.store import IntervalSet
 from tercet.core.lease.deadlines import Deadlines
 from tercet.core.lease.lessor import Lessor
 from tercet.core.members import Members
-from tercet.core.mvcc import compare, validate, watch_index
+from tercet.core.mvcc import compare, watch_index
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.mvcc.store import Store
+from tercet.core.mvcc.write_txn import WriteTxn
 from tercet.core.v2 import auth, tree
 from tercet.core.v2.store import V2Store
 from tercet.core.v2.values import Expiry
@@ -161,6 +162,12 @@ def _keep_deleted_rows(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(machine_rows, "decode_writes", decode_writes)
 
 
+def _deletes_nothing(*_: object) -> Steps[list[object]]:
+    """Find no key to delete."""
+    yield from ()
+    return []
+
+
 #: For each feature workload, a bug that it must find.
 BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "v2-keys": lambda patch: patch.setattr(tree, "is_hidden", lambda _: False),
@@ -175,9 +182,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "machine-calls": lambda patch: patch.setattr(IdempotencyKeys, "find", lambda *_: None),
     "machine-client": lambda patch: patch.setattr(batcher._Batch, "leave", lambda *_: None),
     "machine-failures": lambda patch: patch.setattr(Activation, "_check_not_renamed", lambda *_: None),
-    "unusual-requests": lambda patch: patch.setattr(
-        validate._KeyRanges, "add", lambda known, start, _: known._bounds.append(start)
-    ),
+    "unusual-requests": lambda patch: patch.setattr(WriteTxn, "delete_range", _deletes_nothing),
     "machine-lifecycle": lambda patch: patch.setattr(StampedCodec, "is_current", lambda *_: True),
     "members": lambda patch: patch.setattr(Members, "_check_urls_unused", lambda *_, **__: None),
     "monotonic-reads": lambda patch: patch.setattr(StartupGate, "_has_caught_up", lambda _: True),
@@ -190,7 +195,7 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "heavy-writes": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "signed-tokens": lambda patch: patch.setattr(watch, "_RENEWALS_MAX", 0),
     "tokens": lambda patch: patch.setattr(RpcClient, "lacks_token", lambda *_: False),
-    "transactions": lambda patch: patch.setattr(validate._Writes, "check_duplicates", lambda *_: iter(())),
+    "transactions": lambda patch: patch.setattr(compare, "_range_holds", _holds_never),
     "ttls": lambda patch: patch.setattr(V2Expiry, "_on_events", lambda *_: None),
     "upgrades": lambda patch: patch.setattr(TallyNext, "upgrade", lambda *_: None),
     "watchers": lambda patch: patch.setattr(watch_index.WatchIndex, "remove", _drop_all),
