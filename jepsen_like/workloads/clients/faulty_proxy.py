@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum, auto
 from random import Random
@@ -108,18 +108,17 @@ class EndpointFault(Enum):
 
 @asynccontextmanager
 async def open_proxy(
-    world: World, rng: Random, report_fault: Callable[[str], None], environment: Mapping[str, str] = {}
+    world: World, rng: Random, report_fault: Callable[[str], None]
 ) -> AsyncIterator[FaultyProxy]:
     """Run a proxy during the body, whose exception propagates without an exception group.
 
     Args:
         report_fault: ``ClientContext.report_fault``.
-        environment: The variables of ``FaultyProxy.world``.
     """
     manager = trio.open_nursery()
     nursery = await manager.__aenter__()
     try:
-        yield FaultyProxy(world, rng, nursery, report_fault, environment)
+        yield FaultyProxy(world, rng, nursery, report_fault)
     finally:
         nursery.cancel_scope.cancel()
         await manager.__aexit__(None, None, None)
@@ -137,11 +136,10 @@ class FaultyProxy:
         rng: Random,
         nursery: trio.Nursery,
         report_fault: Callable[[str], None],
-        environment: Mapping[str, str],
     ) -> None:
         """Start without faults. ``nursery`` runs the connections; see ``open_proxy`` for the rest."""
-        #: The host as the client sees it. Its network can only ``connect``.
-        self.world = dataclasses.replace(world, net=cast("Network", self), environment=environment)
+        #: The host as the client sees it. Its network can only ``connect``, and it has no variables.
+        self.world = dataclasses.replace(world, net=cast("Network", self), environment={})
         self.rng = rng  # chooses the form of each fault
         self.dialed: list[str] = []  # the endpoint of every attempt to connect
         self.calls: Counter[str] = Counter()  # the calls that the client has started, by method

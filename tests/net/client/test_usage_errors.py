@@ -12,7 +12,9 @@ import pytest
 import tercet
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
+from tercet.net.client.client import rpc_client_of
 from tercet.net.client.recipes.barrier import PARTIES_MAX
+from tercet.net.client.recipes.registry import Registration
 from tercet.net.client.txn_builder import Key
 from tercet.net.statemachine.definition import definition_of
 
@@ -124,6 +126,14 @@ def test_check_of_a_released_lock_raises() -> None:
             handle.check()
         with pytest.raises(tercet.LeaseLost):
             handle.check()
+
+    with_client(test)
+
+
+def test_entry_that_was_never_written_is_not_reported_as_removed() -> None:
+    async def test(db: tercet.Client) -> None:
+        registration = Registration(rpc_client_of(db), b"web/1", b"", 5, None, print)
+        assert not await registration.wait_removed()
 
     with_client(test)
 

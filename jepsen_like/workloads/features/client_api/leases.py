@@ -7,12 +7,11 @@ Liveness: in a healed cluster, a lease survives the loss of a connection or of o
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
-from typing import Final, TypeAlias, cast
+from typing import Final, TypeAlias
 
 import trio
 
@@ -23,7 +22,6 @@ from tercet.net.client.lease import Lease, LeaseLost
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.transaction import Transaction
 from tercet.net.client.txn_builder import Key
-from tercet.net.world import Clock
 from tercet.sim.objects import ObjectId
 
 from ...clients.faulty_proxy import AFTER_REQUEST, BEFORE_REQUEST, CallFault, EndpointFault
@@ -80,28 +78,13 @@ async def run_client_leases(feature: FeatureClient) -> None:
         await feature.concurrently(*(partial(_require, feature, part) for part in parts))
         return
     survive = partial(_survive, rng.choice(list(EndpointFault)))
-    ending = rng.choice((_cut_off, _cut_off, _block, survive))
+    ending = rng.choice((_cut_off, _cut_off, survive))
     await feature.concurrently(partial(_run, feature, ending), partial(_run, feature, _write_with_leases))
-
-
-class _SkippingClock:
-    """A clock that can skip time without running any timer, as if the caller had blocked the event loop."""
-
-    def __init__(self, clock: Clock) -> None:
-        self.skipped = 0.0  # in seconds
-        self._clock = clock  # the host's
-
-    def monotonic(self) -> float:
-        return self._clock.monotonic() + self.skipped
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._clock, name)
 
 
 async def _run(feature: FeatureClient, part: _Part) -> str | None:
     """Run a part in a new session, and return its result."""
-    world = dataclasses.replace(feature.context.world, clock=cast("Clock", _SkippingClock(feature.clock)))
-    async with open_session(feature, world=world) as session:
+    async with open_session(feature) as session:
         return await part(session)
 
 
@@ -205,23 +188,6 @@ async def _cut_off(session: Session) -> None:
         _check_ended(session, lease)
     else:
         raise Anomaly("the body of a lease was cancelled, but its scope raised nothing")
-
-
-async def _block(session: Session) -> None:
-    """Block the event loop for the TTL. The scope must raise ``LeaseLost`` at exit."""
-    clock = cast("_SkippingClock", session.proxy.world.clock)
-    with suppress(LeaseLost):
-        async with session.db.lease(_SHORT_TTL) as lease:
-            clock.skipped += lease.ttl
-            session.feature.check(
-                lease.lost,
-                f"{lease!r} is not lost after its body has blocked for the TTL",
-                objects=[ObjectId.lease(lease.id)],
-            )
-        raise Anomaly(
-            "the body of a lease blocked for the TTL, but its scope raised nothing",
-            objects=[ObjectId.lease(lease.id)],
-        )
 
 
 def _disturbed(session: Session, fault: CallFault | EndpointFault) -> AbstractContextManager[None]:

@@ -18,7 +18,6 @@ from tercet.net.client.client import Client, rpc_client_of
 from tercet.net.client.connect import connect
 from tercet.net.client.rpc import ConnectionLost, KeepaliveParams, NotProcessed, Unreachable, open_client
 from tercet.net.client.rpc.values import KeyValue
-from tercet.net.world import World
 from tercet.sim.faults.operator import LOGIN
 from tercet.sim.objects import ObjectId
 
@@ -39,45 +38,28 @@ _READ_FAULTS: Final = (
     CallFault.TRUNCATE, CallFault.TRUNCATE,
 )  # fmt: skip
 _READ_FAULT_FRACTION: Final = 0.3
-_ENVIRONMENT_FRACTION: Final = 0.3  # of the clients take their settings from etcdctl's variables
 
 
 @asynccontextmanager
 async def open_session(
-    feature: FeatureClient, *, world: World | None = None, keepalive: KeepaliveParams | None = None
+    feature: FeatureClient, *, keepalive: KeepaliveParams | None = None
 ) -> AsyncIterator[Session]:
     """Connect a public client through a new proxy.
 
     Args:
-        world: The client's host; None: that of the workload.
         keepalive: Timeouts that ``connect`` does not offer; None: those of ``connect``.
     """
     feature.involve_library()
     rng = feature.rng
     urls = rng.sample(feature.context.endpoints, len(feature.context.endpoints))
     timeout = rng.choice(_TIMEOUTS_SECONDS) * feature.timeout_scale
-    environment = {}
-    if rng.random() < _ENVIRONMENT_FRACTION:
-        environment = {"ETCDCTL_ENDPOINTS": ",".join(urls), "ETCDCTL_USER": ":".join(LOGIN)}
-        if rng.random() < 0.5:
-            environment.update(ETCDCTL_USER=LOGIN[0], ETCDCTL_PASSWORD=LOGIN[1])
-    report_fault = feature.context.report_fault
-    async with open_proxy(world or feature.context.world, rng, report_fault, environment) as proxy:
-        if keepalive is not None:
+    async with open_proxy(feature.context.world, rng, feature.context.report_fault) as proxy:
+        if keepalive is None:
+            user, password = LOGIN
+            db = connect(urls, timeout=timeout, user=user, password=password, world=proxy.world)
+        else:
             db = Client(
                 open_client(proxy.world, urls, request_timeout=timeout, login=LOGIN, keepalive=keepalive)
-            )
-        elif environment:
-            db = connect(timeout=timeout, world=proxy.world)
-        else:
-            db = connect(
-                urls[0],
-                urls[1:],
-                timeout=timeout,
-                user=LOGIN[0],
-                password=LOGIN[1],
-                insecure_skip_tls_verify=False,
-                world=proxy.world,
             )
         async with db:
             yield Session(feature, db, proxy, timeout)

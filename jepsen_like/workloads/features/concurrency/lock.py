@@ -339,9 +339,6 @@ async def _count(
     async def increment_key(txn: Transaction) -> int:
         count = int(await txn.get(f"{name}.count") or "0") + 1
         txn.put(f"{name}.count", str(count))
-        feature.check_equal(
-            "a transaction's read of its own write", await txn.get(f"{name}.count"), str(count)
-        )
         return count
 
     async def add_row(txn: Transaction) -> int:

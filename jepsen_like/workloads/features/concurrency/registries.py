@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +9,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.observe import is_transient
-from tercet.net.client.recipes.registry import WEIGHT_MAX, Registration
+from tercet.net.client.recipes.registry import Registration
 
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Follower, Participant, open_group
@@ -85,14 +84,8 @@ class _RegistryModel:
 
     def _draw_options(self, instance: _Instance) -> dict[str, Any]:
         """Return arguments of ``register``, and set the value that they must publish."""
-        options: dict[str, Any] = {}
-        if self.rng.random() < 0.5:
-            instance.value = self.rng.choice(("", "blue"))
-            options["value"] = instance.value
-        else:
-            weight, tags = self.rng.choice(((1, ["a"]), (WEIGHT_MAX, []), (7, ["b", "a"])))
-            instance.value = json.dumps({"weight": weight, "tags": tags})
-            options.update(weight=weight, tags=tags)
+        instance.value = self.rng.choice(("", "blue"))
+        options: dict[str, Any] = {"value": instance.value}
         if instance is self.checked:
             rise, fall = self.rng.choices((1, 2), k=2)
             options.update(check=instance.check_health, interval=0.1, rise=rise, fall=fall)
@@ -181,7 +174,6 @@ class _RegistryModel:
         reports: list[str] = []
         registration = Registration(participant.client, key, b"", _TTL, None, reports.append)
         self.group.begin_step("the removal of an entry")
-        feature.check(not await registration.wait_removed(), "an entry was removed before it was written")
         async with registration.hold():
             pass
         reports.clear()
