@@ -31,7 +31,7 @@ _PAUSE_MS: Final = 600
 _NAMES: Final = "abcd"
 _TIMEOUT_SECONDS: Final = 3 * RETENTION_SECONDS + 1  # each period compacts what is one period old
 _MAX_TIMEOUT_SECONDS: Final = 25.0  # real clients are stopped soon after this
-_POLL_SECONDS: Final = 0.2
+_POLL_SECONDS: Final = 0.5
 _WATCH_SECONDS: Final = 1.0
 
 
@@ -111,11 +111,11 @@ class _Iteration:
         await self._try_read_at(self.rng.choice(self.keys.revisions))
 
     async def wait_for_compaction(self) -> None:
-        """Write new revisions until the first one is compacted."""
+        """Wait until the first revision is compacted."""
+        await self.put()  # a compaction keeps the latest revision
         timeout = min(_TIMEOUT_SECONDS * self.feature.timeout_scale, _MAX_TIMEOUT_SECONDS)
         with self.feature.clock.timeout(timeout):
             while await self._try_read_at(self.keys.revisions[0]):
-                await self.put()
                 await self.feature.clock.sleep(_POLL_SECONDS)
             return
         raise Anomaly(

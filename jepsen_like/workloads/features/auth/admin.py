@@ -27,6 +27,8 @@ _ROLES_MAX: Final = 4
 _ROOT_FRACTION: Final = 0.06
 _LEASE_SECONDS: Final = 600
 _POLL_SECONDS: Final = 0.2
+_POLL_BACKOFF: Final = 1.5
+_POLL_SECONDS_MAX: Final = 1.5
 
 
 class AuthAdmin:
@@ -89,9 +91,13 @@ class AuthAdmin:
         return AuthStatus(response.enabled, response.authRevision)
 
     async def wait_for_auth(self) -> None:
-        """Wait until authentication is enabled or the run stops."""
-        while not (self.feature.context.stop.is_set() or (await self.status()).is_enabled):
-            await self.feature.clock.sleep(_POLL_SECONDS)
+        """Wait until authentication is enabled or the run stops. Poll with a backoff."""
+        stop = self.feature.context.stop
+        pause = _POLL_SECONDS
+        while not stop.is_set() and not (await self.status()).is_enabled:
+            with self.feature.clock.timeout(pause):
+                await stop.wait()
+            pause = min(pause * _POLL_BACKOFF, _POLL_SECONDS_MAX)
 
     async def create_user(self) -> None:
         """Create the user with read and write access to its own keys only."""
@@ -124,11 +130,9 @@ class AuthAdmin:
             self.keys.put(key, b"0", lease, response.header.revision)
 
     async def close(self) -> None:
-        """Remove the lease, the permissions, the roles and the user, one by one."""
+        """Remove the lease, the roles and the user."""
         await self.feature.expect_ok("revoke", partial(self.feature.client.lease_revoke, self.lease))
         for role in list(self.roles):
-            for key, end in self.roles[role].kinds:
-                await self.call("RoleRevokePermission", role=role, key=key, range_end=end)
             await self.delete_role(role)
         await self.call("UserDelete", name=self.user)
         await self.call("UserGet", rpc_errors.USER_NOT_FOUND, name=self.user)

@@ -117,6 +117,7 @@ async def _use_expired_token(feature: FeatureClient, member: int) -> None:
 
 
 async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) -> None:
+    """Create each user with a client, a lease and a key, and then let both make random calls."""
     async with AsyncExitStack() as stack:
         users = []
         for admin in admins:
@@ -125,6 +126,9 @@ async def _use_two_users(feature: FeatureClient, admins: tuple[AuthAdmin, ...]) 
             user = _User(admin, client)
             await user.begin()
             users.append(user)
+        status = await admins[0].status()  # the creation of the second user has changed it
+        for user in users:
+            user.auth_status = status
         await _make_calls(feature, users)
 
 
@@ -159,6 +163,7 @@ class _User:
         self.keys = admin.keys
         self.serial = 0
         self.lease = 0
+        self.auth_status: AuthStatus | None = None  # as it was last read; None: not yet
 
     async def begin(self) -> None:
         """Grant a lease and attach a key."""
@@ -232,19 +237,27 @@ class _User:
     # -- calls ------------------------------------------------------------------------------------
 
     async def _expect_ok(self, f: str, call: Callable[[], Awaitable[T]]) -> T:
-        """Make an authorized call, which must succeed regardless of the token's state."""
-        before = await self.admin.status()
-        response = await self._request(f, call)
-        if not isinstance(response, RpcError):
-            return response
-        rejected_call = self.feature.last_call
-        if self.feature.clocks_jump or await self.admin.status() != before:
-            raise Indeterminate(str(response))
-        raise Anomaly(
-            f"{f} by an authorized user was rejected: {response}",
-            rejected_call,
-            objects=[ObjectId.user(self.admin.user), *tokens_in(self.client.metadata)],
-        )
+        """Make an authorized call, which must succeed regardless of the token's state.
+
+        A rejection is an anomaly if the auth status is the same before and after the call. If it has changed
+        since it was last read, that may have happened long before the call, so make the call once more.
+        """
+        for _ in range(2):
+            response = await self._request(f, call)
+            if not isinstance(response, RpcError):
+                return response
+            if self.feature.clocks_jump:
+                break
+            rejected_call = self.feature.last_call
+            status_before = self.auth_status
+            self.auth_status = await self.admin.status()
+            if self.auth_status == status_before:
+                raise Anomaly(
+                    f"{f} by an authorized user was rejected: {response}",
+                    rejected_call,
+                    objects=[ObjectId.user(self.admin.user), *tokens_in(self.client.metadata)],
+                )
+        raise Indeterminate(str(response))
 
     async def _request(self, f: str, call: Callable[[], Awaitable[T]]) -> T | RpcError:
         """Make a call as an application does, leaving token renewal to the client."""
