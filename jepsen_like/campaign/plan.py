@@ -30,6 +30,7 @@ from tercet.sim.faults.catalog import (
 )
 from tercet.sim.faults.client_faults import client_names, generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
+from tercet.sim.faults.mixed_settings import generate_layout
 from tercet.sim.faults.runbooks import RUNBOOKS
 from tercet.sim.run import Result, run_simulation
 from tercet.sim.schedules import fault_problem, format_fault, require_valid_schedule
@@ -239,6 +240,8 @@ def run_plan(
     schedule = plan.all_faults
     knobs = plan.knobs or {}
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
+    if plan.mixed_settings:
+        options |= generate_layout(plan.seed)
     conditions = plan.conditions
     if conditions is not None:
         schedule = (*conditions.faults, *schedule)

@@ -12,7 +12,9 @@ from typing import Any, Final
 
 from tercet.net.config import MemberConfig
 
-__all__ = ["SHARED_LIMITS", "generate_settings"]
+from ..engine.seeds import stream
+
+__all__ = ["SHARED_LIMITS", "generate_layout", "generate_settings"]
 
 #: Heartbeat intervals and election timeouts in ms. Every interval is well below every timeout.
 _TIMINGS: Final = ((100, 1000), (150, 900), (100, 500), (100, 500), (60, 300))
@@ -41,6 +43,25 @@ SHARED_LIMITS: Final = {
     "waiting_bytes": (20_000,),
 }
 _SMALL_LIMIT_PROBABILITY: Final = 0.5
+#: Values for the flags that change how a member schedules its work and treats its connections.
+_TUNING: Final = {
+    "auto_defrag": (False,),
+    "compaction_sleep_interval": (0.001, 0.05),
+    "enable_lease_checkpoint_persist": (True,),
+    "grpc_keepalive_interval": (1.0, 2.0),
+    "grpc_keepalive_min_time": (1.0,),
+    "grpc_keepalive_timeout": (2.0, 5.0),
+    "max_concurrent_streams": (64,),
+    "stop_grpc_service_on_defrag": (True,),
+}
+_TUNING_PROBABILITY: Final = 0.2
+_SEPARATE_WAL_PROBABILITY: Final = 0.3
+
+
+def generate_layout(seed: int) -> dict[str, Any]:
+    """Return the ``MemberConfig`` fields for the members' directories, which no restart may change."""
+    has_separate_wal = stream(seed, "settings/layout").random() < _SEPARATE_WAL_PROBABILITY
+    return {"wal_dir": "/wal"} if has_separate_wal else {}
 
 
 def generate_settings(config: MemberConfig, rng: random.Random, *, fixed: Collection[str]) -> dict[str, Any]:
@@ -69,4 +90,7 @@ def generate_settings(config: MemberConfig, rng: random.Random, *, fixed: Collec
         if rng.random() < _SMALL_LIMIT_PROBABILITY
     }
     settings["limits"] = {**small, **config.limits}
+    for name, values in _TUNING.items():
+        if rng.random() < _TUNING_PROBABILITY:
+            settings[name] = rng.choice(values)
     return {name: value for name, value in settings.items() if name not in fixed}

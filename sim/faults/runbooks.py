@@ -57,6 +57,8 @@ _LEARNER_TIMING: Final = {"heartbeat_interval_ms": 60, "election_timeout_ms": 30
 _HEALTHY_SECONDS: Final = 10 * _LEARNER_TIMING["election_timeout_ms"] / 1000
 _CLOCK_TOLERANCE: Final = 0.9  # the learner's clock may run fast
 _REVISION_BUMP: Final = 1_000_000
+_FUTILE_CHANGE_PROBABILITY: Final = 0.7  # that the operator tries a membership change before a recovery
+_ABSENT_PEER_URL: Final = "http://absent:2380"
 _BACKUP_FILE: Final = "/backup.db"
 _UNUSED_KEY: Final = b"\0probe"
 _MEMBERSHIP: Final = ObjectId.component(Component.MEMBERSHIP)
@@ -115,11 +117,7 @@ class _Procedure:
 
         # Every write needs the survivor now, so the survivor has acknowledged it, to a client or to a leader.
         await self._wait_until_serving(quorum)
-        await self._write_keys(quorum)
-        for name in quorum:
-            self._begin("power-cut", name)
-        for name in quorum[1:]:
-            cluster.leave(name)
+        await self._lose_quorum(survivor, lost=quorum[1:])
 
         uses_flag = self._rng.random() < 0.5
         if uses_flag:
@@ -128,11 +126,33 @@ class _Procedure:
             await self._run_recover_command(survivor)
             cluster.start_one(survivor)
         await self._check_data("recovery keeps acknowledged writes", survivor)
+        if (count := len(cluster.nodes[survivor].members())) != 1:
+            detail = f"after the recovery, its cluster has {count} members"
+            await self._fail("recovery leaves one member", detail, survivor, _MEMBERSHIP)
 
         added = await self._add_member(learner=False)
         await self._check_data("recovery keeps acknowledged writes", added)
         if uses_flag:
             await self._check_flag_is_spent(survivor, added)
+
+    async def _lose_quorum(self, survivor: str, lost: Sequence[str]) -> None:
+        """Cut the power of the lost members during writes, and then that of the survivor."""
+        # The login needs a quorum, so the operator connects first.
+        async with Client(self._rpc_client([survivor])) as db:
+            changes: Sequence[Callable[[], Awaitable[object]]] = (
+                partial(db.add_member, _ABSENT_PEER_URL, learner=False),
+                partial(db.add_member, _ABSENT_PEER_URL, learner=True),
+                partial(db.remove_member, self._cluster.nodes[lost[0]].member_id),
+            )
+            await self._write_keys([survivor, *lost])
+            for name in lost:
+                self._begin("power-cut", name)
+                self._cluster.leave(name)
+            if self._rng.random() < _FUTILE_CHANGE_PROBABILITY:
+                # A survivor that is the leader appends the change to its log, but cannot commit it.
+                with self._sim.world_for(_HOST).clock.timeout(_RETRY_SECONDS), suppress(TercetError):
+                    await self._rng.choice(changes)()
+            self._begin("power-cut", survivor)
 
     async def _is_recovery_rejected(self, name: str) -> bool:
         """Run ``tercetutl recover`` on a stopped member."""
@@ -235,6 +255,7 @@ class _Procedure:
         options = RestoreOptions(
             name=name,
             data_dir=cluster.config(name).data_dir,
+            wal_dir=cluster.config(name).wal_dir,
             initial_cluster={member: (cluster.peer_url(member),) for member in cluster.names},
             initial_cluster_token="restored",
             initial_advertise_peer_urls=(cluster.peer_url(name),),
@@ -456,8 +477,8 @@ RUNBOOKS: Final[Mapping[str, Callable[[_Procedure], Awaitable[None]]]] = Mapping
 
 
 async def _recover_command(member: MemberConfig, world: World) -> None:
-    """Take the steps of ``tercetutl recover``, which knows only the member's directory."""
-    config = MemberConfig(data_dir=member.data_dir)
+    """Take the steps of ``tercetutl recover``, which knows only the member's directories."""
+    config = MemberConfig(data_dir=member.data_dir, wal_dir=member.wal_dir)
     with ExitStack() as resources:
         survey = await open_survivors(world, [config], resources)
         await survey.ask_peers(world, Dialer(world, None), config.request_timeout)

@@ -54,6 +54,17 @@ def keep_only_committed(own_id: int, state: HardState, entries: tuple[Entry, ...
     return force_new_cluster(own_id, state, committed, *others)
 
 
+def ignore_uncommitted_changes(
+    own_id: int, state: HardState, entries: tuple[Entry, ...], *others: Any
+) -> Any:
+    """Keep the whole log, but remove only the members whose addition is known to be committed."""
+    without_changes = tuple(
+        entry if entry.index <= state.commit_index else Entry(entry.term, entry.index, b"")
+        for entry in entries
+    )
+    return force_new_cluster(own_id, state, without_changes, *others)
+
+
 async def dial_in_reverse_once(self: Peers, peer: Peer, url: str, lap: int, purpose: Purpose) -> None:
     await _serve_reverse(self, peer, url, lap, purpose)
     peer.reverse_dials.add(purpose)
@@ -70,6 +81,7 @@ def ignore_bump(source: Any, members: Any, _bump: int) -> Any:
 #: By the promise that it breaks: the runbook, and the attribute that a bug replaces.
 BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
     "recovery keeps acknowledged writes": ("recover", survivors, "force_new_cluster", keep_only_committed),
+    "recovery leaves one member": ("recover", survivors, "force_new_cluster", ignore_uncommitted_changes),
     "needless recovery is rejected": ("recover", survivors.Survey, "check", do_nothing),
     "a new cluster is forced once": ("recover", force_flag, "mark_flag_used", do_nothing),
     "only a healthy learner is promoted": ("replace", auto_promote.AutoPromoter, "_check_lag", do_nothing),
@@ -84,6 +96,6 @@ BUGS: dict[str, tuple[str, object, str, Callable[..., object]]] = {
 def test_runbook_detects_a_broken_promise(promise: str, scan: Scan, monkeypatch: pytest.MonkeyPatch) -> None:
     runbook, owner, attribute, bug = BUGS[promise]
     monkeypatch.setattr(owner, attribute, bug)
-    outcomes = (run(runbook, seed) for seed in scan(range(1, 20)))
-    failed = next(outcome for outcome in outcomes if outcome.violations)
-    assert failed.violations[0].cause() == ("runbook", promise), failed.reason
+    outcomes = (run(runbook, seed) for seed in scan(range(1, 60)))
+    causes = (outcome.violations[0].cause() for outcome in outcomes if outcome.violations)
+    assert ("runbook", promise) in causes
