@@ -54,7 +54,7 @@ NEWEST_PYTHON := 3.15
 BLOCK_TESTS := tests/net/client/blocks
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-drivers simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem test-nightly ecosystem simulate-packages simulate-applications simulate-drivers simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds rule-runs lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons test-blocks test-newest-python nightly new-seeds campaign-coverage corpus inventory pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -85,6 +85,7 @@ help:
 	@echo "make bench          benchmark Tercet and etcd side by side"
 	@echo "make soak           load and kill real members for an hour, and check for leaks; see SOAK_ARGS=--help"
 	@echo "make campaign-coverage  report the branches of core and net that the default campaign does not reach"
+	@echo "make corpus         renew the stored plans of the default campaign; see CORPUS_ARGS=--help; needs micromamba"
 	@echo "make inventory      record the flags, RPCs and client methods that the default campaign exercises"
 	@echo "make zoo            plant each known bug, then find, shrink and replay it"
 	@echo "make hypothesis-zoo plant consistency bugs, then let Hypothesis find and shrink them"
@@ -231,7 +232,12 @@ campaign-coverage: $(VENV)/.dev-installed
 	rm -rf build/campaign-coverage
 	$(BIN)/tercet campaign run --coverage --seeds 1..140 --jobs 2 --folder build/campaign-coverage
 
-# About five CPU minutes.
+# About 45 CPU minutes.
+corpus: $(TOOLS)/python3.14/bin/python
+	@$(MAKE) --no-print-directory PYTHON=$< VENV=build/python3.14 install
+	build/python3.14/bin/python -m tercet.jepsen_like.campaign.corpus_search $(CORPUS_ARGS)
+
+# About ten CPU minutes.
 inventory: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.support.jepsen_like.campaign.inventory
 

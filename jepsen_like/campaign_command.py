@@ -20,10 +20,11 @@ from tercet.sim.faults.catalog import describe_schedule, parse_kinds, require_ca
 from tercet.sim.output_files import OutputFile
 
 from .campaign.branch_coverage import BranchTracer, write_coverage
-from .campaign.changed import changed_files, focus_for
+from .campaign.changed import Change, changed_lines
+from .campaign.corpus import Corpus, load_corpus
 from .campaign.dedupe import group_by_cause
 from .campaign.design import Design, with_lasting_faults
-from .campaign.guided import GuidedSearch
+from .campaign.guided import with_guided_runs
 from .campaign.plan import Plan, RunResult, mutation_named, resolve_plan, run_plan
 from .campaign.pool import NoWorkers
 from .campaign.progress import (
@@ -39,7 +40,7 @@ from .campaign.progress import (
 )
 from .campaign.runner import Summary, can_shrink, run_campaign, shrink_run
 from .campaign.scenarios import scenarios_named
-from .campaign.store import describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
+from .campaign.store import counted, describe_run, load_outcomes, load_plan, load_run, save_run, unused_path
 from .campaign.trust import NODES_MAX, require_trusted, trust_options
 from .checkers.verdict import EXIT_CODES, Status
 from .mutations.listing import list_mutations_callback
@@ -59,6 +60,7 @@ _TRUST = click.option(
     help="Allow this command, Python file or endpoint of the plan; repeatable. Code runs as your user.",
 )  # fmt: skip
 _INTERRUPTED = 130  # 128 + SIGINT, as in shells
+_UNREACHED_SHOWN = 10  # changed functions
 _SHRINK_RUNS = 500
 _SHRINK_SECONDS, _SHRINK_REAL_SECONDS = 60.0, 240.0  # the default wall time for shrinking one failure
 
@@ -114,8 +116,11 @@ class _RunOptions(msgspec.Struct, frozen=True):
                 BranchTracer()
             if self.dask_scheduler and (self.against or self.endpoints):
                 raise ValueError("--dask-scheduler supports only simulated runs")
-            if self.changed and not self.is_designed:
-                raise ValueError("--changed needs simulated runs, --faults all and built-in workloads")
+            if self.changed and not self.is_guided:
+                raise ValueError(
+                    "--changed selects stored plans, so it cannot be combined with --faults, --workload, "
+                    "--nodes, --seconds, --against, --endpoints or --no-guided"
+                )
             if self.endpoints:
                 require_observable(self.plan(0))
             elif self.against:
@@ -138,6 +143,11 @@ class _RunOptions(msgspec.Struct, frozen=True):
         """Whether the options leave the faults of simulated runs with built-in workloads to the design."""
         return self.faults == "all" and not (self.against or self.endpoints or self.workload.endswith(".py"))
 
+    @property
+    def is_guided(self) -> bool:
+        """Whether the campaign uses the corpus, whose plans have their own workloads, sizes and durations."""
+        return self.guided and self.is_designed and not (self.workload or self.nodes or self.seconds)
+
     def plan(self, seed: int) -> Plan:
         """Return a plan that leaves to the seed whatever the options leave open."""
         sizes = _nodes(self.nodes)
@@ -157,15 +167,14 @@ class _RunOptions(msgspec.Struct, frozen=True):
         """Return one plan per seed. Raise ``click.UsageError`` if Git cannot resolve ``--changed``."""
         plan_of: Callable[[int], Plan] = self.plan
         if self.is_designed:
-            sizes, focus = (
-                _nodes(self.nodes) if self.nodes else (),
-                _focus(self.changed) if self.changed else (),
-            )
-            plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds, focus=focus).plan
+            sizes = _nodes(self.nodes) if self.nodes else ()
+            plan_of = Design(self.plan(0), sizes=sizes, seconds=self.seconds).plan
             if not self.workload and self.seconds is None:  # a lasting fault determines both
                 plan_of = with_lasting_faults(plan_of, self.plan(0), sizes)
-        if self.guided and self.faults == "all" and not (self.against or self.endpoints):
-            return GuidedSearch(plan_of, seeds)
+        if self.is_guided:
+            corpus = load_corpus()
+            order = _announce_change(self.changed, corpus).order() if self.changed else None
+            plan_of = with_guided_runs(plan_of, self.plan(0), corpus.plans, order)
         return map(plan_of, seeds)
 
     def default_directory(self, seeds: range) -> Path:
@@ -188,17 +197,24 @@ def _require_loadable(workloads: tuple[str, ...]) -> None:
             load_workload(name)
 
 
-def _focus(revision: str) -> frozenset[str]:
-    """Return what reaches the code that has changed since a Git revision, and print it."""
+def _announce_change(revision: str, corpus: Corpus) -> Change:
+    """Return the change since a Git revision, and print how much of it the corpus reaches."""
     try:
-        paths = changed_files(revision)
+        lines = changed_lines(revision)
     except ValueError as error:
         raise click.UsageError(f"--changed: {error}") from error
-    focus = focus_for(paths)
-    names = ", ".join(sorted(name for name in focus if "." not in name))
-    aim = f"concentrating on {names}" if names else "no particular workload or fault reaches them"
-    click.echo(f"{len(paths)} files changed since {revision}; {aim}", err=True)
-    return focus
+    change = Change(lines, corpus)
+    functions = counted(len(change.reached) + len(change.unreached), "function")
+    click.echo(
+        f"changed in core and net since {revision}: {counted(len(lines), 'file')}, {functions}; "
+        f"stored plans enter {len(change.reached)} of these functions",
+        err=True,
+    )
+    for name in change.unreached[:_UNREACHED_SHOWN]:
+        click.echo(f"  no stored plan enters {name}", err=True)
+    if len(change.unreached) > _UNREACHED_SHOWN:
+        click.echo(f"  and {len(change.unreached) - _UNREACHED_SHOWN} more", err=True)
+    return change
 
 
 def _nodes(text: str) -> list[int]:
@@ -227,7 +243,7 @@ def _nodes(text: str) -> list[int]:
               f"feature workloads ({', '.join(workload_names(features=True))}, all), or your own file. "
               "Default: chosen by the seed.")  # fmt: skip
 @click.option("--changed", metavar="REV", default="",
-              help="Concentrate on the workloads and faults that reach the code changed since this Git "
+              help="Begin with the stored plans that reach the code changed since this Git "
               "revision, e.g. origin/main.")  # fmt: skip
 @click.option("--mutation", default="", metavar="NAME", callback=list_mutations_callback,
               help="Plant a known bug, e.g. ack-before-fsync; '?' lists them.")  # fmt: skip
@@ -248,7 +264,8 @@ def _nodes(text: str) -> list[int]:
 @click.option("--minutes", type=click.FloatRange(min=0.0), help="Stop after this many minutes.")
 @click.option("--fail-fast", is_flag=True, help="Stop at the first failure.")
 @click.option("--guided/--no-guided", default=True, show_default=True,
-              help="Bias one run in four toward rarely reached states. Needs --faults all.")  # fmt: skip
+              help="Repeat and mutate stored plans that reach rare code. --faults, --workload, --nodes and "
+              "--seconds turn this off.")  # fmt: skip
 @click.option("--coverage", is_flag=True,
               help="Report the branch coverage of core and net. Up to 3 times slower.")  # fmt: skip
 @click.option("--ignore-progress", is_flag=True,

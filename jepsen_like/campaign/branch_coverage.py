@@ -31,6 +31,7 @@ __all__ = [
     "Function",
     "analyze",
     "load_reasons",
+    "source_root",
     "start_tracing",
     "write_coverage",
 ]
@@ -60,7 +61,7 @@ CRITICAL_AREAS: Final = ("Raft", "storage", "recovery", "snapshots", "state mach
 _REASONS: Final = Path(__file__).with_name("unreached.yaml")
 
 
-def _root() -> Path:
+def source_root() -> Path:
     """Return the directory that contains ``core`` and ``net``, with symbolic links resolved."""
     return Path(core.__file__).resolve().parent.parent
 
@@ -70,7 +71,7 @@ def _new_coverage() -> coverage.Coverage:
         import coverage
     except ImportError:
         raise ValueError("--coverage needs coverage.py: pip install 'coverage>=7.6'") from None
-    include = [f"{_root() / part}/*" for part in ("core", "net")]
+    include = [f"{source_root() / part}/*" for part in ("core", "net")]
     return coverage.Coverage(data_file=None, config_file=False, branch=True, include=include)
 
 
@@ -91,7 +92,7 @@ class BranchTracer:
 
     def new_arcs(self) -> Arcs:
         """Return the arcs that no earlier call has returned."""
-        data, root, found = self._coverage.get_data(), _root(), {}
+        data, root, found = self._coverage.get_data(), source_root(), {}
         for path in sorted(data.measured_files()):
             name = Path(path).relative_to(root).as_posix()
             reported = self._reported.setdefault(name, set())
@@ -133,7 +134,7 @@ def _area_of(path: str) -> str:
 
 def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
     """Yield the coverage of each function, in the order of the source. This takes several seconds."""
-    root, measured, reasons = _root(), _new_coverage(), load_reasons()
+    root, measured, reasons = source_root(), _new_coverage(), load_reasons()
     files = sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")])
     seen: Arcs = {str(file): [] for file in files if _area_of(file.relative_to(root).as_posix())}
     for arcs in results:

@@ -6,7 +6,6 @@ the other runs are the same with it and without it.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,26 +16,22 @@ from tercet.sim.faults.client_faults import client_names
 
 from .plan import Plan
 
-__all__ = ["BRIDGES_EVERY", "FOCUSED_EVERY", "with_bridges"]
+__all__ = ["BRIDGES_EVERY", "with_bridges"]
 
 _WORKLOAD: Final = "client-bridges"
 #: One in this many runs has the workload. A prime, so that it meets each of the design's other cycles.
 BRIDGES_EVERY: Final = 31
-#: The same if the campaign has the workload in its focus, because the client has changed.
-FOCUSED_EVERY: Final = 7
 _OUTAGE_MS: Final = (2200, 3200)  # bounds of a client's fault, which outlasts the TTL of its lock
 
 
-def with_bridges(plan: Plan, run_number: int, focus: Collection[str], *, may_add: bool) -> Plan:
+def with_bridges(plan: Plan, run_number: int, *, may_add: bool) -> Plan:
     """Return the plan with the workload if it is due. A plan that has it also gets faults of two clients.
 
     Args:
         run_number: The position of the plan in its campaign, from 1.
-        focus: As in ``Design``.
         may_add: False if the user has chosen the workloads.
     """
-    period = FOCUSED_EVERY if _WORKLOAD in focus else BRIDGES_EVERY
-    if may_add and run_number % period == 0:
+    if may_add and run_number % BRIDGES_EVERY == 0:
         plan = replace(plan, workloads=(*plan.workloads, _WORKLOAD))
     if _WORKLOAD not in plan.workloads:
         return plan

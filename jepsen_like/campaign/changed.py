@@ -1,98 +1,125 @@
-"""``--changed``: the workloads, scenarios, faults and knobs that reach the code that a change touches.
-
-Code that is in no area, such as the gRPC transport or the node's loop, is reached by every run.
-"""
+"""``--changed``: find the lines that a change touches, and the plans of the corpus that reach them."""
 
 from __future__ import annotations
 
+import re
 import subprocess
-from collections.abc import Iterable, Mapping
-from fnmatch import fnmatchcase
-from typing import Final
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
-from tercet.sim.faults.catalog import AT_POINTS, KINDS
-from tercet.sim.faults.knobs import KNOBS
+from .branch_coverage import source_root
+from .corpus import Corpus, FunctionSpan, function_at, functions_of
 
-from ..workloads.registry import WORKLOADS
-from .scenarios import FAILPOINTS, SCENARIOS
+__all__ = ["Change", "changed_lines"]
 
-__all__ = ["AREAS", "changed_files", "focus_for", "matching_names"]
-
-#: Patterns for paths in ``core`` and ``net``, and for the names of what reaches that code.
-AREAS: Final[Mapping[str, str]] = {
-    "core/raft/election.py": "deposed split-vote old-terms divergent-log no-votes isolate* bridge pre_vote",
-    "core/raft/[fl]o*.py core/raft/replication.py core/raft/progress.py": (
-        "append divergent-log late-messages unsynced-* commit-lag duplicate reorder no-appends limits.max_*"
-    ),
-    "*/read_index.py */leader_lease.py": "stale-* slow-read-index commit-lag no-reads no-heartbeats register",
-    "core/raft/transfer.py": "leader-transfers transfer-to-dead move-leader",
-    "*/members*.py */confchange.py */quorum.py */services/cluster.py net/startup/bootstrap.py": (
-        "members membership-churn grow replace wipe rolling-restart"
-    ),
-    "*snapshot*": "left-behind *snapshot* black-hole *:committer.install.* *:wal.restart.* large-range watch",
-    "core/wal/* */wal.py */persist.py */recovery.py */initial_state.py */startup_gate.py": (
-        "*:wal.* *:start.* *crash power-* torn-write disk-* rot cut-tail trusted-page-cache unsynced-* "
-        "monotonic-reads append"
-    ),
-    "*/committer.py */record_chunks.py */defrag_*.py core/backend_schema.py": (
-        "*:committer.* crash-at-commit compacting defragment disk-* mix"
-    ),
-    "core/mvcc/* */kv.py */range_stream.py */read_scheduler.py": "mix txn large-range compacting compact",
-    "*watch*": "watch watchers slow-watcher* compacting snapshot-then-lead reset",
-    "*/lease/* */lease.py */lease_expiry.py": (
-        "lease-* leases concurrent-calls leader-flap stale-leader deposed lost-keep-alives long-pause "
-        "slow-apply"
-    ),
-    "*auth* */declare.py */services/dispatch.py */caller.py": ("permissions revoke* *tokens auth*"),
-    "net/request_memory.py */write_queue.py */write_responses.py": "large-range",
-    "net/response_memory.py": "stalled-readers watch large-range",
-    "*v2*": "v2 v2-keys ttls",
-    "*statemachine* *state_machine* */machines/* */machine_events.py": (
-        "machines machine-* upgrades client-retry rolling-crash"
-    ),
-    "*/concurrency.py */key_waiters.py */recipes/* net/client/leadership.py": "lock queues long-pause",
-    "net/client/*": "machine-client client-* watchers concurrent-calls append reset",
-    "net/peers/* net/channel.py */wire/peer.py */leader_forwarding.py": (
-        "concurrent-calls late-messages reset half-open corrupt tcp-split clog"
-    ),
-    "*/compactor.py": "auto-compaction",
-    "*/quota.py */disk_space.py core/alarms.py": "quota database-full",
-    "*/corruption_check.py core/state_hash.py": "large-range mix",
-    "*/gateway/*": "mix watch permissions tcp-split",
-}
+#: These override the user's configuration of Git.
+_DIFF_FORMAT: Final = ("--unified=0", "--no-color", "--no-ext-diff", "--no-relative", "--dst-prefix=b/")
+_FILE_HEADER: Final = re.compile(r"\+\+\+ (?:b/((?:core|net)/.*\.py)|.*)")
+_HUNK_HEADER: Final = re.compile(r"@@ -\S+ \+(\d+)(?:,(\d+))? @@.*")
+#: The weight of a branch is 1 on a changed line, and half of that at this distance in lines.
+_HALF_WEIGHT_LINES: Final = 3
+#: The least weight of a branch in a changed file. It may create the state that the changed lines use.
+_FILE_WEIGHT: Final = 0.02
 
 
-def changed_files(revision: str) -> list[str]:
-    """Return the tracked files that have changed since the current checkout forked from ``revision``.
+def changed_lines(revision: str) -> dict[str, list[int]]:
+    """Return the lines in ``core`` and ``net`` that have changed since the checkout forked from ``revision``.
+
+    The keys are the paths of tracked files. Lines count from 1 in the current file. For a deletion, the
+    result has the line before it.
 
     Raises:
         ValueError: Git is not installed, this is not a checkout, or the revision is unknown.
     """
-    command = ["git", "diff", "--name-only", "-z", "--merge-base", "--end-of-options", revision, "--"]
+    command = ["git", "diff", *_DIFF_FORMAT, "--merge-base", "--end-of-options", revision, "--"]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        git = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     except OSError as error:
         raise ValueError(f"cannot run git: {error}") from error
-    if done.returncode:
-        raise ValueError(f"git cannot compare with {revision!r}: {done.stderr.partition(chr(10))[0]}")
-    return done.stdout.split("\0")[:-1]
+    if git.returncode:
+        first_line = git.stderr.partition("\n")[0]
+        raise ValueError(f"git cannot compare with {revision!r}: {first_line}")
+
+    lines: dict[str, list[int]] = {}
+    path = None
+    for text in git.stdout.split("\n"):
+        if file_header := _FILE_HEADER.fullmatch(text):
+            path = file_header[1]
+        elif path and (hunk := _HUNK_HEADER.fullmatch(text)):
+            first = int(hunk[1])
+            count = max(1, int(hunk[2] or 1))
+            lines.setdefault(path, []).extend(range(first, first + count))
+    return lines
 
 
-def matching_names(pattern: str) -> list[str]:
-    """Return the workloads, scenarios, fault kinds and knobs whose names match a shell pattern."""
-    failpoints = (f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
-    return [
-        name for name in (*WORKLOADS, *SCENARIOS, *KINDS, *failpoints, *KNOBS) if fnmatchcase(name, pattern)
-    ]
+class _Target(NamedTuple):
+    """Branches near a change, and the positions of the stored plans that take them."""
+
+    weight: float
+    positions: list[int]
 
 
-def focus_for(paths: Iterable[str]) -> frozenset[str]:
-    """Return the names of what reaches these files, which are relative to the repository's root."""
-    patterns: list[str] = []
-    for path in paths:
-        if path.startswith(("core/", "net/")) and path.endswith(".py"):
-            patterns.append(path.removesuffix("py").replace("/", ".") + "*")  # the module's own knobs
-            for files, names in AREAS.items():
-                if any(fnmatchcase(path, pattern) for pattern in files.split()):
-                    patterns += names.split()
-    return frozenset(name for pattern in patterns for name in matching_names(pattern))
+class Change:
+    """Relates changed lines, as from ``changed_lines``, to the corpus.
+
+    Attributes:
+        reached: The changed functions that a stored plan enters, as "PATH:NAME".
+        unreached: The other changed functions. They include new and renamed ones.
+    """
+
+    def __init__(self, lines: Mapping[str, Sequence[int]], corpus: Corpus) -> None:
+        self.reached: list[str] = []
+        self.unreached: list[str] = []
+        self._corpus = corpus
+        self._targets: list[_Target] = []
+        for path, numbers in lines.items():
+            self._add_file(path, numbers)
+
+    def _add_file(self, path: str, changed: Sequence[int]) -> None:
+        """Record the changed functions of a file, and weigh each of its branches by its distance."""
+        recorded = self._corpus.reach.get(path, {})
+        spans = _current_functions(path)
+        names = {span.name for line in changed if (span := function_at(spans, line))}
+        self.reached += (f"{path}:{name}" for name in sorted(names & recorded.keys()))
+        self.unreached += (f"{path}:{name}" for name in sorted(names - recorded.keys()))
+
+        first_lines = {span.name: span.first_line for span in spans}
+        for name, reaches in recorded.items():
+            for reach in reaches:
+                weight = _FILE_WEIGHT
+                if name in names:
+                    lines = [first_lines[name] + offset for offset in reach.lines]
+                    distance = min(abs(line - other) for line in lines for other in changed)
+                    weight = max(weight, 1 / (1 + distance / _HALF_WEIGHT_LINES))
+                self._targets.append(_Target(weight, reach.positions()))
+
+    def order(self) -> Iterator[int]:
+        """Yield positions in ``Corpus.plans`` without end, those that reach the change first and most often.
+
+        Each is the plan whose branches near the change have been taken least so far. Without such branches,
+        the result is the order of the corpus.
+        """
+        positions = range(len(self._corpus.plans))
+        uses: Counter[int] = Counter()  # by position
+        hits = [0] * len(self._targets)
+        while True:
+            gains = [0.0 for _ in positions]
+            for target, count in zip(self._targets, hits, strict=True):
+                for position in target.positions:
+                    gains[position] += target.weight / (1 + count) ** 2
+            # A mutation takes only some of its plan's rare branches, so a repeated plan gains less.
+            ranks = [(gains[position] / (1 + uses[position]), -uses[position]) for position in positions]
+            best = ranks.index(max(ranks))
+            uses[best] += 1
+            for index, target in enumerate(self._targets):
+                hits[index] += best in target.positions
+            yield best
+
+
+def _current_functions(path: str) -> list[FunctionSpan]:
+    """Return the functions of a file of the package that the campaign tests, or none if it cannot be read."""
+    try:
+        return functions_of((source_root() / path).read_text(encoding="utf-8"))
+    except (OSError, SyntaxError):
+        return []

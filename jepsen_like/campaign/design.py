@@ -46,7 +46,15 @@ from .limit_runs import with_limits
 from .plan import Plan, without_impossible_faults
 from .scenarios import FAILPOINTS, SCENARIOS, knobs_for_faults, needs_snapshot, reach_failpoint
 
-__all__ = ["COVERING_RUNS", "LASTING_EVERY", "OPENING_RUNS", "PHASES", "Design", "with_lasting_faults"]
+__all__ = [
+    "COVERING_RUNS",
+    "LASTING_EVERY",
+    "OPENING_RUNS",
+    "PHASES",
+    "Design",
+    "random_phase",
+    "with_lasting_faults",
+]
 
 OPENING_RUNS: Final = 7
 COVERING_RUNS: Final = 130
@@ -62,7 +70,7 @@ _MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not on
 _DRAWN: Final = tuple(one for one in WORKLOADS.values() if one.drawn and one.is_feature)
 _MACHINES: Final = tuple(one.name for one in _DRAWN if "machines" in one.options)
 _FEATURES: Final = tuple(one.name for one in _DRAWN if one.name not in _MACHINES)
-#: The values that the first run prefers, unless the campaign has a focus.
+#: The values that the first run prefers.
 _SMOKE_TEST: Final = ("watch", "machines", "auto-compaction", "lock", "tokens")
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
 #: After most failpoints, the next disk operation is a WAL write. Only these lead to a write of a backend.
@@ -89,7 +97,6 @@ _OTHER_FEATURES: Final = 3  # per run, in addition to one for state machines
 _FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
 _CALLS_PER_RUN: Final = 50  # of each workload on each of its hosts
 _PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
-_FOCUS_FRACTION: Final = 0.8
 _UNCONSTRAINED_FRACTION: Final = 0.05
 _PREFERRED_FRACTION: Final = 0.4  # fraction of a main workload's runs that have only one of its scenarios
 _RUNBOOK_FRACTION: Final = 0.3  # of the runs with enough members
@@ -100,8 +107,7 @@ _CALM_EVERY: Final = 4  # one in this many runs adds no random faults, so that t
 class _Coverage:
     """Counts how often each value, and each pair of values, has been part of a run."""
 
-    def __init__(self, focus: Collection[str]) -> None:
-        self._focus = focus
+    def __init__(self) -> None:
         self._uses: Counter[tuple[str, str]] = Counter()
         self._pairs: Counter[tuple[str, str]] = Counter()
         self.row: list[str] = []  # the values of the current run
@@ -109,16 +115,14 @@ class _Coverage:
         self._preferred: Collection[str] = ()
 
     def begin_run(self, rng: random.Random) -> None:
-        self._preferred = () if self._focus or self._uses else _SMOKE_TEST
+        self._preferred = () if self._uses else _SMOKE_TEST
         self.row, self._rng = [], rng
 
     def pick(self, factor: str, values: Collection[str], weights: Mapping[str, int] = {}) -> str:
         """Add the value to the run that is most overdue for its weight. Uses are counted per ``factor``."""
         # The phases of a run on one member can need more events than there are.
         unused = [value for value in values if value not in self.row] or list(values)
-        unused = [value for value in unused if value in self._preferred] or unused
-        focused = [value for value in unused if value in self._focus]
-        candidates = focused if focused and self._rng.random() < _FOCUS_FRACTION else unused
+        candidates = [value for value in unused if value in self._preferred] or unused
 
         def rank(value: str) -> tuple[float, int, float]:
             repeated = sum(self._pairs[value, other] for other in self.row)
@@ -138,7 +142,6 @@ class Design:
         template: Supplies the planted bug and any workloads that the user has chosen.
         sizes: Cluster sizes to use instead of the design's own.
         seconds: The duration of the faults in every run. None fits it to the run's scenario.
-        focus: Names of workloads, scenarios, faults and knobs that get most of their factor's turns.
     """
 
     def __init__(
@@ -147,12 +150,10 @@ class Design:
         *,
         sizes: Sequence[int] = (),
         seconds: float | None = None,
-        focus: Collection[str] = (),
     ) -> None:
         self._template, self._seconds = template, seconds
         self._sizes = {str(size): weight for size, weight in (Counter(sizes) or _SIZES).items()}
-        self._coverage = _Coverage(focus)
-        self._focus = focus
+        self._coverage = _Coverage()
         self._runs = 0
         self._runbooks = itertools.cycle(RUNBOOKS)
 
@@ -191,9 +192,9 @@ class Design:
             plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
         schedule = tuple(sorted((*schedule, *triggered), key=lambda fault: fault.at))
         plan = replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs)
-        plan = with_bridges(plan, self._runs, self._focus, may_add=not self._template.workloads)
+        plan = with_bridges(plan, self._runs, may_add=not self._template.workloads)
         if self._runs > OPENING_RUNS:
-            plan = with_limits(plan, self._focus)
+            plan = with_limits(plan)
         return without_impossible_faults(plan)
 
     def _with_runbook(self, plan: Plan) -> Plan:
@@ -235,14 +236,10 @@ class Design:
             replace(one, duration=min(one.duration, _SINGLE_FAULT_MS)) if hits_members(one) else one
             for one in self._random_faults(plan, rng, total, 1)
         ]
-        events = [
-            name
-            for name, event in EVENTS.items()
-            if event.members <= plan.nodes and any(one.startswith(event.workloads) for one in plan.workloads)
-        ]
+        events = _possible_events(plan)
         for at in times[:_EVENTS_PER_RUN]:
             faults += faults_at(rng, self._pick_fault(plan, "event", events, _EVENT_WEIGHTS), at)
-        points = [kind for kind in _FAILPOINT_FAULTS if plan.nodes >= 3 or not needs_snapshot(kind)]
+        points = _possible_failpoint_faults(plan)
         for at in times[_EVENTS_PER_RUN:]:
             kind = self._pick_fault(plan, "failpoint", points, _FAILPOINT_WEIGHTS)
             faults += reach_failpoint(rng, kind, nodes, rng.choice(nodes), at)
@@ -265,6 +262,36 @@ class Design:
     ) -> str:
         # Many faults have no effect in a small cluster, so its uses count separately.
         return self._coverage.pick(factor if plan.nodes >= 3 else f"small {factor}", values, weights)
+
+
+def _possible_events(plan: Plan) -> list[str]:
+    """Return the keys of ``EVENTS`` that can occur with the plan's members and workloads."""
+    return [
+        name
+        for name, event in EVENTS.items()
+        if event.members <= plan.nodes
+        and any(workload.startswith(event.workloads) for workload in plan.workloads)
+    ]
+
+
+def _possible_failpoint_faults(plan: Plan) -> list[str]:
+    return [kind for kind in _FAILPOINT_FAULTS if plan.nodes >= 3 or not needs_snapshot(kind)]
+
+
+def random_phase(plan: Plan, rng: random.Random, start_ms: int) -> list[Fault]:
+    """Return a few faults that fit a resolved plan: at two events, at a failpoint, and a lost response.
+
+    They start within one phase after ``start_ms``, which must precede the end of the plan's faults. They take
+    no turn from a design.
+    """
+    nodes = member_names(plan.nodes)
+    times = range(start_ms, min(start_ms + _EVENT_RUN_MS, round(plan.seconds * 1000)))
+    events = _possible_events(plan)
+    faults = [lost_response(rng, rng.choice(times))]
+    for event in rng.choices(events, [_EVENT_WEIGHTS[name] for name in events], k=2):
+        faults += faults_at(rng, event, rng.choice(times))
+    kind = rng.choice(_possible_failpoint_faults(plan))
+    return faults + reach_failpoint(rng, kind, nodes, rng.choice(nodes), rng.choice(times))
 
 
 def with_lasting_faults(

@@ -1,115 +1,94 @@
-"""Coverage-guided plan generation: bias runs toward states that the campaign has rarely reached.
+"""Guided runs: repeat and mutate the plans of the corpus (``corpus``).
 
-A quarter of the runs mutate an earlier run that hit a rare coverage mark
-(``sim.checkers.coverage_marks.COVERAGE_MARKS``): they reuse its workloads and knobs, shift its faults in
-time, add more faults, and inject a crash or an I/O error at a failpoint that it reached and where few have
-fired so far. The result is written into the plan, so the plan alone replays the run. Guided runs come between
-the other runs and take no turn from the design (``campaign.design``).
+A rare branch usually needs an exact order of events, which another seed loses. So a guided run keeps the seed
+of its stored plan. The first use of a plan repeats it. Every later use keeps its faults up to a random time,
+and changes the rest. Until then, the run is the same as the stored one.
 
-Runs are grouped in generations. A generation learns from all generations before the previous one, regardless
-of completion order. A campaign is therefore deterministic for any number of processes.
+The plans do not depend on results, so a campaign is the same for any number of processes.
 """
 
 from __future__ import annotations
 
-import random
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import AT_POINTS, Fault, generate_schedule
-from tercet.sim.faults.nemesis import PROXY_FAULT
 
-from ..workloads.registry import faults_for
-from .plan import Plan, RunResult, without_impossible_faults
-from .scenarios import FAILPOINTS, reach_failpoint
+from .design import random_phase
+from .plan import Plan, without_impossible_faults
 
-__all__ = ["GENERATION", "GuidedSearch"]
+__all__ = ["PERIOD", "mutated", "with_guided_runs"]
 
-#: Number of runs that learn from the same earlier runs.
-GENERATION: Final = 16
-_GUIDED_EVERY: Final = 4  # one in this many runs is guided
-_EXAMPLES: Final = 4  # runs remembered per coverage mark
-_SHIFT_MS: Final = 700
+#: One in this many runs is of the rarer kind: first a new plan, and after the corpus a guided one.
+PERIOD: Final = 4
+_SHIFT_MS: Final = 700  # the most that a mutation moves a fault
 
 
-class GuidedSearch:
-    """An iterator over one plan per seed: a mutation of an earlier run, or else ``plan_of(seed)``."""
+def with_guided_runs(
+    plan_of: Callable[[int], Plan], template: Plan, corpus: Sequence[Plan], order: Iterable[int] | None = None
+) -> Callable[[int], Plan]:
+    """Return a function like ``plan_of`` that gives some seeds a guided run instead.
 
-    def __init__(self, plan_of: Callable[[int], Plan], seeds: Iterable[int]) -> None:
-        self._plan_of, self._seeds = plan_of, iter(seeds)
-        self._number = 0  # index of the next plan
-        self._outcomes: dict[int, RunResult] = {}  # results that are not processed yet
-        self._learned = 0  # number of processed generations
-        self._runs: dict[str, int] = {}  # number of runs per coverage mark or fired fault
-        self._examples: dict[str, deque[RunResult]] = {}
+    Args:
+        template: Supplies the planted bug and the user's options for the checkers.
+        corpus: The stored plans. At first most runs are guided, until there were as many as stored plans.
+        order: Endless. For each guided run, the position of its plan in ``corpus``. None takes
+            them in turn.
+    """
+    is_guided = _turns(len(corpus))
+    positions = itertools.cycle(range(len(corpus))) if order is None else iter(order)
+    repeated: set[int] = set()
 
-    def done(self, number: int, outcome: RunResult) -> None:
-        """Record the result of the plan with this zero-based index."""
-        self._outcomes[number] = outcome
+    def plan(seed: int) -> Plan:
+        if not next(is_guided):
+            return plan_of(seed)
+        position = next(positions)
+        stored = replace(
+            corpus[position], mutation=template.mutation, ignore_progress=template.ignore_progress
+        )
+        if position in repeated:
+            return mutated(stored, seed)
+        repeated.add(position)
+        return replace(stored, seed=seed, corpus_seed=stored.random_seed)
 
-    @property
-    def is_blocked(self) -> bool:
-        """Whether the next plan depends on an unfinished run."""
-        needed = range(self._learned * GENERATION, (self._number // GENERATION - 1) * GENERATION)
-        return any(number not in self._outcomes for number in needed)
-
-    def __iter__(self) -> Iterator[Plan]:
-        return self
-
-    def __next__(self) -> Plan:
-        """Return the next plan. Call only while ``is_blocked`` is false."""
-        seed = next(self._seeds)
-        while self._learned < self._number // GENERATION - 1:
-            for number in range(self._learned * GENERATION, (self._learned + 1) * GENERATION):
-                self._learn(self._outcomes.pop(number))
-            self._learned += 1
-        self._number += 1
-        return self._guided(seed) if self._runs and self._number % _GUIDED_EVERY == 0 else self._plan_of(seed)
-
-    def _learn(self, outcome: RunResult) -> None:
-        if outcome.plan.lasting:  # its bounds do not allow for further faults
-            return
-        scheduled = [kind for kind in outcome.faults_fired if kind != PROXY_FAULT]
-        for name in (*outcome.points, *scheduled):
-            self._runs[name] = self._runs.get(name, 0) + 1
-            self._examples.setdefault(name, deque(maxlen=_EXAMPLES)).append(outcome)
-
-    def _guided(self, seed: int) -> Plan:
-        """Return a mutation of a plan that hit a rare mark."""
-        rng = stream(seed, "guidance")
-        example = rng.choice(self._examples[_pick_rare(self._runs, rng)])
-        plan, nodes = example.plan, member_names(example.plan.nodes)
-        more = generate_schedule(seed, nodes, plan.seconds)
-        schedule = [*_shifted(plan, rng), *rng.sample(more, min(len(more), rng.randrange(3)))]
-        kinds = [f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS if point in example.points]
-        if kinds:
-            kind = _pick_rare({kind: self._runs.get(kind, 0) for kind in kinds}, rng)
-            schedule += reach_failpoint(
-                rng, kind, nodes, rng.choice(nodes), rng.randint(0, int(plan.seconds * 500))
-            )
-        timed = faults_for(plan.workloads, tuple(schedule), plan.seconds)
-        triggered = (fault for fault in plan.all_faults if fault.event)
-        faults = tuple(sorted((*timed, *triggered), key=lambda fault: fault.at))
-        return without_impossible_faults(msgspec.structs.replace(plan, seed=seed, schedule=faults))
+    return plan
 
 
-def _pick_rare(counts: dict[str, int], rng: random.Random) -> str:
-    """Pick a name at random, favoring low counts."""
-    names = sorted(counts)
-    return rng.choices(names, [1 / (1 + counts[name]) ** 2 for name in names])[0]
+def _turns(corpus_size: int) -> Iterator[bool]:
+    """Yield for each run of a campaign whether it is guided."""
+    guided_runs = 0
+    for number in itertools.count(1):
+        is_rare_turn = number % PERIOD == 0
+        is_guided = not is_rare_turn if guided_runs < corpus_size else is_rare_turn
+        guided_runs += is_guided
+        yield is_guided
 
 
-def _shifted(plan: Plan, rng: random.Random) -> Iterator[Fault]:
-    """Yield most of the faults without a trigger, shifted in time."""
-    end = int(plan.seconds * 1000) - 1
-    for fault in plan.all_faults:
-        if fault.event:
-            continue
-        at = min(max(0, fault.at + rng.randint(-_SHIFT_MS, _SHIFT_MS)), end)
-        if rng.random() < 0.85:
-            yield msgspec.structs.replace(fault, at=at, duration=min(fault.duration, end + 1 - at))
+def mutated(plan: Plan, seed: int) -> Plan:
+    """Return a resolved plan with other faults from a random time on. ``seed`` determines the change."""
+    if plan.lasting:
+        # Its bounds do not allow for further faults, but every seed gives the lasting fault other values.
+        return Plan(
+            seed=seed,
+            nodes=plan.nodes,
+            faults=f"lasting:{plan.lasting}",
+            mutation=plan.mutation,
+            ignore_progress=plan.ignore_progress,
+            fail_fast=True,
+        )
+    rng = stream(seed, "guidance")
+    total_ms = round(plan.seconds * 1000)
+    cut_ms = rng.randrange(total_ms * 4 // 5)
+    schedule = [fault for fault in plan.all_faults if fault.at < cut_ms]
+    # Faults with one start time belong together, such as the steps of a reaction to an event.
+    for start_ms, group in itertools.groupby(plan.all_faults, lambda fault: fault.at):
+        if start_ms >= cut_ms:
+            moved_ms = min(max(cut_ms, start_ms + rng.randint(-_SHIFT_MS, _SHIFT_MS)), total_ms - 1)
+            schedule += (replace(fault, at=moved_ms) for fault in group)
+    schedule += random_phase(plan, rng, cut_ms)
+    schedule.sort(key=lambda fault: fault.at)
+    child = replace(plan, seed=seed, corpus_seed=plan.random_seed, schedule=tuple(schedule))
+    return without_impossible_faults(child)

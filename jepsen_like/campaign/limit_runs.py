@@ -7,7 +7,7 @@ limit and without it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,19 +25,18 @@ __all__ = ["with_limits"]
 _LIMITS: Final = {"database-full": 0.3, "overload": 0.15}
 #: The same for the kinds that need authentication, in a run that has it.
 _AUTH_LIMITS: Final = {"expire-tokens": 0.6, "revoke-permission": 0.4}
-_FOCUSED_PROBABILITY: Final = 0.8
 _DURATION_FRACTION_MAX: Final = 0.4  # of a run, so that the workloads also make progress under other faults
 
 
-def with_limits(plan: Plan, focus: Collection[str]) -> Plan:
-    """Return the plan with the limits that its seed selects. ``focus`` is as in ``Design``."""
+def with_limits(plan: Plan) -> Plan:
+    """Return the plan with the limits that its seed selects."""
     rng = stream(plan.seed, "design/limits")
     total_ms = round(plan.seconds * 1000)
     schedule = list(plan.all_faults)
 
     def add_limits(probabilities: Mapping[str, float], earliest_ms: int, end_ms: int) -> None:
         for kind, probability in probabilities.items():
-            if rng.random() >= (_FOCUSED_PROBABILITY if kind in focus else probability):
+            if rng.random() >= probability:
                 continue
             duration_ms = min(rng.randint(*KINDS[kind].durations), int(total_ms * _DURATION_FRACTION_MAX))
             start_ms = rng.randint(earliest_ms, max(earliest_ms, end_ms - duration_ms))

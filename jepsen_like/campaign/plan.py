@@ -118,6 +118,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """
 
     seed: int
+    corpus_seed: int | None = None  # in a guided run, the seed of the stored plan; see ``random_seed``
     nodes: int = 3
     seconds: float = 8.0
     clients: int = 0
@@ -141,6 +142,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     pacing: Pacing = Pacing()
 
     @property
+    def random_seed(self) -> int:
+        """The seed of the random choices during the run. In a guided run, ``seed`` only names the run."""
+        return self.seed if self.corpus_seed is None else self.corpus_seed
+
+    @property
     def all_faults(self) -> Schedule:
         """The schedule, which is empty if the seed has yet to generate it."""
         return self.schedule or ()
@@ -148,7 +154,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     @property
     def conditions(self) -> Conditions | None:
         """The lasting fault with its bounds, or None. Raises ``ValueError`` like ``conditions_of``."""
-        return conditions_of(self.lasting, self.seed, self.nodes) if self.lasting else None
+        return conditions_of(self.lasting, self.random_seed, self.nodes) if self.lasting else None
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -241,7 +247,7 @@ def run_plan(
     knobs = plan.knobs or {}
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
     if plan.mixed_settings:
-        options |= generate_layout(plan.seed)
+        options |= generate_layout(plan.random_seed)
     conditions = plan.conditions
     if conditions is not None:
         schedule = (*conditions.faults, *schedule)
@@ -250,7 +256,7 @@ def run_plan(
     recorder = _cluster_recorder() if explains else None
     with mutation_named(plan.mutation)():
         result = run_simulation(
-            plan.seed,
+            plan.random_seed,
             workload,
             nodes=plan.nodes,
             seconds=plan.seconds,
@@ -265,7 +271,7 @@ def run_plan(
             until=plan.until,
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
             hypothetical=plan.hypothetical_checks,
-            drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
+            drill=stream(plan.random_seed, "campaign/drill").random() < _DRILL_FRACTION,
             runbook=plan.runbook,
             checks_health=conditions is not None and not plan.all_faults,
             entry_bytes=None if conditions is None else conditions.entry_bytes,
@@ -377,7 +383,7 @@ def workload_for(plan: Plan) -> Clients:
         features.append(progress_workload(conditions.bounds, conditions.load, min(ends)))
     wall_clock = any(WORKLOADS[name].wall_clock for name in plan.workloads)
     fast_clocks = _fast_clocks(plan.all_faults, wall_clock=wall_clock)
-    return WorkloadRun(plan.seed, main, *features, fast_clocks=fast_clocks)
+    return WorkloadRun(plan.random_seed, main, *features, fast_clocks=fast_clocks)
 
 
 def resolve_plan(plan: Plan) -> Plan:
@@ -392,7 +398,7 @@ def resolve_plan(plan: Plan) -> Plan:
         raise ValueError(unknown_name_message("runbook", plan.runbook, tuple(RUNBOOKS)))
     resolved = resolve_choices(plan)
     if resolved.lasting:
-        conditions_of(resolved.lasting, resolved.seed, resolved.nodes)  # validates a stored plan
+        conditions_of(resolved.lasting, resolved.random_seed, resolved.nodes)  # validates a stored plan
     require_valid_schedule(resolved.all_faults, resolved.hosts, resolved.seconds)
     require_campaign_kinds(fault.kind for fault in resolved.all_faults)
     for fault in resolved.all_faults:

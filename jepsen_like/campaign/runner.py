@@ -22,7 +22,6 @@ from tercet.sim.violation import Checker, Violation
 
 from .concrete import find_concrete
 from .dask_pool import DaskPool
-from .guided import GuidedSearch
 from .plan import Plan, Record, RunResult, run_plan
 from .pool import NoWorkers, Pool
 from .shrink import Reproduction, shrink_plan
@@ -115,7 +114,6 @@ def run_campaign(
     another plan, if ``find_concrete`` finds one.
 
     Args:
-        plans: If this is a ``GuidedSearch``, it receives the results.
         dask_scheduler: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
         folder: Directory for failing runs and one JSON line per result. None saves nothing.
         check_determinism: Also run each plan under a second hash seed and compare.
@@ -175,10 +173,9 @@ def _run_all(
     halves: dict[int, list[RunResult | None]] = {}
     number = 0
     exhausted = False
-    guided = plans if isinstance(plans, GuidedSearch) else None
     while True:
         capacity = pool.capacity
-        while not exhausted and len(pending) < 3 * max(1, capacity) and not (guided and guided.is_blocked):
+        while not exhausted and len(pending) < 3 * max(1, capacity):
             plan = next(source, None)
             if plan is None:
                 exhausted = True
@@ -198,8 +195,6 @@ def _run_all(
             first, second = halves[which]
             if first is not None and (second is not None or other is None):
                 del halves[which]
-                if guided is not None:
-                    guided.done(which, first)
                 yield first, second
 
 

@@ -124,6 +124,7 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
         "",
         f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
+        *([] if plan.corpus_seed is None else [f"guided    by the stored plan of seed {plan.corpus_seed}"]),
         *(["settings  differ between members and starts; see logs.jsonl"] if plan.mixed_settings else []),
         *([f"runbook   {plan.runbook}, after the clients have finished"] if plan.runbook else []),
         f"schedule  {counted(len(plan.all_faults), 'fault')}{time_base if plan.all_faults else ''}",

@@ -395,15 +395,13 @@ def campaigns_phrases() -> list[str]:
         f"| The first {design.OPENING_RUNS} |",
         f"The first {design.COVERING_RUNS} that",
         f"one run in {design.LASTING_EVERY} has a",
-        f"| One in {bridge_runs.BRIDGES_EVERY} that",
-        f"one run in {bridge_runs.FOCUSED_EVERY} has `client-bridges`",
+        f"| One in {bridge_runs.BRIDGES_EVERY} |",
         f"a run chains {design.PHASES} such",
         f"for {design._EVENT_RUN_MS / 1000:g} seconds",
-        f"about {design._FOCUS_FRACTION:.0%} of the turns",
         f"{design._RUNBOOK_FRACTION:.0%} of the design's runs",
         f"Each of {len(mixed_settings.SHARED_LIMITS)} limits",
-        f"After the first {2 * guided.GENERATION} runs",
-        f"at most {2 * guided.GENERATION} runs in flight",
+        f"one run in {guided.PERIOD} is new",
+        f"one run in {guided.PERIOD} is a mutation",
         f"computes for {run.STEP_CPU_SECONDS:g} CPU seconds",
     ]
 

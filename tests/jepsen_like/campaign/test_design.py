@@ -1,23 +1,15 @@
 """The covering design has the coverage that the documentation states. No test here runs a simulation."""
 
-import subprocess
-from collections import Counter
-from fnmatch import fnmatchcase
 from functools import cache
 from itertools import combinations
-from pathlib import Path
 from random import Random
 
 import pytest
-from click.testing import CliRunner
 
-import tercet
-from tercet.jepsen_like.campaign.changed import AREAS, changed_files, focus_for, matching_names
 from tercet.jepsen_like.campaign.design import COVERING_RUNS, OPENING_RUNS, PHASES, Design
 from tercet.jepsen_like.campaign.event_faults import EVENTS
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.scenarios import FAILPOINTS, SCENARIOS, reach_failpoint
-from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.workloads.registry import WORKLOADS
 from tercet.sim.faults.catalog import AT_POINTS, Fault, parse_kinds
 from tercet.sim.faults.knobs import KNOBS, VISIBLE_KNOBS
@@ -111,37 +103,3 @@ def test_options_fix_workloads_sizes_and_duration() -> None:
     for plan in map(design.plan, range(20)):
         assert (plan.workloads, plan.nodes, plan.seconds) == (("txn", "lock"), 4, 2.0)
         assert all(fault.at < 2000 for fault in plan.schedule or ())
-
-
-def test_changed_lease_code_gets_most_runs_but_not_all() -> None:
-    design = Design(Plan(seed=0), focus=focus_for(["net/background/lease_expiry.py", "docs/auth.md"]))
-    plans = list(map(design.plan, range(40)))
-    mains = Counter(plan.main_workload.startswith("lease-") for plan in plans)
-    assert mains[True] > 2 * mains[False] > 0
-    assert sum("leases" in plan.features for plan in plans[:OPENING_RUNS]) >= OPENING_RUNS - 1
-    assert focus_for(["README.md", "tests/test_watch.py"]) == frozenset()
-
-
-def test_every_area_pattern_matches_a_file_or_a_name() -> None:
-    root = Path(tercet.__file__).parent
-    paths = [
-        path.relative_to(root).as_posix() for top in ("core", "net") for path in (root / top).rglob("*.py")
-    ]
-    for files, names in AREAS.items():
-        assert [one for one in files.split() if not any(fnmatchcase(path, one) for path in paths)] == []
-        assert [one for one in names.split() if not matching_names(one)] == []
-
-
-def test_changed_files_come_from_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    for name in ("edited.py", "same.py"):
-        Path(name).write_text("")
-    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
-    for command in (["init"], ["add", "."], ["commit", "-m", "first"]):
-        subprocess.run([*git, *command], check=True, capture_output=True)
-    Path("edited.py").write_text("pass\n")
-    assert changed_files("HEAD") == ["edited.py"]
-    unknown = CliRunner().invoke(campaign, ["run", "--changed", "no-such-branch"])
-    assert unknown.exit_code == 2 and "git cannot compare with 'no-such-branch'" in unknown.output
-    fixed = CliRunner().invoke(campaign, ["run", "--changed", "HEAD", "--faults", "crash"])
-    assert fixed.exit_code == 2 and "--faults all" in fixed.output

@@ -6,8 +6,7 @@ import coverage
 import pytest
 from msgspec.structs import replace
 
-from tercet.jepsen_like.campaign.bridge_runs import BRIDGES_EVERY, FOCUSED_EVERY
-from tercet.jepsen_like.campaign.changed import focus_for
+from tercet.jepsen_like.campaign.bridge_runs import BRIDGES_EVERY
 from tercet.jepsen_like.campaign.design import Design
 from tercet.jepsen_like.campaign.plan import Plan, resolve_plan, run_plan
 from tercet.jepsen_like.real.runner import require_supported
@@ -86,12 +85,6 @@ def test_default_campaign_runs_the_workload_with_client_faults() -> None:
     kinds = {fault.kind for fault in plan.all_faults if fault.targets[:1] in (("c1",), ("c2",), ("c3",))}
     assert "isolate" in kinds
     assert kinds & {"pause", "kill"}
-
-
-def test_change_to_a_bridge_gives_the_workload_more_runs() -> None:
-    design = Design(Plan(seed=0), focus=focus_for(["net/client/bridges/asyncio_bridge.py"]))
-    *_, plan = map(design.plan, range(FOCUSED_EVERY))
-    assert "client-bridges" in plan.workloads
 
 
 def test_real_processes_are_rejected() -> None:
