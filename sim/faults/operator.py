@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown, TercetError
-from tercet.core.rpc_errors import RpcError
+from tercet.core.rpc_errors import ROLE_EXISTS, USER_EXISTS, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.proto.auth_pb2 import Permission
 from tercet.core.wire.services import METHODS
@@ -338,7 +338,9 @@ class Operator(Generic[HostsT, ClusterT]):
 
     async def authenticate(self, client: RpcClient, task: Task) -> None:
         """Create users and enable authentication. Disable it when the fault ends."""
-        await _make_users(client)
+        while not await _make_users(client) and not task.ending:
+            client.rotate()
+            await client.world.clock.sleep(_RETRY_SECONDS)
         has_failed_attempt = await _retry(
             client, "Auth/AuthEnable", rpc.AuthEnableRequest(), should_stop=lambda: task.ending
         )
@@ -531,14 +533,22 @@ async def _change_membership(
         await client.world.clock.sleep(_RETRY_SECONDS)
 
 
-async def _make_users(client: RpcClient) -> None:
-    """Create root and a user who may read and write ``k/``, unless they exist."""
-    for name, password in (LOGIN, USER):
-        await _try(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
-    await _try(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"))
-    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN.name, role="root"))
-    await _try(client, "Auth/RoleAdd", rpc.AuthRoleAddRequest(name="keys"))
+async def _make_users(client: RpcClient) -> bool:
+    """Create root and a user who may read and write ``k/``, unless they exist. Return False on failure."""
     permission = Permission(permType=Permission.READWRITE, key=b"k/", range_end=b"k0")
-    grant = rpc.AuthRoleGrantPermissionRequest(name="keys", perm=permission)
-    await _try(client, "Auth/RoleGrantPermission", grant)
-    await _try(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=USER.name, role="keys"))
+    requests = (
+        ("UserAdd", rpc.AuthUserAddRequest(name=LOGIN.name, password=LOGIN.password)),
+        ("UserAdd", rpc.AuthUserAddRequest(name=USER.name, password=USER.password)),
+        ("RoleAdd", rpc.AuthRoleAddRequest(name="root")),
+        ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN.name, role="root")),
+        ("RoleAdd", rpc.AuthRoleAddRequest(name="keys")),
+        ("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name="keys", perm=permission)),
+        ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=USER.name, role="keys")),
+    )
+    for method, request in requests:
+        try:
+            await call_unary(client, f"Auth/{method}", request)
+        except TercetError as error:
+            if error not in (USER_EXISTS, ROLE_EXISTS):
+                return False
+    return True

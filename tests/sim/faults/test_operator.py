@@ -93,12 +93,21 @@ def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
 
 
 @pytest.mark.costly
+def test_auth_is_enabled_although_the_cluster_is_down_at_first() -> None:
+    schedule = (Fault(100, "power-cut-all", 2500), Fault(200, "auth", 8000))
+    result, _ = run(3, seconds=9.0, clients=1, schedule=schedule)
+    assert result.violations == []
+    assert any("enabled authentication" in line for line in result.logs["n1"])
+
+
+@pytest.mark.costly
 def test_auth_ends_disabled_if_a_starting_member_reads_the_enable_request_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def make_users_then_use_n2(client: RpcClient) -> None:
-        await make_users(client)
+    async def make_users_then_use_n2(client: RpcClient) -> bool:
+        has_users = await make_users(client)
         client.rotate()
+        return has_users
 
     make_users = operator._make_users
     monkeypatch.setattr(operator, "_make_users", make_users_then_use_n2)
