@@ -62,7 +62,8 @@ _TRUST = click.option(
 _INTERRUPTED = 130  # 128 + SIGINT, as in shells
 _UNREACHED_SHOWN = 10  # changed functions
 _SHRINK_RUNS = 500
-_SHRINK_SECONDS, _SHRINK_REAL_SECONDS = 60.0, 240.0  # the default wall time for shrinking one failure
+_SHRINK_SECONDS = 60.0  # the default wall time for shrinking one failure
+_SHRINK_REAL_SECONDS = 240.0  # the same on real processes
 
 
 @click.group("campaign")
@@ -219,12 +220,12 @@ def _announce_change(revision: str, corpus: Corpus) -> Change:
 
 def _nodes(text: str) -> list[int]:
     try:
-        found = [int(part) for part in (text or "3,5").split(",")]
+        sizes = [int(part) for part in (text or "3,5").split(",")]
     except ValueError:
-        found = []
-    if not found or not all(1 <= size <= NODES_MAX for size in found):
+        sizes = []
+    if not sizes or not all(1 <= size <= NODES_MAX for size in sizes):
         raise click.UsageError(f"--nodes: need comma-separated sizes from 1 to {NODES_MAX}, got {text!r}")
-    return found
+    return sizes
 
 
 @campaign.command("run", short_help="Run and check seeds, and shrink a failure.")
@@ -288,7 +289,9 @@ def run(endpoints: str, credential_flags: GivenFlags, **options: Any) -> None:
     plans = run_options.plans(seeds)
     folder = run_options.folder or run_options.default_directory(seeds)
     click.echo(f"seeds {seeds.start}..{seeds.stop - 1}; failing runs are saved in {folder}", err=True)
-    summary, failures, interrupted = Summary(), list[RunResult](), False
+    summary = Summary()
+    failures: list[RunResult] = []
+    interrupted = False
     bar = CampaignProgress(len(seeds), summary)
     try:
         with bar:
@@ -328,7 +331,9 @@ def _print_summary(
     for line in (*summary_lines(summary), *cause_lines(failures, folder), *coverage_lines(summary, folder)):
         click.echo(line)
     if run_options.coverage:
-        for line in write_coverage((one.arcs for one in load_outcomes(folder)), folder / "branches.txt"):
+        for line in write_coverage(
+            (outcome.arcs for outcome in load_outcomes(folder)), folder / "branches.txt"
+        ):
             click.echo(line)
     click.echo(f"{spent:.1f} s, {summary.runs / max(spent, 1e-9):.2f} runs/s")
 
@@ -555,17 +560,18 @@ def shrink(
 
     The shrunk run has the same first violation and stops there. Ctrl-C saves the best result so far.
     """
-    plan, run_folder = _load(run_folder, trusted), _run_directory(run_folder)
+    plan = _load(run_folder, trusted)
+    run_folder = _run_directory(run_folder)
     target = folder or run_folder / "shrunk"
     try:
         if folder is None and target.is_symlink():
             raise ValueError(f"{target} is a symbolic link: choose a directory with --folder")
         if plan.is_real:
             # outcome.json has its own copy of the plan, which was not checked
-            found = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
-            if not can_shrink(found):
+            failure = msgspec.structs.replace(load_run(run_folder).outcome, plan=plan)
+            if not can_shrink(failure):
                 raise ValueError(f"{run_folder} has no failure that can be shrunk")
-            verdict = _shrink_processes(target, found, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
+            verdict = _shrink_processes(target, failure, runs, seconds or _SHRINK_REAL_SECONDS, as_json)
             sys.exit(EXIT_CODES[verdict])
         outcome = _shrink_into(target, plan, runs, seconds or _SHRINK_SECONDS, as_json)
     except ValueError as error:
@@ -587,6 +593,7 @@ def _shrink_into(target: Path, plan: Plan, runs: int, seconds: float, as_json: b
 
 
 def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: bool) -> RunResult:
+    """Run the smallest failing plan again with a trace, then save and print it."""
     assert bar.smallest is not None
     parts: list[bytes] = []
     outcome, record = run_plan(bar.smallest.plan, parts.append, explains=True)
@@ -605,14 +612,14 @@ def _save_shrunk(target: Path, bar: ShrinkProgress, is_complete: bool, as_json: 
     return outcome
 
 
-def _shrink_processes(target: Path, found: RunResult, plans: int, seconds: float, as_json: bool) -> Status:
+def _shrink_processes(target: Path, failure: RunResult, plans: int, seconds: float, as_json: bool) -> Status:
     """Shrink a run of real processes within a time budget, save and print it, and return its verdict."""
     click.echo(
-        f"shrinking {len(found.plan.all_faults)} faults for at most {seconds:g} s; "
+        f"shrinking {len(failure.plan.all_faults)} faults for at most {seconds:g} s; "
         "press Ctrl-C to stop, or pass --shrink 0 to skip this step", err=True,
     )  # fmt: skip
     short = shrink_on_processes(
-        found.plan, found, target, plans=plans, seconds=seconds, progress=_print_attempt
+        failure.plan, failure, target, plans=plans, seconds=seconds, progress=_print_attempt
     )
     if short is None:
         click.echo("the failure did not reproduce: nothing was shrunk", err=True)
@@ -664,8 +671,8 @@ def report(folder: Path, as_json: bool) -> None:
 @click.option("--json", "as_json", is_flag=True)
 def list_(folder: Path, as_json: bool) -> None:
     """List the campaigns stored in a directory."""
-    found = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
-    for path in found:
+    campaigns = sorted(path.parent for path in folder.glob("*/campaign.jsonl"))
+    for path in campaigns:
         summary = Summary()
         for outcome in load_outcomes(path):
             summary.add(outcome)
@@ -673,5 +680,5 @@ def list_(folder: Path, as_json: bool) -> None:
             echo_json({"campaign": str(path), "runs": summary.runs, "failing": summary.failing})
         else:
             click.echo(f"{path}  {summary.runs} runs, {len(summary.failing)} failed")
-    if not found and not as_json:
+    if not campaigns and not as_json:
         click.echo(f"no campaigns in {folder}")

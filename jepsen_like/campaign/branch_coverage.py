@@ -92,14 +92,16 @@ class BranchTracer:
 
     def new_arcs(self) -> Arcs:
         """Return the arcs that no earlier call has returned."""
-        data, root, found = self._coverage.get_data(), source_root(), {}
+        data = self._coverage.get_data()
+        root = source_root()
+        arcs: Arcs = {}
         for path in sorted(data.measured_files()):
             name = Path(path).relative_to(root).as_posix()
             reported = self._reported.setdefault(name, set())
             if new := set(data.arcs(path) or ()) - reported:
                 reported |= new
-                found[name] = sorted(new)
-        return found
+                arcs[name] = sorted(new)
+        return arcs
 
 
 @cache
@@ -129,12 +131,18 @@ def load_reasons() -> dict[tuple[str, str], str]:
 
 
 def _area_of(path: str) -> str:
-    return next(area for many, area in _AREAS.items() if any(fnmatchcase(path, one) for one in many.split()))
+    return next(
+        area
+        for patterns, area in _AREAS.items()
+        if any(fnmatchcase(path, pattern) for pattern in patterns.split())
+    )
 
 
 def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
     """Yield the coverage of each function, in the order of the source. This takes several seconds."""
-    root, measured, reasons = source_root(), _new_coverage(), load_reasons()
+    root = source_root()
+    measured = _new_coverage()
+    reasons = load_reasons()
     files = sorted([*(root / "core").rglob("*.py"), *(root / "net").rglob("*.py")])
     seen: Arcs = {str(file): [] for file in files if _area_of(file.relative_to(root).as_posix())}
     for arcs in results:
@@ -147,21 +155,26 @@ def analyze(results: Iterable[Arcs]) -> Iterator[Function]:
         report = json.loads(output.read_bytes())
     for file, details in report["files"].items():
         path = Path(file).resolve().relative_to(root).as_posix()
-        for name, one in details["functions"].items():
-            if name and one["summary"]["num_statements"]:
-                missed = [(source, target) for source, target in one["missing_branches"]]
+        for name, function in details["functions"].items():
+            if name and function["summary"]["num_statements"]:
+                missed = [(source, target) for source, target in function["missing_branches"]]
                 yield Function(
-                    _area_of(path), path, name, one["summary"]["num_branches"], missed,
-                    bool(one["executed_lines"]), reasons.get((path, name), ""),
-                )  # fmt: skip
+                    area=_area_of(path),
+                    path=path,
+                    name=name,
+                    branches=function["summary"]["num_branches"],
+                    missed=missed,
+                    was_entered=bool(function["executed_lines"]),
+                    reason=reasons.get((path, name), ""),
+                )
 
 
 def write_coverage(results: Iterable[Arcs], path: Path) -> list[str]:
     """Write what was not reached to ``path``, and return the lines of a table with a row for each area."""
     functions = list(analyze(results))
-    incomplete = [one for one in functions if one.missed or not one.was_entered]
+    incomplete = [function for function in functions if function.missed or not function.was_entered]
     with path.open("w", encoding="utf-8") as file:
-        for (source, area), group in groupby(incomplete, lambda one: (one.path, one.area)):
+        for (source, area), group in groupby(incomplete, lambda function: (function.path, function.area)):
             print(f"{source} ({area})", *map(_describe, group), "", sep="\n", file=file)
     others = [area for area in _AREAS.values() if area and area not in CRITICAL_AREAS]
     return [
@@ -180,10 +193,10 @@ def _describe(function: Function) -> str:
 
 
 def _row(title: str, areas: Sequence[str], functions: Iterable[Function]) -> str:
-    own = [one for one in functions if one.area in areas]
-    total = sum(one.branches for one in own)
-    reached = total - sum(len(one.missed) for one in own)
+    selected = [function for function in functions if function.area in areas]
+    total = sum(function.branches for function in selected)
+    reached = total - sum(len(function.missed) for function in selected)
     row = f"{title:<20}{reached:>8}{total:>7}{reached / total:>8.1%}"
     if areas[0] in CRITICAL_AREAS:
-        row += f"  {sum(len(one.missed) for one in own if not one.reason)}"
+        row += f"  {sum(len(function.missed) for function in selected if not function.reason)}"
     return row

@@ -57,7 +57,9 @@ class _Tracer:
     """Records the branches of ``core`` and ``net`` that this process takes."""
 
     def __init__(self) -> None:
+        """Begin to record. A callback disables its own location, so each costs once between two resets."""
         self._monitoring: Any = vars(sys)["monitoring"]
+        #: The code, and a line with -1 or the offsets of a branch's source and target.
         self._events: list[tuple[CodeType, int, int]] = []
         monitoring = self._monitoring
         events = monitoring.events

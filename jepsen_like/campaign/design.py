@@ -65,11 +65,14 @@ PHASES: Final = 4
 
 _SIZES: Final = {3: 10, 1: 2, 5: 1, 2: 1}  # with their weights
 _LASTING_SIZES: Final = (3, 3, 3, 3, 5)
-_WEIGHTS: Final = {one.name: one.weight for one in WORKLOADS.values()}
-_MAIN: Final = (*(one.name for one in WORKLOADS.values() if one.drawn and not one.is_feature), "v2")
-_DRAWN: Final = tuple(one for one in WORKLOADS.values() if one.drawn and one.is_feature)
-_MACHINES: Final = tuple(one.name for one in _DRAWN if "machines" in one.options)
-_FEATURES: Final = tuple(one.name for one in _DRAWN if one.name not in _MACHINES)
+_WEIGHTS: Final = {workload.name: workload.weight for workload in WORKLOADS.values()}
+_MAIN: Final = (
+    *(workload.name for workload in WORKLOADS.values() if workload.drawn and not workload.is_feature),
+    "v2",
+)
+_DRAWN: Final = tuple(workload for workload in WORKLOADS.values() if workload.drawn and workload.is_feature)
+_MACHINES: Final = tuple(workload.name for workload in _DRAWN if "machines" in workload.options)
+_FEATURES: Final = tuple(workload.name for workload in _DRAWN if workload.name not in _MACHINES)
 #: The values that the first run prefers.
 _SMOKE_TEST: Final = ("watch", "machines", "auto-compaction", "lock", "tokens")
 _FAILPOINT_FAULTS: Final = tuple(f"{kind}:{point}" for kind in AT_POINTS for point in FAILPOINTS)
@@ -92,6 +95,7 @@ _SCENARIO_MS: Final = (3500, 9500)  # bounds of the duration of a phase of such 
 _EVENT_RUN_MS: Final = 4500  # the duration of a phase of the other runs
 _EVENTS_PER_RUN: Final = 3
 _FAILPOINTS_PER_RUN: Final = 2
+_KNOBS_PER_RUN: Final = 4  # in addition to those that the seed draws
 _SINGLE_FAULT_MS: Final = 1200  # the maximum duration of a random fault between those
 _OTHER_FEATURES: Final = 3  # per run, in addition to one for state machines
 _FINAL_FRACTION: Final = 0.25  # of the feature workloads make a final iteration
@@ -116,7 +120,8 @@ class _Coverage:
 
     def begin_run(self, rng: random.Random) -> None:
         self._preferred = () if self._uses else _SMOKE_TEST
-        self.row, self._rng = [], rng
+        self.row = []
+        self._rng = rng
 
     def pick(self, factor: str, values: Collection[str], weights: Mapping[str, int] = {}) -> str:
         """Add the value to the run that is most overdue for its weight. Uses are counted per ``factor``."""
@@ -151,7 +156,8 @@ class Design:
         sizes: Sequence[int] = (),
         seconds: float | None = None,
     ) -> None:
-        self._template, self._seconds = template, seconds
+        self._template = template
+        self._seconds = seconds
         self._sizes = {str(size): weight for size, weight in (Counter(sizes) or _SIZES).items()}
         self._coverage = _Coverage()
         self._runs = 0
@@ -159,43 +165,57 @@ class Design:
 
     def plan(self, seed: int) -> Plan:
         """Return the next plan."""
-        rng, pick = stream(seed, "design"), self._coverage.pick
+        rng = stream(seed, "design")
         self._coverage.begin_run(rng)
         self._runs += 1
-        nodes = int(pick("size", self._sizes, self._sizes))
+        nodes = int(self._coverage.pick("size", self._sizes, self._sizes))
         plan = replace(self._template, seed=seed, nodes=nodes, fail_fast=True)
         plan = replace(plan, mixed_settings=self._runs % _UNIFORM_EVERY != 1)
         plan = self._with_runbook(plan)
         if self._runs > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
             return replace(plan, seconds=self._seconds or plan.seconds)
-        main = plan.main_workload or pick("main", _MAIN, _WEIGHTS)
-        preferred = bool(WORKLOADS[main].scenarios) and self._runs > OPENING_RUNS and nodes >= 3
-        preferred = preferred and rng.random() < _PREFERRED_FRACTION
-        features = plan.features if plan.workloads or preferred else self._features()
-        plan = replace(plan, workloads=(main, *features), clients=3, pause_ms=rng.choice(_PAUSES_MS))
-        knobs = generate_knobs(seed)
-        phases = PHASES if self._runs > OPENING_RUNS and self._seconds is None and not preferred else 1
-        if preferred:
-            faults, total = self._preferred_faults(plan, rng)
-        elif self._runs % _SCENARIO_EVERY == 0:
-            faults, total = _chain(self._scenario_faults, phases, plan, rng)
-        else:
-            faults, total = _chain(self._event_faults, phases, plan, rng)
-            knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
-        triggered = tuple(fault for fault in faults if fault.event)
-        timed = tuple(fault for fault in faults if not fault.event and fault.at < total)
-        schedule = faults_for(plan.workloads, timed, total / 1000)
-        knobs |= {name: rng.choice(KNOBS[name]) for name in [pick("knob", KNOBS) for _ in range(4)]}
-        knobs |= knobs_for_faults((*schedule, *triggered), self._coverage.row)
-        knobs = knobs_for(plan.workloads, knobs, seed)
+        plan, has_own_scenario = self._with_workloads(plan, rng)
+        plan = self._with_faults_and_knobs(plan, rng, has_own_scenario=has_own_scenario)
         if not self._template.features:  # a workload that the user has requested runs in full
-            plan = replace(plan, pacing=_pacing(features, total / 1000, rng))
-        schedule = tuple(sorted((*schedule, *triggered), key=lambda fault: fault.at))
-        plan = replace(plan, seconds=total / 1000, schedule=schedule, knobs=knobs)
+            plan = replace(plan, pacing=_pacing(plan.features, plan.seconds, rng))
         plan = with_bridges(plan, self._runs, may_add=not self._template.workloads)
         if self._runs > OPENING_RUNS:
             plan = with_limits(plan)
         return without_impossible_faults(plan)
+
+    def _with_workloads(self, plan: Plan, rng: random.Random) -> tuple[Plan, bool]:
+        """Add the workloads. Also return whether the main one runs alone, under a scenario of its own."""
+        main = plan.main_workload or self._coverage.pick("main", _MAIN, _WEIGHTS)
+        is_possible = bool(WORKLOADS[main].scenarios) and self._runs > OPENING_RUNS and plan.nodes >= 3
+        has_own_scenario = is_possible and rng.random() < _PREFERRED_FRACTION
+        features = plan.features if plan.workloads or has_own_scenario else self._features()
+        plan = replace(plan, workloads=(main, *features), clients=3, pause_ms=rng.choice(_PAUSES_MS))
+        return plan, has_own_scenario
+
+    def _with_faults_and_knobs(self, plan: Plan, rng: random.Random, *, has_own_scenario: bool) -> Plan:
+        """Add the schedule with its duration, and the knobs that it and the workloads need."""
+        knobs = generate_knobs(plan.seed)
+        phases = PHASES if self._runs > OPENING_RUNS and self._seconds is None else 1
+        if has_own_scenario:
+            faults, total_ms = self._preferred_faults(plan, rng)
+        elif self._runs % _SCENARIO_EVERY == 0:
+            faults, total_ms = _chain(self._scenario_faults, phases, plan, rng)
+        else:
+            faults, total_ms = _chain(self._event_faults, phases, plan, rng)
+            knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
+        triggered = tuple(fault for fault in faults if fault.event)
+        timed = tuple(fault for fault in faults if not fault.event and fault.at < total_ms)
+        schedule = (*faults_for(plan.workloads, timed, total_ms / 1000), *triggered)
+
+        picked_knobs = [self._coverage.pick("knob", KNOBS) for _ in range(_KNOBS_PER_RUN)]
+        knobs |= {name: rng.choice(KNOBS[name]) for name in picked_knobs}
+        knobs |= knobs_for_faults(schedule, self._coverage.row)
+        return replace(
+            plan,
+            seconds=total_ms / 1000,
+            schedule=tuple(sorted(schedule, key=lambda fault: fault.at)),
+            knobs=knobs_for(plan.workloads, knobs, plan.seed),
+        )
 
     def _with_runbook(self, plan: Plan) -> Plan:
         is_possible = self._runs > OPENING_RUNS and plan.nodes >= VOTERS_MIN
@@ -204,7 +224,8 @@ class Design:
         return plan
 
     def _features(self) -> tuple[str, ...]:
-        pick, weights = self._coverage.pick, _WEIGHTS if self._runs > OPENING_RUNS else {}
+        pick = self._coverage.pick
+        weights = _WEIGHTS if self._runs > OPENING_RUNS else {}
         others = [pick("feature", _FEATURES, weights) for _ in range(_OTHER_FEATURES)]
         return (pick("machine", _MACHINES, _WEIGHTS), *others)
 
@@ -221,20 +242,22 @@ class Design:
         """Return a scenario and random faults, and the run's duration in ms."""
         name = self._pick_fault(plan, "scenario", _LOCAL_SCENARIOS if plan.nodes == 1 else SCENARIOS)
         faults = SCENARIOS[name](rng, member_names(plan.nodes), rng.randrange(200, 800))
-        total = self._total(min(max(_SCENARIO_MS[0], max(faults).at + 1500), _SCENARIO_MS[1]))
-        return [*faults, *self._random_faults(plan, rng, total, 3)], total
+        total_ms = self._total(min(max(_SCENARIO_MS[0], max(faults).at + 1500), _SCENARIO_MS[1]))
+        return [*faults, *self._random_faults(plan, rng, total_ms, 3)], total_ms
 
     def _event_faults(self, plan: Plan, rng: random.Random) -> tuple[list[Fault], int]:
         """Return faults at events and failpoints, one after another, and the run's duration in ms."""
-        nodes, total = member_names(plan.nodes), self._total(_EVENT_RUN_MS)
+        nodes = member_names(plan.nodes)
+        total_ms = self._total(_EVENT_RUN_MS)
         slots = _EVENTS_PER_RUN + _FAILPOINTS_PER_RUN
         times = [
-            total * slot // (slots + 1) + rng.randrange(total // 50, total // 15) for slot in range(slots)
+            total_ms * slot // (slots + 1) + rng.randrange(total_ms // 50, total_ms // 15)
+            for slot in range(slots)
         ]
         rng.shuffle(times)
         faults = [
-            replace(one, duration=min(one.duration, _SINGLE_FAULT_MS)) if hits_members(one) else one
-            for one in self._random_faults(plan, rng, total, 1)
+            replace(fault, duration=min(fault.duration, _SINGLE_FAULT_MS)) if hits_members(fault) else fault
+            for fault in self._random_faults(plan, rng, total_ms, 1)
         ]
         events = _possible_events(plan)
         for at in times[:_EVENTS_PER_RUN]:
@@ -243,18 +266,18 @@ class Design:
         for at in times[_EVENTS_PER_RUN:]:
             kind = self._pick_fault(plan, "failpoint", points, _FAILPOINT_WEIGHTS)
             faults += reach_failpoint(rng, kind, nodes, rng.choice(nodes), at)
-        return faults, total
+        return faults, total_ms
 
-    def _random_faults(self, plan: Plan, rng: random.Random, total: int, count: int) -> list[Fault]:
-        """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total`` ms."""
+    def _random_faults(self, plan: Plan, rng: random.Random, total_ms: int, count: int) -> list[Fault]:
+        """Return ``count`` faults of any kind, faults of clients and lost responses, within ``total_ms``."""
         if self._runs % _CALM_EVERY == 0:
             return []
         kinds = [kind for kind in parse_kinds("all") if plan.nodes >= 3 or Trait.LOCAL in KINDS[kind].traits]
         chosen = [self._pick_fault(plan, "kind", kinds) for _ in range(count)]
         return [
-            *(generate_fault(rng, kind, member_names(plan.nodes), total) for kind in chosen),
-            *generate_client_faults(plan.seed, plan.clients, total / 1000),
-            *(lost_response(rng, rng.randrange(total)) for _ in range(plan.clients)),
+            *(generate_fault(rng, kind, member_names(plan.nodes), total_ms) for kind in chosen),
+            *generate_client_faults(plan.seed, plan.clients, total_ms / 1000),
+            *(lost_response(rng, rng.randrange(total_ms)) for _ in range(plan.clients)),
         ]
 
     def _pick_fault(
@@ -329,15 +352,15 @@ def _chain(
 
     A timed fault ends with its phase, so that a quorum can form again before the next one.
     """
-    faults, total = draw_phase(plan, rng)
+    faults, total_ms = draw_phase(plan, rng)
     for number in range(1, phases):
-        faults = [_ending_by(fault, total) for fault in faults if fault.event or fault.at < total]
+        faults = [_ending_by(fault, total_ms) for fault in faults if fault.event or fault.at < total_ms]
         # The seed of a plan determines the faults of its clients, which must differ between the phases.
         seed = stream(plan.seed, f"design/phase/{number}").getrandbits(32)
         more, duration = draw_phase(replace(plan, seed=seed), stream(seed, "design"))
-        faults += [replace(fault, at=total + fault.at) for fault in more]
-        total += duration
-    return faults, total
+        faults += [replace(fault, at=total_ms + fault.at) for fault in more]
+        total_ms += duration
+    return faults, total_ms
 
 
 def _ending_by(fault: Fault, end_ms: int) -> Fault:

@@ -43,6 +43,7 @@ def with_guided_runs(
     repeated: set[int] = set()
 
     def plan(seed: int) -> Plan:
+        """Return the next plan of the campaign, under this seed."""
         if not next(is_guided):
             return plan_of(seed)
         position = next(positions)

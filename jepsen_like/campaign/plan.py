@@ -241,8 +241,10 @@ def run_plan(
     Neither affects the run.
     """
     plan = resolve_plan(plan)
-    workload, parts = workload_for(plan), list[bytes]()
-    workload.recorder.idle, workload.recorder.pacing = plan.idle, plan.pacing
+    workload = workload_for(plan)
+    parts = list[bytes]()
+    workload.recorder.idle = plan.idle
+    workload.recorder.pacing = plan.pacing
     schedule = plan.all_faults
     knobs = plan.knobs or {}
     options = {"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options}
@@ -424,6 +426,7 @@ def without_impossible_faults(plan: Plan) -> Plan:
 
 
 def resolve_choices(plan: Plan) -> Plan:
+    """Return the plan with the workloads, clients, faults and knobs that it leaves to its seed."""
     if plan.script is not None:
         clients = len(plan.script.steps) + 1
         return msgspec.structs.replace(
@@ -532,9 +535,13 @@ def _check_with_applied_changes(history: History, result: Result) -> tuple[Histo
 
 def _main_workload_succeeded(history: History) -> bool:
     """Return whether one of its operations succeeded. Otherwise the checks prove nothing."""
-    succeeded = (one for one in history.operations if one.outcome == "ok" and not is_feature_operation(one))
+    succeeded = (
+        operation
+        for operation in history.operations
+        if operation.outcome == "ok" and not is_feature_operation(operation)
+    )
     # The history of a workload file also has the calls of its checks.
-    return any(one.f == "client" or history.header.model != "user" for one in succeeded)
+    return any(operation.f == "client" or history.header.model != "user" for operation in succeeded)
 
 
 def _combine_verdicts(verdict: Verdict, violations: list[Violation]) -> tuple[Status, str, str]:

@@ -11,9 +11,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import ExitStack
 from functools import partial
+from itertools import chain, islice
 from math import inf
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -33,6 +34,7 @@ __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign
 _OTHER_HASH_SEED: Final = 20_011
 _NOT_OF_THE_STORE: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
 _UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
+_QUEUED_PER_WORKER: Final = 3  # plans, including the one that runs
 _SEARCHES_MAX: Final = 3  # for a concrete failure, per campaign; one bug often breaks several rules
 
 
@@ -161,41 +163,41 @@ def run_campaign(
 
 
 _Pool: TypeAlias = Pool | DaskPool
-_Pending = dict["Future[JobResult]", tuple[int, int, int]]
+
+
+class _Queued(NamedTuple):
+    """A plan that a pool runs. ``second`` is its run under another hash seed, or None."""
+
+    seed: int
+    first: Future[JobResult]
+    second: Future[JobResult] | None
+
+    def unfinished(self) -> list[Future[JobResult]]:
+        return [future for future in (self.first, self.second) if future is not None and not future.done()]
 
 
 def _run_all(
-    plans: Iterable[Plan], pool: _Pool, other: _Pool | None, coverage: bool, listener: CampaignListener
+    plans: Iterable[Plan], pool: _Pool, second_pool: _Pool | None, coverage: bool, listener: CampaignListener
 ) -> Iterator[tuple[RunResult, RunResult | None]]:
-    """Keep the pools busy with a bounded number of queued plans."""
+    """Yield each plan's results from both pools. Keep the pools busy with a bounded number of plans."""
     source = iter(plans)
-    pending: _Pending = {}
-    halves: dict[int, list[RunResult | None]] = {}
-    number = 0
-    exhausted = False
+    queue: list[_Queued] = []
     while True:
         capacity = pool.capacity
-        while not exhausted and len(pending) < 3 * max(1, capacity):
-            plan = next(source, None)
-            if plan is None:
-                exhausted = True
-                break
-            pending[pool.submit(Job(plan, coverage=coverage))] = (number, 0, plan.seed)
-            if other is not None:
-                pending[other.submit(Job(plan))] = (number, 1, plan.seed)
-            halves[number] = [None, None]
-            number += 1
-        if not pending:
+        room = max(0, _QUEUED_PER_WORKER * max(1, capacity) - len(queue))
+        for plan in islice(source, room):
+            first = pool.submit(Job(plan, coverage=coverage))
+            second = None if second_pool is None else second_pool.submit(Job(plan))
+            queue.append(_Queued(plan.seed, first, second))
+        if not queue:
             return
-        listener.on_running([seed for _, half, seed in pending.values() if not half][:capacity], capacity)
-        done, _ = wait(pending, _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
-        for future in sorted(done, key=pending.__getitem__):
-            which, half, _ = pending.pop(future)
-            halves[which][half] = _outcome(future)
-            first, second = halves[which]
-            if first is not None and (second is not None or other is None):
-                del halves[which]
-                yield first, second
+        listener.on_running([queued.seed for queued in queue[:capacity]], capacity)
+        unfinished = [queued.unfinished() for queued in queue]
+        if all(unfinished):
+            wait(chain.from_iterable(unfinished), _UPDATE_SECONDS, return_when=FIRST_COMPLETED)
+        for queued in [queued for queued in queue if not queued.unfinished()]:
+            queue.remove(queued)
+            yield _outcome(queued.first), None if queued.second is None else _outcome(queued.second)
 
 
 def _made_concrete(
@@ -346,6 +348,9 @@ def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str
     if not outcome.violations:
         return None, Reproduction()
     concrete = [violation for violation in outcome.violations if not violation.is_hypothetical]
-    first = min(concrete or outcome.violations, key=lambda one: inf if one.seconds is None else one.seconds)
+    first = min(
+        concrete or outcome.violations,
+        key=lambda violation: inf if violation.seconds is None else violation.seconds,
+    )
     faults = ObservedFaults(record.result.timeline, outcome.began_seconds)
     return first.cause(), Reproduction(first.seconds, record.activity, outcome, faults)

@@ -251,6 +251,7 @@ class _Procedure:
             store(await self._retry("a snapshot is saved", name, partial(with_login, client, download)))
 
     async def _restore_command(self, name: str, backup: bytes, bump: int, world: World) -> None:
+        """Take the steps of ``tercetutl snapshot restore`` on a member's empty disk."""
         cluster = self._cluster
         options = RestoreOptions(
             name=name,
