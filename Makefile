@@ -181,6 +181,7 @@ fast seeds: WORKERS = 2  # these tests do not wait
 
 fast: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
+	$(BIN)/python -m tests.support.project.style
 	$(BIN)/pytest -q -n $(WORKERS) --timeout $(TEST_TIMEOUT) --tier=basic --quickest=$(FAST_SECONDS) -m 'not needs' $(PYTEST_ARGS)
 
 test-pythons:
@@ -276,6 +277,7 @@ check: lint types
 lint: $(VENV)/.dev-installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/python -m tests.support.project.style
 	$(BIN)/lint-imports
 
 # Without npm, Biome is missing. As for a test, that is an error only in CI.

@@ -10,7 +10,7 @@ import pytest
 import tercet
 from tercet.net.world import Clock
 
-from .world import ClusterEnv, with_cluster
+from tests.support.net.client.world import ClusterEnv, with_cluster
 
 
 class _SkippingClock:
