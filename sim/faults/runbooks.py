@@ -36,7 +36,7 @@ from ..objects import Component, ObjectId
 from ..violation import Checker, Violation
 from .kind import Fault
 from .nemesis import Nemesis
-from .operator import LOGIN, with_login
+from .operator import LOGIN, call_unary, with_login
 
 __all__ = ["RUNBOOKS", "VOTERS_MIN", "follow_runbook"]
 
@@ -57,7 +57,7 @@ _LEARNER_TIMING: Final = {"heartbeat_interval_ms": 60, "election_timeout_ms": 30
 _HEALTHY_SECONDS: Final = 10 * _LEARNER_TIMING["election_timeout_ms"] / 1000
 _CLOCK_TOLERANCE: Final = 0.9  # the learner's clock may run fast
 _REVISION_BUMP: Final = 1_000_000
-_FUTILE_CHANGE_PROBABILITY: Final = 0.7  # that the operator tries a membership change before a recovery
+_PENDING_CHANGE_PROBABILITY: Final = 0.5  # that a membership change is in progress when a quorum is lost
 _ABSENT_PEER_URL: Final = "http://absent:2380"
 _BACKUP_FILE: Final = "/backup.db"
 _UNUSED_KEY: Final = b"\0probe"
@@ -106,6 +106,9 @@ class _Procedure:
         """Lose all members but one, recover that one, and add a member."""
         cluster = self._cluster
         names = self._rng.sample(cluster.names, len(cluster.names))
+        has_pending_change = self._rng.random() < _PENDING_CHANGE_PROBABILITY
+        if has_pending_change:  # only the leader will have it in its log
+            names.sort(key=lambda name: name != cluster.leader())
         quorum = names[: len(names) // 2 + 1]
         survivor = quorum[0]
         for name in names[len(quorum) :]:
@@ -117,7 +120,13 @@ class _Procedure:
 
         # Every write needs the survivor now, so the survivor has acknowledged it, to a client or to a leader.
         await self._wait_until_serving(quorum)
-        await self._lose_quorum(survivor, lost=quorum[1:])
+        await self._write_keys(quorum)
+        if has_pending_change:
+            await self._begin_membership_change(survivor, lost=quorum[1:])
+        for name in quorum:
+            self._begin("power-cut", name)
+        for name in quorum[1:]:
+            cluster.leave(name)
 
         uses_flag = self._rng.random() < 0.5
         if uses_flag:
@@ -135,24 +144,22 @@ class _Procedure:
         if uses_flag:
             await self._check_flag_is_spent(survivor, added)
 
-    async def _lose_quorum(self, survivor: str, lost: Sequence[str]) -> None:
-        """Cut the power of the lost members during writes, and then that of the survivor."""
-        # The login needs a quorum, so the operator connects first.
-        async with Client(self._rpc_client([survivor])) as db:
-            changes: Sequence[Callable[[], Awaitable[object]]] = (
-                partial(db.add_member, _ABSENT_PEER_URL, learner=False),
-                partial(db.add_member, _ABSENT_PEER_URL, learner=True),
-                partial(db.remove_member, self._cluster.nodes[lost[0]].member_id),
+    async def _begin_membership_change(self, survivor: str, lost: Sequence[str]) -> None:
+        """Request a change that the members that will be lost do not receive, so that it cannot commit."""
+        async with self._rpc_client([survivor]) as client:
+            method, request = self._rng.choice(
+                (
+                    ("MemberAdd", rpc.MemberAddRequest(peerURLs=[_ABSENT_PEER_URL])),
+                    ("MemberAdd", rpc.MemberAddRequest(peerURLs=[_ABSENT_PEER_URL], isLearner=True)),
+                    ("MemberRemove", rpc.MemberRemoveRequest(ID=self._cluster.nodes[lost[0]].member_id)),
+                )
             )
-            await self._write_keys([survivor, *lost])
+            with suppress(TercetError):  # this logs in, which needs the log
+                await call_unary(client, "Cluster/MemberList", rpc.MemberListRequest())
             for name in lost:
-                self._begin("power-cut", name)
-                self._cluster.leave(name)
-            if self._rng.random() < _FUTILE_CHANGE_PROBABILITY:
-                # A survivor that is the leader appends the change to its log, but cannot commit it.
-                with self._sim.world_for(_HOST).clock.timeout(_RETRY_SECONDS), suppress(TercetError):
-                    await self._rng.choice(changes)()
-            self._begin("power-cut", survivor)
+                self._begin("no-appends", name)
+            with self._sim.world_for(_HOST).clock.timeout(_RETRY_SECONDS), suppress(TercetError):
+                await call_unary(client, f"Cluster/{method}", request)
 
     async def _is_recovery_rejected(self, name: str) -> bool:
         """Run ``tercetutl recover`` on a stopped member."""
