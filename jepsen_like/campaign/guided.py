@@ -2,7 +2,8 @@
 
 A rare branch usually needs an exact order of events, which another seed loses. So a guided run keeps the seed
 of its stored plan. The first use of a plan repeats it. Every later use keeps its faults up to a random time,
-and changes the rest. Until then, the run is the same as the stored one.
+and changes the rest. Until then, the run is the same as the stored one. Half of these mutations take a new
+seed instead, because the seed also selects the clients' requests and the members' settings.
 
 The plans do not depend on results, so a campaign is the same for any number of processes.
 """
@@ -24,6 +25,7 @@ __all__ = ["PERIOD", "mutated", "with_guided_runs"]
 
 #: One in this many runs is of the rarer kind: first a new plan, and after the corpus a guided one.
 PERIOD: Final = 4
+_NEW_SEED_FRACTION: Final = 0.5  # of the mutations
 _SHIFT_MS: Final = 700  # the most that a mutation moves a fault
 
 
@@ -91,5 +93,6 @@ def mutated(plan: Plan, seed: int) -> Plan:
             schedule += (replace(fault, at=moved_ms) for fault in group)
     schedule += random_phase(plan, rng, cut_ms)
     schedule.sort(key=lambda fault: fault.at)
-    child = replace(plan, seed=seed, corpus_seed=plan.random_seed, schedule=tuple(schedule))
+    corpus_seed = None if rng.random() < _NEW_SEED_FRACTION else plan.random_seed
+    child = replace(plan, seed=seed, corpus_seed=corpus_seed, schedule=tuple(schedule))
     return without_impossible_faults(child)

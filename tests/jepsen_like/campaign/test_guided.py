@@ -25,10 +25,9 @@ from tercet.sim.faults.catalog import Fault
 from tercet.sim.faults.knobs import require_knobs
 
 PATH = "core/sample.py"
+FIRST = "import os\ndef first():\n" + "    pass\n" * 30
 #: Its functions begin in lines 2 and 34.
-SAMPLE = (
-    "import os\ndef first():\n" + "    pass\n" * 30 + "class Box:\n  def second(self):\n" + "    pass\n" * 6
-)
+SAMPLE = FIRST + "class Box:\n  def second(self):\n" + "    pass\n" * 6
 KILL = Fault(200, "kill", 300, ("n1",))
 SMALL_PLAN = resolve_plan(Plan(seed=5, seconds=2.0, clients=2, workloads=("register",), schedule=(KILL,)))
 
@@ -70,7 +69,7 @@ def test_most_recorded_functions_still_exist() -> None:
 
 
 def test_campaign_first_repeats_the_corpus_and_then_mutates_it() -> None:
-    corpus = [replace(SMALL_PLAN, seed=seed) for seed in range(100, 106)]
+    corpus = [replace(SMALL_PLAN, seed=seed, pause_ms=seed) for seed in range(100, 106)]
     template = Plan(seed=0, mutation="double-vote")
     asked: list[int] = []
 
@@ -81,10 +80,11 @@ def test_campaign_first_repeats_the_corpus_and_then_mutates_it() -> None:
     plan_of = with_guided_runs(new_plan, template, corpus)
     plans = [plan_of(seed) for seed in range(1, 4 * PERIOD + 1)]
     assert [plan.seed for plan in plans] == list(range(1, 4 * PERIOD + 1))
-    guided = {plan.seed: plan for plan in plans if plan.corpus_seed is not None}
+    guided = {plan.seed: plan for plan in plans if plan.workloads}
     assert list(guided) == [1, 2, 3, 5, 6, 7, 8, 12, 16]
     assert sorted([*asked, *guided]) == [plan.seed for plan in plans], "no turn of the design is lost"
-    assert [plan.corpus_seed for plan in guided.values()] == [*range(100, 106), 100, 101, 102]
+    assert [plan.pause_ms for plan in guided.values()] == [*range(100, 106), 100, 101, 102]
+    assert [plan.corpus_seed for plan in guided.values()][:6] == list(range(100, 106))
     assert [plan.schedule == SMALL_PLAN.schedule for plan in guided.values()] == [True] * 6 + [False] * 3
     assert {plan.mutation for plan in guided.values()} == {"double-vote"}
 
@@ -108,7 +108,9 @@ def test_mutation_repeats_the_run_until_its_first_changed_fault() -> None:
         end_ns = outcome.began_seconds * 1e9 + end_ms * 1e6
         return sorted((call.invoke, call.key) for call in record.history.operations if call.invoke < end_ns)
 
-    child = max((mutated(SMALL_PLAN, seed) for seed in range(20)), key=first_change_ms)
+    children = [mutated(SMALL_PLAN, seed) for seed in range(100, 130)]
+    assert {child.corpus_seed for child in children} == {None, SMALL_PLAN.seed}
+    child = max((child for child in children if child.corpus_seed is not None), key=first_change_ms)
     calls = calls_before(child, first_change_ms(child))
     assert len(calls) > 3
     assert calls == calls_before(SMALL_PLAN, first_change_ms(child))
