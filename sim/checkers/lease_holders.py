@@ -52,7 +52,9 @@ class LeaseHolderChecker:
             return ttl
 
         async def observed_pause(holder: KeepAlive) -> None:
-            if holder._ttl:  # otherwise it knows no deadline yet, and renews immediately
+            # Without a TTL, ``alive_until`` is only the timeout of the first renewal. A holder that stops its
+            # work in ``on_lost`` relies on the lease until then nevertheless.
+            if holder._ttl or holder._on_lost is not None:
                 self._check(holder)
             await pause(holder)
 

@@ -1,11 +1,13 @@
-"""A client that counts a TTL from the response fails a run without faults."""
+"""A client that counts a TTL from the response, or not at all, fails a run without faults."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import pytest
 
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
-from tercet.net.client.rpc.lease import trusted_until
+from tercet.net.client.rpc.lease import KeepAlive, trusted_until
 
 
 @pytest.mark.costly
@@ -16,3 +18,17 @@ def test_ttl_that_starts_late_is_reported(module: str, monkeypatch: pytest.Monke
     )
     outcome, _ = run_plan(Plan(seed=1, nodes=1, workloads=("lock",), schedule=(), fail_fast=True))
     assert [one.cause() for one in outcome.violations] == [("driver", "TTL counts from the request")]
+
+
+@pytest.mark.costly
+def test_body_that_starts_without_the_deadline_of_the_grant_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def without_deadline(*arguments: Any, alive_until: float, **options: Any) -> KeepAlive:
+        return KeepAlive(*arguments, **options)
+
+    monkeypatch.setattr("tercet.net.client.lease.KeepAlive", without_deadline)
+    outcome, _ = run_plan(Plan(seed=1, nodes=1, workloads=("lock",), schedule=(), fail_fast=True))
+    assert [violation.cause() for violation in outcome.violations] == [
+        ("driver", "TTL counts from the request")
+    ]
